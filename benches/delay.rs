@@ -19,8 +19,14 @@ use parts::{at, fsync_ms};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn main() {
-    let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(20);
-    println!("PROVE 3.7 delay: fsync of this disk takes {:.2} ms (median)", fsync_ms());
+    let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(20);
+    println!(
+        "PROVE 3.7 delay: fsync of this disk takes {:.2} ms (median)",
+        fsync_ms()
+    );
     postgresql(seconds, &RAW);
     postgresql(seconds, &CLUSTER);
     sqlite(seconds);
@@ -55,9 +61,21 @@ const CLUSTER: Layout = Layout {
     newest: "select coalesce((select right(encode(key, 'escape'), 9) from kv order by key desc limit 1)::bigint, 0)",
 };
 
-fn postgresql(seconds: u64, &Layout { name, keys: [src, dst], create, insert, newest }: &Layout) {
+fn postgresql(
+    seconds: u64,
+    &Layout {
+        name,
+        keys: [src, dst],
+        create,
+        insert,
+        newest,
+    }: &Layout,
+) {
     let settings = ["fsync=on", "shared_buffers=256MB"];
-    let (source, sink) = (Pg::start("delay-source", &settings), Pg::start("delay-sink", &settings));
+    let (source, sink) = (
+        Pg::start("delay-source", &settings),
+        Pg::start("delay-sink", &settings),
+    );
     let (from, to) = (source.database("delay"), sink.database("delay"));
     source.psql(&from, create);
     let site = Site::new(
@@ -76,10 +94,15 @@ fn postgresql(seconds: u64, &Layout { name, keys: [src, dst], create, insert, ne
         let (url, stop) = (sink.url(&to), Arc::clone(&stop));
         std::thread::spawn(move || {
             on_runtime(async {
-                let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+                let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls)
+                    .await
+                    .unwrap();
                 tokio::spawn(connection);
                 // The plan for an empty table would scan it at each look.
-                client.batch_execute("set enable_seqscan = off").await.unwrap();
+                client
+                    .batch_execute("set enable_seqscan = off")
+                    .await
+                    .unwrap();
                 let newest = client.prepare(newest).await.unwrap();
                 let mut seen = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -92,9 +115,16 @@ fn postgresql(seconds: u64, &Layout { name, keys: [src, dst], create, insert, ne
     };
     let committed = on_runtime(async {
         let (mut client, connection) =
-            tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls).await.unwrap();
+            tokio_postgres::connect(&source.url(&from), tokio_postgres::NoTls)
+                .await
+                .unwrap();
         tokio::spawn(connection);
-        let insert = client.prepare(&format!("{insert} from generate_series($1::bigint, $1 + 9) i")).await.unwrap();
+        let insert = client
+            .prepare(&format!(
+                "{insert} from generate_series($1::bigint, $1 + 9) i"
+            ))
+            .await
+            .unwrap();
         let mut committed = Vec::new();
         let begun = Instant::now();
         for n in 0..seconds * 100 {
@@ -119,19 +149,31 @@ fn sqlite(seconds: u64) {
     let (from, to) = (folder.path().join("src"), folder.path().join("dst"));
     let database = driftless_testkit::teleport::SqliteDb::create(&from, &[]);
     database.run("pragma journal_mode=wal;");
-    let side =
-        |path: &std::path::Path| format!("{{ type: sqlite, path: {:?}, journal: WAL }}", path.display().to_string());
-    let site = Site::new("delay", &format!("src: {}\ndst: {}", side(&from), side(&to)));
+    let side = |path: &std::path::Path| {
+        format!(
+            "{{ type: sqlite, path: {:?}, journal: WAL }}",
+            path.display().to_string()
+        )
+    };
+    let site = Site::new(
+        "delay",
+        &format!("src: {}\ndst: {}", side(&from), side(&to)),
+    );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let stop = Arc::new(AtomicBool::new(false));
     let reader = {
         let (file, stop) = (to.join("sqlite.db"), Arc::clone(&stop));
         std::thread::spawn(move || {
-            let connection =
-                rusqlite::Connection::open_with_flags(file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
+            let connection = rusqlite::Connection::open_with_flags(
+                file,
+                rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY,
+            )
+            .unwrap();
             connection.busy_timeout(PATIENCE).unwrap();
-            let mut newest = connection.prepare("select coalesce(max(modified), 0) from kv").unwrap();
+            let mut newest = connection
+                .prepare("select coalesce(max(modified), 0) from kv")
+                .unwrap();
             let mut seen: Vec<(i64, Instant)> = Vec::new();
             while !stop.load(Ordering::Relaxed) {
                 let id = newest.query_row([], |row| row.get(0)).unwrap();
@@ -148,14 +190,24 @@ fn sqlite(seconds: u64) {
     for n in 0..seconds * 100 {
         let due = begun + Duration::from_millis(10) * u32::try_from(n).unwrap();
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
-        let transaction = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate).unwrap();
+        let transaction = connection
+            .transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)
+            .unwrap();
         for i in 0..10 {
             let id = i64::try_from(n * 10 + i + 1).unwrap();
             let key = format!("/nodes/default/{:04}", id % 2_000);
             let put = "insert or replace into kv (key, modified, value, revision) values (?1, ?2, ?3, '')";
-            transaction.prepare_cached(put).unwrap().execute((&key, id, [b'x'; 200])).unwrap();
+            transaction
+                .prepare_cached(put)
+                .unwrap()
+                .execute((&key, id, [b'x'; 200]))
+                .unwrap();
             let event = "insert into events (type, created, kv_key, kv_modified, kv_value) values ('1', strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), ?1, ?2, ?3)";
-            transaction.prepare_cached(event).unwrap().execute((&key, id, [b'x'; 200])).unwrap();
+            transaction
+                .prepare_cached(event)
+                .unwrap()
+                .execute((&key, id, [b'x'; 200]))
+                .unwrap();
         }
         transaction.commit().unwrap();
         committed.push((i64::try_from(n * 10 + 10).unwrap(), Instant::now()));
@@ -167,7 +219,11 @@ fn sqlite(seconds: u64) {
 }
 
 fn on_runtime<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work)
 }
 
 /// Prints the delays from the return of each commit to the first query that sees it.

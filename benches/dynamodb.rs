@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::{
-    AttributeDefinition, AttributeValue, BillingMode, KeySchemaElement, KeyType, Put, ScalarAttributeType,
-    StreamSpecification, StreamViewType, TransactWriteItem,
+    AttributeDefinition, AttributeValue, BillingMode, KeySchemaElement, KeyType, Put,
+    ScalarAttributeType, StreamSpecification, StreamViewType, TransactWriteItem,
 };
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
 use driftless_core::model::Batch;
@@ -49,7 +49,10 @@ const PATIENCE: Duration = Duration::from_secs(900);
 const ACTIONS: usize = 100;
 
 fn number(name: &str, default: usize) -> usize {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 fn main() {
@@ -80,10 +83,16 @@ fn write(items: usize, repeat: usize) {
         let by_hand = by_hand(server, &table, items);
         finish(server, &table, items);
         let (server, table) = (warm(&few), name("ours"));
-        written.push(items as f64 / by_hand, items as f64 / by_driftless(&all, server, &table));
+        written.push(
+            items as f64 / by_hand,
+            items as f64 / by_driftless(&all, server, &table),
+        );
         finish(server, &table, items);
     }
-    println!("PROVE 6.4 dynamodb write: bare TransactWriteItems {}", written.told("items/s", "driftless clone"));
+    println!(
+        "PROVE 6.4 dynamodb write: bare TransactWriteItems {}",
+        written.told("items/s", "driftless clone")
+    );
 }
 
 /// A source with this many items.
@@ -115,22 +124,47 @@ fn by_hand(server: &Dynamo, table: &str, items: usize) -> f64 {
         let begun = Instant::now();
         let client = server.service.tables();
         let attribute = |name: &str| {
-            let defined = AttributeDefinition::builder().attribute_name(name).attribute_type(ScalarAttributeType::S);
+            let defined = AttributeDefinition::builder()
+                .attribute_name(name)
+                .attribute_type(ScalarAttributeType::S);
             defined.build().unwrap()
         };
-        let key = |name: &str, kind| KeySchemaElement::builder().attribute_name(name).key_type(kind).build().unwrap();
-        let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
-        let make = client.create_table().table_name(table).billing_mode(BillingMode::PayPerRequest);
-        let make = make.attribute_definitions(attribute("HashKey")).attribute_definitions(attribute("FullPath"));
-        let make = make.key_schema(key("HashKey", KeyType::Hash)).key_schema(key("FullPath", KeyType::Range));
-        make.stream_specification(stream.build().unwrap()).send().await.unwrap();
+        let key = |name: &str, kind| {
+            KeySchemaElement::builder()
+                .attribute_name(name)
+                .key_type(kind)
+                .build()
+                .unwrap()
+        };
+        let stream = StreamSpecification::builder()
+            .stream_enabled(true)
+            .stream_view_type(StreamViewType::NewImage);
+        let make = client
+            .create_table()
+            .table_name(table)
+            .billing_mode(BillingMode::PayPerRequest);
+        let make = make
+            .attribute_definitions(attribute("HashKey"))
+            .attribute_definitions(attribute("FullPath"));
+        let make = make
+            .key_schema(key("HashKey", KeyType::Hash))
+            .key_schema(key("FullPath", KeyType::Range));
+        make.stream_specification(stream.build().unwrap())
+            .send()
+            .await
+            .unwrap();
         put(&client, all).await;
         begun.elapsed().as_secs_f64()
     })
 }
 
 fn blocking<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(work)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work)
 }
 
 /// The items, as transactions of puts.
@@ -139,26 +173,49 @@ fn transactions(table: &str, items: usize) -> Vec<Vec<TransactWriteItem>> {
         let put = Put::builder()
             .table_name(table)
             .item("HashKey", AttributeValue::S("teleport".into()))
-            .item("FullPath", AttributeValue::S(format!("teleport{}", path(n))))
+            .item(
+                "FullPath",
+                AttributeValue::S(format!("teleport{}", path(n))),
+            )
             .item("Value", AttributeValue::B(Blob::new(value(n))))
             .item("Timestamp", AttributeValue::N("1775044800".into()))
-            .item("Revision", AttributeValue::S("3f0c7a52-9d5e-4c1b-8a6f-2f4be1d09c77".into()));
-        TransactWriteItem::builder().put(put.build().unwrap()).build()
+            .item(
+                "Revision",
+                AttributeValue::S("3f0c7a52-9d5e-4c1b-8a6f-2f4be1d09c77".into()),
+            );
+        TransactWriteItem::builder()
+            .put(put.build().unwrap())
+            .build()
     };
-    (0..items).collect::<Vec<_>>().chunks(ACTIONS).map(|part| part.iter().map(|n| put(*n)).collect()).collect()
+    (0..items)
+        .collect::<Vec<_>>()
+        .chunks(ACTIONS)
+        .map(|part| part.iter().map(|n| put(*n)).collect())
+        .collect()
 }
 
 async fn put(client: &Client, all: Vec<Vec<TransactWriteItem>>) {
     for actions in all {
-        client.transact_write_items().set_transact_items(Some(actions)).send().await.unwrap();
+        client
+            .transact_write_items()
+            .set_transact_items(Some(actions))
+            .send()
+            .await
+            .unwrap();
     }
 }
 
 /// How many seconds driftless needs for a copy.
 fn by_driftless(source: &PgDb, server: &'static Dynamo, table: &str) -> f64 {
-    let sink = DynamoDb { table: table.to_owned(), server };
+    let sink = DynamoDb {
+        table: table.to_owned(),
+        server,
+    };
     let source = format!("{{ type: postgresql, conn_string: {:?} }}", source.url());
-    let site = Site::new("bench-dynamodb", &format!("src: {source}\ndst: {}\n", sink.yaml()));
+    let site = Site::new(
+        "bench-dynamodb",
+        &format!("src: {source}\ndst: {}\n", sink.yaml()),
+    );
     let begun = Instant::now();
     site.done("clone", &[]);
     begun.elapsed().as_secs_f64()
@@ -169,23 +226,44 @@ fn read(items: usize, repeat: usize) {
     let (mut read, mut copied) = (Pairs::default(), Pairs::default());
     let source = DynamoDb::create_at(fresh(), "read", &driftless_testkit::teleport::items(20));
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
-    source.server.call("update_table", &json!({"TableName": source.table, "StreamSpecification": stream}));
-    let from = source.yaml().replace("reader_budget: 20", "reader_budget: 10000");
+    source.server.call(
+        "update_table",
+        &json!({"TableName": source.table, "StreamSpecification": stream}),
+    );
+    let from = source
+        .yaml()
+        .replace("reader_budget: 20", "reader_budget: 10000");
     // As many copies as there will be rounds, all started before the puts.
-    let followers: Vec<_> =
-        (0..repeat).map(|n| Follower::begun(&from, folder.path().join(format!("dst-{n}")))).collect();
-    let captures: Vec<_> =
-        (0..repeat).map(|n| Capture::begun(&from, &folder.path().join(format!("none-{n}")))).collect();
-    blocking(put(&source.server.service.tables(), transactions(&source.table, items)));
+    let followers: Vec<_> = (0..repeat)
+        .map(|n| Follower::begun(&from, folder.path().join(format!("dst-{n}"))))
+        .collect();
+    let captures: Vec<_> = (0..repeat)
+        .map(|n| Capture::begun(&from, &folder.path().join(format!("none-{n}"))))
+        .collect();
+    blocking(put(
+        &source.server.service.tables(),
+        transactions(&source.table, items),
+    ));
     for (n, (follower, capture)) in followers.into_iter().zip(captures).enumerate() {
-        read.push(read_by_hand(source.server, &source.table, items, drop), capture.go_on(items));
+        read.push(
+            read_by_hand(source.server, &source.table, items, drop),
+            capture.go_on(items),
+        );
         let mut copier = Copier::new(&folder.path().join(format!("copy-{n}")));
-        let by_hand = read_by_hand(source.server, &source.table, items, |page| copier.take(page));
+        let by_hand = read_by_hand(source.server, &source.table, items, |page| {
+            copier.take(page)
+        });
         copied.push(by_hand, follower.go_on(items));
     }
     source.server.service.end();
-    println!("PROVE 6.4 dynamodb read: bare GetRecords {}", read.told("records/s", "into the journal"));
-    println!("PROVE 6.4 dynamodb copy: bare GetRecords and SQLite {}", copied.told("records/s", "driftless run"));
+    println!(
+        "PROVE 6.4 dynamodb read: bare GetRecords {}",
+        read.told("records/s", "into the journal")
+    );
+    println!(
+        "PROVE 6.4 dynamodb copy: bare GetRecords and SQLite {}",
+        copied.told("records/s", "driftless run")
+    );
 }
 
 /// The rates of two programs that took turns, per second: the simple loop first, then driftless.
@@ -206,7 +284,10 @@ impl Pairs {
         };
         let ((bare, ..), (own, ..)) = (median(|pair| pair.0), median(|pair| pair.1));
         let (ratio, least, most) = median(|pair| pair.1 / pair.0);
-        format!("{bare:.0} {unit}, {ours} {own:.0}, ratio {ratio:.2} ({least:.2} to {most:.2} of {})", self.0.len())
+        format!(
+            "{bare:.0} {unit}, {ours} {own:.0}, ratio {ratio:.2} ({least:.2} to {most:.2} of {})",
+            self.0.len()
+        )
     }
 }
 
@@ -238,7 +319,10 @@ struct Follower {
 impl Follower {
     fn begun(src: &str, file: PathBuf) -> Self {
         let sink = SqliteDb::at(file);
-        let site = Site::new("bench-dynamodb-read", &format!("src: {src}\ndst: {}\n", sink.yaml()));
+        let site = Site::new(
+            "bench-dynamodb-read",
+            &format!("src: {src}\ndst: {}\n", sink.yaml()),
+        );
         let running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
@@ -251,8 +335,13 @@ impl Follower {
         let running = self.site.start("run", &[]);
         // The items arrive in the order of their keys.
         let seen = || {
-            let last = self.sink.query("select max(key) from kv where key like '/bench/%'");
-            last.rsplit('/').next().and_then(|n| n.parse::<usize>().ok()).map_or(0, |n| n + 1)
+            let last = self
+                .sink
+                .query("select max(key) from kv where key like '/bench/%'");
+            last.rsplit('/')
+                .next()
+                .and_then(|n| n.parse::<usize>().ok())
+                .map_or(0, |n| n + 1)
         };
         loop {
             match seen() {
@@ -263,7 +352,11 @@ impl Follower {
             std::thread::sleep(Duration::from_millis(20));
         }
         let speed = meter.end(items);
-        assert_eq!(self.sink.query("select count(*) from kv where key like '/bench/%'"), items.to_string());
+        assert_eq!(
+            self.sink
+                .query("select count(*) from kv where key like '/bench/%'"),
+            items.to_string()
+        );
         assert!(running.stop(PATIENCE).success(), "{}", self.site.log());
         speed
     }
@@ -286,7 +379,9 @@ impl Capture {
         let disk: Arc<dyn Disk> = Arc::new(Folder::at(&journal));
         let running = site.capture();
         // Without a snapshot, the next start would take one, and the puts would never come from the stream.
-        site.wait("the capture has begun", PATIENCE, || site.log().contains("the journal has a new snapshot"));
+        site.wait("the capture has begun", PATIENCE, || {
+            site.log().contains("the journal has a new snapshot")
+        });
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
         Self { site, disk }
     }
@@ -300,7 +395,10 @@ impl Capture {
         while seen < items {
             assert!(begun.elapsed() < PATIENCE, "{}", self.site.log());
             let mut batch = Batch::unpooled();
-            match reader.next(&mut batch, 1 << 20, Reader::settled(&*self.disk)).unwrap() {
+            match reader
+                .next(&mut batch, 1 << 20, Reader::settled(&*self.disk))
+                .unwrap()
+            {
                 Fetched::Run => seen += batch.len(),
                 Fetched::Page(_) | Fetched::Note(_) => {}
                 Fetched::End | Fetched::Torn(_) => {
@@ -321,16 +419,27 @@ struct Copier(rusqlite::Connection);
 impl Copier {
     fn new(file: &Path) -> Self {
         let file = rusqlite::Connection::open(file).unwrap();
-        file.execute_batch("pragma journal_mode = wal; create table kv (key text primary key, value blob)").unwrap();
+        file.execute_batch(
+            "pragma journal_mode = wal; create table kv (key text primary key, value blob)",
+        )
+        .unwrap();
         Self(file)
     }
 
     fn take(&mut self, page: Vec<Record>) {
         let write = self.0.transaction().unwrap();
         {
-            let mut put = write.prepare_cached("insert or replace into kv values (?, ?)").unwrap();
-            for image in page.into_iter().filter_map(|record| record.dynamodb?.new_image) {
-                let (key, value) = (image["FullPath"].as_s().unwrap(), image["Value"].as_b().unwrap());
+            let mut put = write
+                .prepare_cached("insert or replace into kv values (?, ?)")
+                .unwrap();
+            for image in page
+                .into_iter()
+                .filter_map(|record| record.dynamodb?.new_image)
+            {
+                let (key, value) = (
+                    image["FullPath"].as_s().unwrap(),
+                    image["Value"].as_b().unwrap(),
+                );
                 put.execute((key, value.as_ref())).unwrap();
             }
         }
@@ -340,19 +449,48 @@ impl Copier {
 
 /// How many records a second a simple loop reads from a table's stream, from the oldest one on. It only calls
 /// `take` for each page.
-fn read_by_hand(server: &Dynamo, table: &str, items: usize, mut take: impl FnMut(Vec<Record>)) -> f64 {
+fn read_by_hand(
+    server: &Dynamo,
+    table: &str,
+    items: usize,
+    mut take: impl FnMut(Vec<Record>),
+) -> f64 {
     blocking(async {
         let client = server.service.streams();
-        let streams = client.list_streams().table_name(table).send().await.unwrap();
+        let streams = client
+            .list_streams()
+            .table_name(table)
+            .send()
+            .await
+            .unwrap();
         let arn = streams.streams()[0].stream_arn().unwrap();
-        let described = client.describe_stream().stream_arn(arn).send().await.unwrap().stream_description.unwrap();
+        let described = client
+            .describe_stream()
+            .stream_arn(arn)
+            .send()
+            .await
+            .unwrap()
+            .stream_description
+            .unwrap();
         let (mut seen, mut meter) = (0, Meter::default());
         for shard in described.shards() {
-            let iterator = client.get_shard_iterator().stream_arn(arn).shard_id(shard.shard_id().unwrap());
-            let iterator = iterator.shard_iterator_type(ShardIteratorType::TrimHorizon).send().await.unwrap();
+            let iterator = client
+                .get_shard_iterator()
+                .stream_arn(arn)
+                .shard_id(shard.shard_id().unwrap());
+            let iterator = iterator
+                .shard_iterator_type(ShardIteratorType::TrimHorizon)
+                .send()
+                .await
+                .unwrap();
             let mut next = iterator.shard_iterator;
             while let Some(iterator) = next.take().filter(|_| seen < items) {
-                let page = client.get_records().shard_iterator(iterator).send().await.unwrap();
+                let page = client
+                    .get_records()
+                    .shard_iterator(iterator)
+                    .send()
+                    .await
+                    .unwrap();
                 next = page.next_shard_iterator;
                 let records = page.records.unwrap_or_default();
                 seen += records.len();

@@ -34,7 +34,10 @@ const PATIENCE: Duration = Duration::from_secs(900);
 const PEERS: [&str; 2] = ["make-mirror", "driftless"];
 
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 fn main() {
@@ -42,9 +45,24 @@ fn main() {
     let repeat = number("DRIFTLESS_BENCH_REPEAT", 3);
     let seconds = number("DRIFTLESS_BENCH_SECONDS", 20);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
-    println!("PROVE 5.1 etcd: fsync of this disk takes {:.2} ms (median)", fsync_ms());
-    let start = |name: &str| Etcd::start(name, Release::New, &Setup { durable: true, ..Setup::default() });
-    let servers = Servers { source: start("bench-source"), sink: start("bench-sink") };
+    println!(
+        "PROVE 5.1 etcd: fsync of this disk takes {:.2} ms (median)",
+        fsync_ms()
+    );
+    let start = |name: &str| {
+        Etcd::start(
+            name,
+            Release::New,
+            &Setup {
+                durable: true,
+                ..Setup::default()
+            },
+        )
+    };
+    let servers = Servers {
+        source: start("bench-source"),
+        sink: start("bench-sink"),
+    };
     if "initial snapshot".contains(&only) {
         first_copy(&servers, keys, repeat);
     }
@@ -109,9 +127,19 @@ impl Servers {
     }
 
     fn mirror(&self, from: &str, to: &str) -> Child {
-        let arguments =
-            ["make-mirror", "--prefix", from, "--dest-prefix", to, &format!("127.0.0.1:{}", self.sink.port)];
-        self.source.ctl_command(&arguments).stdout(Stdio::null()).spawn().unwrap()
+        let arguments = [
+            "make-mirror",
+            "--prefix",
+            from,
+            "--dest-prefix",
+            to,
+            &format!("127.0.0.1:{}", self.sink.port),
+        ];
+        self.source
+            .ctl_command(&arguments)
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap()
     }
 
     /// Starts to follow. Later puts do not belong to a first copy.
@@ -135,7 +163,12 @@ impl Servers {
     fn compare(&self, from: &str, to: &str) {
         on_runtime(async {
             let (ours, theirs) = (all(&self.source, from).await, all(&self.sink, to).await);
-            assert!(ours == theirs, "{from} has {} keys, {to} {}", ours.len(), theirs.len());
+            assert!(
+                ours == theirs,
+                "{from} has {} keys, {to} {}",
+                ours.len(),
+                theirs.len()
+            );
         });
     }
 
@@ -145,7 +178,12 @@ impl Servers {
             server.compact();
         }
         self.sink.ctl(&["del", "--prefix", gone]);
-        assert!(std::process::Command::new("sync").status().unwrap().success());
+        assert!(
+            std::process::Command::new("sync")
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 }
 
@@ -197,7 +235,10 @@ fn burst(servers: &Servers, count: u64, repeat: u64) {
         servers.settle(&to);
     }
     for (peer, taken) in PEERS.iter().zip(&taken) {
-        println!("PROVE 5.1 burst: the source accepted it in {:.2} s (median) while {peer} followed", median(taken));
+        println!(
+            "PROVE 5.1 burst: the source accepted it in {:.2} s (median) while {peer} followed",
+            median(taken)
+        );
     }
     table("burst of single puts", count, &times);
 }
@@ -209,7 +250,12 @@ fn backlog(servers: &Servers, count: u64, repeat: u64) {
         let follower = servers.follow(peer, &from, &to);
         follower.signal("STOP");
         on_runtime(puts(&servers.source, &from, count));
-        assert!(std::process::Command::new("sync").status().unwrap().success());
+        assert!(
+            std::process::Command::new("sync")
+                .status()
+                .unwrap()
+                .success()
+        );
         let begun = Instant::now();
         follower.signal("CONT");
         on_runtime(async { arrived(&mut client(&servers.sink).await, &to, count + 1).await });
@@ -225,12 +271,20 @@ fn backlog(servers: &Servers, count: u64, repeat: u64) {
 fn in_turns(work: &str, repeat: u64) -> Vec<(usize, String)> {
     let turn = |round: u64, place: usize| (place + round as usize) % PEERS.len();
     let both = |round| (0..PEERS.len()).map(move |place| (turn(round, place), round));
-    (0..repeat).flat_map(both).map(|(peer, round)| (peer, format!("{work}-{peer}-{round}"))).collect()
+    (0..repeat)
+        .flat_map(both)
+        .map(|(peer, round)| (peer, format!("{work}-{peer}-{round}")))
+        .collect()
 }
 
 fn send(pid: u32, signal: &str) {
     let mut kill = std::process::Command::new("kill");
-    assert!(kill.args([&format!("-{signal}"), &pid.to_string()]).status().unwrap().success());
+    assert!(
+        kill.args([&format!("-{signal}"), &pid.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 fn delay(servers: &Servers, peer: usize, seconds: u64) {
@@ -281,7 +335,11 @@ fn median(times: &[f64]) -> f64 {
 }
 
 fn on_runtime<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work)
 }
 
 async fn client(server: &Etcd) -> Client {
@@ -290,7 +348,13 @@ async fn client(server: &Etcd) -> Client {
 
 /// A value of half a KiB that differs from its neighbours.
 fn value(n: u64) -> Vec<u8> {
-    (0..64).flat_map(|part| (n * 64 + part).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect()
+    (0..64)
+        .flat_map(|part| {
+            (n * 64 + part)
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .to_le_bytes()
+        })
+        .collect()
 }
 
 fn key(prefix: &str, n: u64) -> String {
@@ -300,8 +364,9 @@ fn key(prefix: &str, n: u64) -> String {
 async fn fill(server: &Etcd, prefix: &str, count: u64) {
     let mut client = client(server).await;
     for first in (0..count).step_by(100) {
-        let puts: Vec<_> =
-            (first..count.min(first + 100)).map(|n| TxnOp::put(key(prefix, n), value(n), None)).collect();
+        let puts: Vec<_> = (first..count.min(first + 100))
+            .map(|n| TxnOp::put(key(prefix, n), value(n), None))
+            .collect();
         client.txn(Txn::new().and_then(puts)).await.unwrap();
     }
 }
@@ -347,7 +412,10 @@ async fn paced(server: &Etcd, prefix: &str, count: u64) -> Vec<Instant> {
 /// The time at which each key appeared.
 async fn watch(url: String, prefix: String, count: u64, ready: mpsc::Sender<()>) -> Vec<Instant> {
     let mut client = Client::connect([url], None).await.unwrap();
-    let mut stream = client.watch(prefix.as_str(), Some(WatchOptions::new().with_prefix())).await.unwrap();
+    let mut stream = client
+        .watch(prefix.as_str(), Some(WatchOptions::new().with_prefix()))
+        .await
+        .unwrap();
     ready.send(()).unwrap();
     let mut seen: Vec<Option<Instant>> = vec![None; count as usize];
     let mut left = count;
@@ -356,7 +424,9 @@ async fn watch(url: String, prefix: String, count: u64, ready: mpsc::Sender<()>)
         let now = Instant::now();
         for event in answer.events() {
             let key = event.kv().unwrap().key_str().unwrap();
-            let Ok(n) = key[prefix.len()..].parse::<usize>() else { continue };
+            let Ok(n) = key[prefix.len()..].parse::<usize>() else {
+                continue;
+            };
             assert_eq!(event.event_type(), EventType::Put);
             left -= u64::from(seen[n].is_none());
             seen[n].get_or_insert(now);
@@ -374,7 +444,10 @@ async fn arrived(client: &mut Client, prefix: &str, count: u64) {
         if found >= i64::try_from(count).unwrap() {
             return;
         }
-        assert!(Instant::now() < deadline, "only {found} of {count} keys arrived");
+        assert!(
+            Instant::now() < deadline,
+            "only {found} of {count} keys arrived"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -385,12 +458,18 @@ async fn all(server: &Etcd, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut found = BTreeMap::new();
     let (mut from, mut more) = (prefix.as_bytes().to_vec(), true);
     while more {
-        let options = GetOptions::new().with_range(format!("{}0", prefix.trim_end_matches('/'))).with_limit(2_000);
+        let options = GetOptions::new()
+            .with_range(format!("{}0", prefix.trim_end_matches('/')))
+            .with_limit(2_000);
         let page = client.get(from, Some(options)).await.unwrap();
         for row in page.kvs() {
             found.insert(row.key()[prefix.len()..].to_vec(), row.value().to_vec());
         }
-        from = page.kvs().last().map(|row| [row.key(), b"\0"].concat()).unwrap_or_default();
+        from = page
+            .kvs()
+            .last()
+            .map(|row| [row.key(), b"\0"].concat())
+            .unwrap_or_default();
         more = page.more();
     }
     found

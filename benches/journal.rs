@@ -26,7 +26,9 @@ use std::time::{Duration, Instant};
 
 use driftless_core::convert::Converter;
 use driftless_core::error::Error;
-use driftless_core::model::{Batch, Checkpoint, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table};
+use driftless_core::model::{
+    Batch, Checkpoint, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table,
+};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Limits;
 use driftless_core::source::{Fut, Source, Tail};
@@ -57,14 +59,26 @@ const MEMORY: usize = 128 << 20;
 const MIB: usize = 1 << 20;
 
 fn main() {
-    let mib = std::env::var("DRIFTLESS_BENCH_MIB").ok().and_then(|text| text.parse().ok()).unwrap_or(512);
+    let mib = std::env::var("DRIFTLESS_BENCH_MIB")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(512);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
-    let dir = std::env::var_os("DRIFTLESS_BENCH_DIR")
-        .map_or(Path::new(env!("CARGO_MANIFEST_DIR")).join("target"), PathBuf::from);
+    let dir = std::env::var_os("DRIFTLESS_BENCH_DIR").map_or(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("target"),
+        PathBuf::from,
+    );
     let place = tempfile::tempdir_in(dir).unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     for size in [256, 2048] {
-        for (text, noise) in [("bodies that do not pack", true), ("bodies that pack", false)] {
+        for (text, noise) in [
+            ("bodies that do not pack", true),
+            ("bodies that pack", false),
+        ] {
             let supply = Supply::new(mib * MIB, size, noise);
             for (how, key) in [("", false), (", encrypted", true)] {
                 let case = format!("{size} B, {text}{how}");
@@ -102,7 +116,9 @@ impl Supply {
         let body = size - KEY_BYTES;
         let mut state = 4711u64;
         let mut random = move || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (state >> 32) as u32
         };
         // Enough bodies that a compressor's window never contains one twice.
@@ -123,7 +139,12 @@ impl Supply {
             bodies.truncate(end);
         }
         let total = bytes / size / TRANSACTION * TRANSACTION;
-        Self { bodies: Arc::new(bodies), body, total, released: Arc::new(watch::Sender::new(Position::Start)) }
+        Self {
+            bodies: Arc::new(bodies),
+            body,
+            total,
+            released: Arc::new(watch::Sender::new(Position::Start)),
+        }
     }
 
     fn partition() -> PartitionId {
@@ -144,7 +165,11 @@ impl Supply {
 }
 
 fn place(n: usize) -> Position {
-    if n == 0 { Position::Start } else { Position::at(format!("{:08X}/{:08X}", n >> 24, (n & 0xff_ffff) << 8)) }
+    if n == 0 {
+        Position::Start
+    } else {
+        Position::at(format!("{:08X}/{:08X}", n >> 24, (n & 0xff_ffff) << 8))
+    }
 }
 
 impl Source for Supply {
@@ -158,7 +183,13 @@ impl Source for Supply {
 
     fn tail<'a>(&'a self, _: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         let key = *b"/nodes/default/0000000000000000000000000";
-        let tail = SupplyTail { supply: self.clone(), pool: pool.clone(), given: 0, key, table: Arc::default() };
+        let tail = SupplyTail {
+            supply: self.clone(),
+            pool: pool.clone(),
+            given: 0,
+            key,
+            table: Arc::default(),
+        };
         Box::pin(async { Ok(Box::new(tail) as Box<dyn Tail>) })
     }
 }
@@ -185,13 +216,25 @@ fn count_up(key: &mut [u8]) {
 
 impl SupplyTail {
     fn fill(&mut self, batch: &mut Batch) {
-        let Supply { bodies, body, total, .. } = &self.supply;
+        let Supply {
+            bodies,
+            body,
+            total,
+            ..
+        } = &self.supply;
         batch.begin(&Supply::partition(), place(self.given), Steps::Ordinal);
         let table = batch.table(&self.table);
         while batch.bytes() < self.pool.batch_bytes() && self.given < *total {
             for n in self.given..self.given + TRANSACTION {
                 let at = n * body % (bodies.len() - body);
-                batch.push(Op::Put, false, table, &self.key, &bodies[at..at + body], 1_700_000_000_000_000);
+                batch.push(
+                    Op::Put,
+                    false,
+                    table,
+                    &self.key,
+                    &bodies[at..at + body],
+                    1_700_000_000_000_000,
+                );
                 count_up(&mut self.key);
             }
             self.given += TRANSACTION;
@@ -213,7 +256,9 @@ impl Tail for SupplyTail {
     }
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
-        self.supply.released.send_replace(upto.get(&Supply::partition()).clone());
+        self.supply
+            .released
+            .send_replace(upto.get(&Supply::partition()).clone());
         Box::pin(async { Ok(()) })
     }
 }
@@ -256,7 +301,10 @@ impl Disk for Noted {
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let asked = self.note(name, Asked::File);
-        Ok(Box::new(NotedFile { file: self.folder.create(name)?, asked }))
+        Ok(Box::new(NotedFile {
+            file: self.folder.create(name)?,
+            asked,
+        }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
@@ -327,7 +375,10 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
             memory: MEMORY,
             periods: Timing::default().periods,
             disk: Box::new(move || {
-                let noted = Noted { folder: Folder::own(&path)?, asked: Arc::clone(&notes) };
+                let noted = Noted {
+                    folder: Folder::own(&path)?,
+                    asked: Arc::clone(&notes),
+                };
                 Ok(Arc::new(noted) as Arc<dyn Disk>)
             }),
             options: Box::new(move || Options {
@@ -336,7 +387,11 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
                 ..Options::new("bench")
             }),
             keys,
-            retention: Retention { bytes: 1 << 40, age: i64::MAX, outrun: Eviction::Nothing },
+            retention: Retention {
+                bytes: 1 << 40,
+                age: i64::MAX,
+                outrun: Eviction::Nothing,
+            },
             snapshots: None,
             now: || 1_700_000_000_000_000,
         },
@@ -354,8 +409,15 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
 }
 
 /// Runs the capture and plain writes in turns.
-fn beside(place: &Path, case: &str, supply: &Supply, encrypted: bool, runtime: &tokio::runtime::Runtime) {
-    let (mut ours, mut changes, mut dd, mut direct, mut pattern) = (vec![], vec![], vec![], vec![], vec![]);
+fn beside(
+    place: &Path,
+    case: &str,
+    supply: &Supply,
+    encrypted: bool,
+    runtime: &tokio::runtime::Runtime,
+) {
+    let (mut ours, mut changes, mut dd, mut direct, mut pattern) =
+        (vec![], vec![], vec![], vec![], vec![]);
     let (mut syncs, folder) = (0, place.join("journal"));
     for _ in 0..ROUNDS {
         if folder.exists() {
@@ -367,12 +429,18 @@ fn beside(place: &Path, case: &str, supply: &Supply, encrypted: bool, runtime: &
         let rate = |took: Duration| written as f64 / took.as_secs_f64() / 1e6;
         ours.push(rate(took));
         changes.push(supply.raw_bytes() / took.as_secs_f64() / 1e6);
-        dd.push(rate(write_plain(&place.join("plain"), written, false).unwrap()));
+        dd.push(rate(
+            write_plain(&place.join("plain"), written, false).unwrap(),
+        ));
         direct.extend(write_plain(&place.join("plain"), written, true).map(rate));
         pattern.push(rate(write_as_asked(&place.join("pattern"), &asked)));
     }
     let (ours, changes, dd, pattern) = (median(ours), median(changes), median(dd), median(pattern));
-    let direct = if direct.is_empty() { "not possible".into() } else { format!("{:.0} MB/s", median(direct)) };
+    let direct = if direct.is_empty() {
+        "not possible".into()
+    } else {
+        format!("{:.0} MB/s", median(direct))
+    };
     println!(
         "PROVE 4.1 journal append, {case}: {ours:.0} MB/s on the disk with {syncs} fsyncs, {changes:.0} MB/s of \
          changes; dd bs=1M conv=fdatasync {dd:.0} MB/s, with oflag=direct {direct}, the same writes and fsyncs alone \
@@ -382,7 +450,10 @@ fn beside(place: &Path, case: &str, supply: &Supply, encrypted: bool, runtime: &
 }
 
 fn bytes_in(folder: &Path) -> u64 {
-    std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len()).sum()
+    std::fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().metadata().unwrap().len())
+        .sum()
 }
 
 /// Bytes that no disk can compress, aligned so that the kernel can pass them to the disk directly.
@@ -393,8 +464,9 @@ struct Filling {
 
 impl Filling {
     fn new(length: usize) -> Self {
-        let bytes: Vec<u8> =
-            (0..(length / 4 + 2048) as u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
+        let bytes: Vec<u8> = (0..(length / 4 + 2048) as u32)
+            .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
+            .collect();
         let begin = bytes.as_ptr().align_offset(4096);
         Self { bytes, begin }
     }
@@ -415,17 +487,30 @@ fn write_plain(path: &Path, bytes: u64, direct: bool) -> Option<Duration> {
     let file = options.open(path).ok()?;
     let began = Instant::now();
     for piece in 0..bytes / MIB as u64 {
-        file.write_all_at(filling.get(MIB), piece * MIB as u64).unwrap();
+        file.write_all_at(filling.get(MIB), piece * MIB as u64)
+            .unwrap();
     }
     file.sync_data().unwrap();
-    let took = began.elapsed().mul_f64(bytes as f64 / (bytes / MIB as u64 * MIB as u64) as f64);
+    let took = began
+        .elapsed()
+        .mul_f64(bytes as f64 / (bytes / MIB as u64 * MIB as u64) as f64);
     std::fs::remove_file(path).unwrap();
     Some(took)
 }
 
 /// Repeats the requests of a capture, one after the other.
 fn write_as_asked(folder: &Path, asked: &[Asked]) -> Duration {
-    let most = asked.iter().map(|asked| if let Asked::Write(_, length) = asked { *length } else { 0 }).max().unwrap();
+    let most = asked
+        .iter()
+        .map(|asked| {
+            if let Asked::Write(_, length) = asked {
+                *length
+            } else {
+                0
+            }
+        })
+        .max()
+        .unwrap();
     let filling = Filling::new(most);
     std::fs::create_dir(folder).unwrap();
     let names = File::open(folder).unwrap();
@@ -436,7 +521,11 @@ fn write_as_asked(folder: &Path, asked: &[Asked]) -> Duration {
                 count += 1;
                 file = Some(File::create(folder.join(count.to_string())).unwrap());
             }
-            Asked::Write(at, length) => file.as_ref().unwrap().write_all_at(filling.get(*length), *at).unwrap(),
+            Asked::Write(at, length) => file
+                .as_ref()
+                .unwrap()
+                .write_all_at(filling.get(*length), *at)
+                .unwrap(),
             Asked::Sync => file.as_ref().unwrap().sync_data().unwrap(),
             Asked::SyncNames => names.sync_all().unwrap(),
         }
@@ -463,25 +552,43 @@ fn replay(place: &Path, case: &str, supply: &Supply, runtime: &tokio::runtime::R
         supply.total as f64 / took.as_secs_f64() / 1e6
     });
     let rate = median(rates.collect());
-    println!("PROVE 4.1 journal replay, {case}: {rate:.2} M changes/s through the engine into the memory sink");
+    println!(
+        "PROVE 4.1 journal replay, {case}: {rate:.2} M changes/s through the engine into the memory sink"
+    );
 }
 
 async fn engine(span: Span, total: u64) -> Duration {
     let past = Past::new(span, Speed::Max);
-    let sink = BenchSink::new(SinkMode::Count, Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 });
+    let sink = BenchSink::new(
+        SinkMode::Count,
+        Limits {
+            changes: 10_000,
+            bytes: 8 << 20,
+            stage: true,
+            in_flight: 1,
+        },
+    );
     let stop = CancellationToken::new();
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
         settings: Settings {
             id: PipelineId::new("bench"),
             owner: Owner("bench".into()),
-            scope: Scope { layout: "memory".into(), extent: String::new(), lanes: 1, history: None },
+            scope: Scope {
+                layout: "memory".into(),
+                extent: String::new(),
+                lanes: 1,
+                history: None,
+            },
             memory: 256 * MIB,
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
             isolates_tables: false,
-            permissions: Permissions { force: true, ..Permissions::default() },
+            permissions: Permissions {
+                force: true,
+                ..Permissions::default()
+            },
             timing: Timing::default(),
         },
         source: Arc::clone(&past) as Arc<dyn Source>,
@@ -510,7 +617,11 @@ async fn engine(span: Span, total: u64) -> Duration {
     };
     let (result, took) = tokio::join!(pipeline.run(&mut repairs), watch);
     result.unwrap();
-    assert_eq!(sink.taken(), total, "each key occurs once, so nothing is coalesced");
+    assert_eq!(
+        sink.taken(),
+        total,
+        "each key occurs once, so nothing is coalesced"
+    );
     took
 }
 

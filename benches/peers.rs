@@ -21,7 +21,10 @@ use driftless_testkit::program::Site;
 const PATIENCE: Duration = Duration::from_secs(900);
 
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 /// The builds of driftless that are measured: a name, and [`Site::program`].
@@ -32,7 +35,12 @@ fn builds() -> impl Iterator<Item = (&'static str, Option<String>)> {
 
 /// Returns an empty list of times for each of the `peers`, and then for each of the [`builds`].
 fn no_results(peers: &[&'static str]) -> Vec<(&'static str, Vec<f64>)> {
-    peers.iter().copied().chain(builds().map(|(name, _)| name)).map(|name| (name, Vec::new())).collect()
+    peers
+        .iter()
+        .copied()
+        .chain(builds().map(|(name, _)| name))
+        .map(|name| (name, Vec::new()))
+        .collect()
 }
 
 struct Servers {
@@ -96,10 +104,18 @@ fn main() {
     let rows = number("DRIFTLESS_BENCH_ROWS", 1_000_000);
     let repeat = number("DRIFTLESS_BENCH_REPEAT", 3);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
-    let settings = ["fsync=on", "shared_buffers=1GB", "max_wal_size=16GB", "checkpoint_timeout=1h"];
+    let settings = [
+        "fsync=on",
+        "shared_buffers=1GB",
+        "max_wal_size=16GB",
+        "checkpoint_timeout=1h",
+    ];
     // By default, the server starts one subscription every five seconds, which says nothing about its speed.
     let sink = [&settings[..], &["wal_retrieve_retry_interval=50ms"]].concat();
-    let servers = Servers { source: Pg::start("bench-source", &settings), sink: Pg::start("bench-sink", &sink) };
+    let servers = Servers {
+        source: Pg::start("bench-source", &settings),
+        sink: Pg::start("bench-sink", &sink),
+    };
     let works = [
         Work {
             name: "inserts, 100 rows a transaction",
@@ -162,7 +178,11 @@ fn table(name: &str, rows: u64, results: &[(&str, Vec<f64>)]) {
         sorted.sort_by(f64::total_cmp);
         sorted[sorted.len() / 2]
     };
-    let ours = results.iter().find(|(peer, _)| *peer == "driftless").map(|(_, times)| median(times)).unwrap();
+    let ours = results
+        .iter()
+        .find(|(peer, _)| *peer == "driftless")
+        .map(|(_, times)| median(times))
+        .unwrap();
     for (peer, times) in results {
         let time = median(times);
         println!(
@@ -179,25 +199,45 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
     for round in 0..repeat {
         let source = servers.source.database("drain");
         let run = |sql: &str| servers.source.psql(&source, sql);
-        let Table { name, columns, row, key, last } = *work.table;
+        let Table {
+            name,
+            columns,
+            row,
+            key,
+            last,
+        } = *work.table;
         run(&format!("create table {name} ({columns})"));
-        run(&format!("insert into {name} select {row} from generate_series(1, {}) i", work.seed));
+        run(&format!(
+            "insert into {name} select {row} from generate_series(1, {}) i",
+            work.seed
+        ));
         if work.full {
             run(&format!("alter table {name} replica identity full"));
         }
         run(&format!("create publication peers for table {name}"));
-        let native: Vec<String> =
-            ["n", "b"].iter().map(|hint| subscriber(servers, &source, work.table, hint)).collect();
+        let native: Vec<String> = ["n", "b"]
+            .iter()
+            .map(|hint| subscriber(servers, &source, work.table, hint))
+            .collect();
         run("select pg_create_logical_replication_slot('raw', 'pgoutput')");
-        let replicas: Vec<_> = builds().map(|(_, program)| replica(servers, &source, program)).collect();
+        let replicas: Vec<_> = builds()
+            .map(|(_, program)| replica(servers, &source, program))
+            .collect();
         for (_, site) in &replicas {
             let program = site.start("run", &[]);
             site.until_caught_up(PATIENCE);
             assert!(program.stop(PATIENCE).success());
         }
-        run(&work.sql.replace("{rows}", &work.rows.to_string()).replace("{row}", row));
-        let highest = run(&format!("select {key} from {name} order by {key} desc limit 1"));
-        run(&format!("update {name} set {last} where {key} = '{highest}'"));
+        run(&work
+            .sql
+            .replace("{rows}", &work.rows.to_string())
+            .replace("{row}", row));
+        let highest = run(&format!(
+            "select {key} from {name} order by {key} desc limit 1"
+        ));
+        run(&format!(
+            "update {name} set {last} where {key} = '{highest}'"
+        ));
         let last = format!("select from {name} where {key} = '{highest}' and {last}");
         // The first program finds emptier caches and a quieter disk, so each program is first in turn. The builds also
         // take turns at following the same peer.
@@ -211,12 +251,19 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
                     let (database, binary) = (&native[peer], peer == 1);
                     let before = written_rows(&servers.sink, database, name);
                     let begun = Instant::now();
-                    servers.sink.psql(database, &format!("alter subscription {database} set (binary = {binary})"));
-                    servers.sink.psql(database, &format!("alter subscription {database} enable"));
+                    servers.sink.psql(
+                        database,
+                        &format!("alter subscription {database} set (binary = {binary})"),
+                    );
+                    servers
+                        .sink
+                        .psql(database, &format!("alter subscription {database} enable"));
                     arrived(&servers.sink, database, &last);
                     let time = begun.elapsed();
                     written[peer] = written_rows(&servers.sink, database, name) - before;
-                    servers.sink.psql(database, &format!("drop subscription {database}"));
+                    servers
+                        .sink
+                        .psql(database, &format!("drop subscription {database}"));
                     time
                 }
                 2 => recvlogical(servers, &source),
@@ -236,14 +283,23 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
         }
         let sum = format!("select count(*), sum(hashtextextended({name}::text, 0)) from {name}");
         for (ours, site) in &replicas {
-            assert_eq!(servers.source.psql(&source, &sum), servers.sink.psql(ours, &sum));
+            assert_eq!(
+                servers.source.psql(&source, &sum),
+                servers.sink.psql(ours, &sum)
+            );
             site.done("drop-slot", &[]);
         }
         for database in native.iter().chain(replicas.iter().map(|(ours, _)| ours)) {
-            servers.sink.psql("postgres", &format!("drop database {database}"));
+            servers
+                .sink
+                .psql("postgres", &format!("drop database {database}"));
         }
-        servers.source.psql(&source, "select pg_drop_replication_slot('raw')");
-        servers.source.psql("postgres", &format!("drop database {source}"));
+        servers
+            .source
+            .psql(&source, "select pg_drop_replication_slot('raw')");
+        servers
+            .source
+            .psql("postgres", &format!("drop database {source}"));
     }
     table(work.name, work.rows, &results);
     if work.full {
@@ -259,8 +315,9 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
 
 /// How many rows were inserted and updated so far, as the server counts them.
 fn written_rows(server: &Pg, database: &str, table: &str) -> f64 {
-    let sql =
-        format!("select coalesce(sum(n_tup_ins + n_tup_upd), 0) from pg_stat_user_tables where relname = '{table}'");
+    let sql = format!(
+        "select coalesce(sum(n_tup_ins + n_tup_upd), 0) from pg_stat_user_tables where relname = '{table}'"
+    );
     // Sessions report their counts at the end of a transaction, at most once a second.
     std::thread::sleep(Duration::from_millis(1_200));
     server.psql(database, &sql).parse().unwrap()
@@ -285,18 +342,29 @@ fn replica(servers: &Servers, source: &str, program: Option<String>) -> (String,
 /// A database with the existing rows and a disabled subscription.
 fn subscriber(servers: &Servers, source: &str, table: &Table, hint: &str) -> String {
     let database = servers.sink.database(&format!("sub_{hint}"));
-    servers.sink.psql(&database, &format!("create table {} ({})", table.name, table.columns));
+    servers.sink.psql(
+        &database,
+        &format!("create table {} ({})", table.name, table.columns),
+    );
     let count = format!("select count(*) from {}", table.name);
     let copied = servers.source.psql(source, &count);
-    let connection =
-        format!("host=127.0.0.1 port={} user=postgres password={PASSWORD} dbname={source}", servers.source.port);
+    let connection = format!(
+        "host=127.0.0.1 port={} user=postgres password={PASSWORD} dbname={source}",
+        servers.source.port
+    );
     servers.sink.psql(
         &database,
         &format!("create subscription {database} connection '{connection}' publication peers with (copy_data = true)"),
     );
-    wait(&servers.sink, &database, "select 1 from pg_subscription_rel having bool_and(srsubstate = 'r')");
+    wait(
+        &servers.sink,
+        &database,
+        "select 1 from pg_subscription_rel having bool_and(srsubstate = 'r')",
+    );
     assert_eq!(servers.sink.psql(&database, &count), copied);
-    servers.sink.psql(&database, &format!("alter subscription {database} disable"));
+    servers
+        .sink
+        .psql(&database, &format!("alter subscription {database} disable"));
     database
 }
 
@@ -311,12 +379,21 @@ fn wait(server: &Pg, database: &str, sql: &str) {
 /// Waits until a query finds the last change. One session asks by key every 10 ms. A new client or a table scan for
 /// each look would take much of the machine from the measured program.
 fn arrived(server: &Pg, database: &str, last: &str) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
-        let (client, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
+        let (client, connection) =
+            tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
+                .await
+                .unwrap();
         let connection = tokio::spawn(connection);
         // A table that was analysed while it was empty gets a plan that scans it, and that plan stays as it grows.
-        client.batch_execute("set enable_seqscan = off").await.unwrap();
+        client
+            .batch_execute("set enable_seqscan = off")
+            .await
+            .unwrap();
         let look = client.prepare(last).await.unwrap();
         let deadline = Instant::now() + PATIENCE;
         while client.query(&look, &[]).await.unwrap().is_empty() {
@@ -330,11 +407,31 @@ fn arrived(server: &Pg, database: &str, last: &str) {
 
 /// How long the server's decoding alone takes.
 fn recvlogical(servers: &Servers, source: &str) -> Duration {
-    let end = servers.source.psql(source, "select pg_current_wal_flush_lsn()");
+    let end = servers
+        .source
+        .psql(source, "select pg_current_wal_flush_lsn()");
     let begun = Instant::now();
     let status = Command::new(servers.source.bin.join("pg_recvlogical"))
-        .args(["-h", "127.0.0.1", "-p", &servers.source.port.to_string(), "-U", "postgres", "-d", source])
-        .args(["--slot", "raw", "--start", "-f", "/dev/null", "--endpos", &end, "--no-loop"])
+        .args([
+            "-h",
+            "127.0.0.1",
+            "-p",
+            &servers.source.port.to_string(),
+            "-U",
+            "postgres",
+            "-d",
+            source,
+        ])
+        .args([
+            "--slot",
+            "raw",
+            "--start",
+            "-f",
+            "/dev/null",
+            "--endpos",
+            &end,
+            "--no-loop",
+        ])
         .args(["-o", "proto_version=1", "-o", "publication_names=peers"])
         .env("PGPASSWORD", PASSWORD)
         .stderr(Stdio::null())
@@ -347,9 +444,16 @@ fn recvlogical(servers: &Servers, source: &str) -> Duration {
 fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
     let source = servers.source.database("copy");
     let Table { columns, row, .. } = GROWING;
-    servers.source.psql(&source, &format!("create table t ({columns})"));
-    servers.source.psql(&source, &format!("insert into t select {row} from generate_series(1, {rows}) i"));
-    servers.source.psql(&source, "create publication peers for table t");
+    servers
+        .source
+        .psql(&source, &format!("create table t ({columns})"));
+    servers.source.psql(
+        &source,
+        &format!("insert into t select {row} from generate_series(1, {rows}) i"),
+    );
+    servers
+        .source
+        .psql(&source, "create publication peers for table t");
     servers.source.psql(&source, "vacuum analyze t");
     let mut results = no_results(&["pg_dump | psql", "native table sync"]);
     for _ in 0..repeat {
@@ -357,21 +461,38 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
         servers.settle();
         let begun = Instant::now();
         let dump = |server: &Pg, name: &str| {
-            format!("{}/{name} -h 127.0.0.1 -p {} -U postgres", server.bin.display(), server.port)
+            format!(
+                "{}/{name} -h 127.0.0.1 -p {} -U postgres",
+                server.bin.display(),
+                server.port
+            )
         };
-        let pipe =
-            format!("{} {source} | {} -q -X {database}", dump(&servers.source, "pg_dump"), dump(&servers.sink, "psql"));
-        let status = Command::new("sh").args(["-c", &pipe]).env("PGPASSWORD", PASSWORD).stdout(Stdio::null()).status();
+        let pipe = format!(
+            "{} {source} | {} -q -X {database}",
+            dump(&servers.source, "pg_dump"),
+            dump(&servers.sink, "psql")
+        );
+        let status = Command::new("sh")
+            .args(["-c", &pipe])
+            .env("PGPASSWORD", PASSWORD)
+            .stdout(Stdio::null())
+            .status();
         assert!(status.unwrap().success());
         results[0].1.push(begun.elapsed().as_secs_f64());
-        servers.sink.psql("postgres", &format!("drop database {database}"));
+        servers
+            .sink
+            .psql("postgres", &format!("drop database {database}"));
 
         servers.settle();
         let begun = Instant::now();
         let database = subscriber(servers, &source, &GROWING, "copy");
         results[1].1.push(begun.elapsed().as_secs_f64());
-        servers.sink.psql(&database, &format!("drop subscription {database}"));
-        servers.sink.psql("postgres", &format!("drop database {database}"));
+        servers
+            .sink
+            .psql(&database, &format!("drop subscription {database}"));
+        servers
+            .sink
+            .psql("postgres", &format!("drop database {database}"));
 
         for ((_, program), (_, times)) in builds().zip(&mut results[2..]) {
             let (database, site) = replica(servers, &source, program);
@@ -380,10 +501,17 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
             site.done("clone", &[]);
             times.push(begun.elapsed().as_secs_f64());
             let sum = "select count(*), sum(hashtextextended(t::text, 0)) from t";
-            assert_eq!(servers.source.psql(&source, sum), servers.sink.psql(&database, sum));
-            servers.sink.psql("postgres", &format!("drop database {database}"));
+            assert_eq!(
+                servers.source.psql(&source, sum),
+                servers.sink.psql(&database, sum)
+            );
+            servers
+                .sink
+                .psql("postgres", &format!("drop database {database}"));
         }
     }
     table("initial snapshot", rows, &results);
-    servers.source.psql("postgres", &format!("drop database {source}"));
+    servers
+        .source
+        .psql("postgres", &format!("drop database {source}"));
 }

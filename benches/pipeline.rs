@@ -26,15 +26,28 @@ use tokio_util::sync::CancellationToken;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(5.0);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let seconds = std::env::var("DRIFTLESS_BENCH_SECONDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(5.0);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     for (name, keys, mode) in [
         ("1 M keys, counted at the sink", 1 << 20, SinkMode::Count),
-        ("10 k hot keys, counted at the sink", 10_000, SinkMode::Count),
+        (
+            "10 k hot keys, counted at the sink",
+            10_000,
+            SinkMode::Count,
+        ),
         ("1 M keys, kept in a hash map", 1 << 20, SinkMode::Keep),
     ] {
         for lanes in [1, 2] {
-            let rates: Vec<f64> = (0..3).map(|_| runtime.block_on(engine(keys, mode, lanes, seconds / 3.0))).collect();
+            let rates: Vec<f64> = (0..3)
+                .map(|_| runtime.block_on(engine(keys, mode, lanes, seconds / 3.0)))
+                .collect();
             let best = rates.iter().copied().fold(0.0, f64::max);
             let mut sorted = rates.clone();
             sorted.sort_by(f64::total_cmp);
@@ -61,7 +74,12 @@ struct Rate {
 }
 
 async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
-    let limits = Limits { changes: 10_000, bytes: 8 << 20, stage: true, in_flight: 1 };
+    let limits = Limits {
+        changes: 10_000,
+        bytes: 8 << 20,
+        stage: true,
+        in_flight: 1,
+    };
     let source = Arc::new(BenchSource::new(keys, 256, total, 100));
     let source_head = Arc::clone(&source);
     let sink = BenchSink::new(mode, limits);
@@ -72,13 +90,21 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
         settings: Settings {
             id: PipelineId::new("bench"),
             owner: Owner("bench".into()),
-            scope: Scope { layout: "memory".into(), extent: String::new(), lanes, history: None },
+            scope: Scope {
+                layout: "memory".into(),
+                extent: String::new(),
+                lanes,
+                history: None,
+            },
             memory: 64 << 20,
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
             isolates_tables: false,
-            permissions: Permissions { force: true, ..Permissions::default() },
+            permissions: Permissions {
+                force: true,
+                ..Permissions::default()
+            },
             timing: Timing::default(),
         },
         source: Arc::clone(&source) as Arc<dyn Source>,
@@ -101,7 +127,12 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let watch = async {
         let head = source_head.head().await.unwrap();
         let name = PipelineId::new("bench");
-        while !sink.inspect(&name).await.unwrap().is_some_and(|record| record.frontier().covers(&head)) {
+        while !sink
+            .inspect(&name)
+            .await
+            .unwrap()
+            .is_some_and(|record| record.frontier().covers(&head))
+        {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let measured = (begun.elapsed().as_secs_f64(), cpu_seconds() - cpu);
@@ -111,13 +142,19 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let (result, (wall, cpu)) = tokio::join!(pipeline.run(&mut repairs), watch);
     result.unwrap();
     let per_second = total as f64 / wall;
-    Rate { per_second, per_core: total as f64 / cpu.max(wall) }
+    Rate {
+        per_second,
+        per_core: total as f64 / cpu.max(wall),
+    }
 }
 
 /// The user and system time of this process, as the kernel counts it.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let after_name = stat.rsplit_once(')').unwrap().1;
-    let fields: Vec<f64> = after_name.split_whitespace().map(|field| field.parse().unwrap_or(0.0)).collect();
+    let fields: Vec<f64> = after_name
+        .split_whitespace()
+        .map(|field| field.parse().unwrap_or(0.0))
+        .collect();
     (fields[11] + fields[12]) / rustix::param::clock_ticks_per_second() as f64
 }

@@ -38,7 +38,10 @@ impl Replicator {
     pub fn new(mut config: Config) -> Result<Self> {
         config.check()?;
         let config = Arc::new(config);
-        Ok(Self { written: Arc::clone(&config), config })
+        Ok(Self {
+            written: Arc::clone(&config),
+            config,
+        })
     }
 
     /// Asks the backends which way the pipelines run, and returns them in that direction. It differs from the
@@ -48,7 +51,10 @@ impl Replicator {
     /// Config, if a reversed pipeline has got rules that rename, mask or leave out items.
     pub async fn oriented(&self) -> Result<Self> {
         let directions = Box::pin(direction::read(&self.written, false)).await;
-        Ok(Self { written: Arc::clone(&self.written), config: Arc::new(direction::apply(&self.written, &directions)?) })
+        Ok(Self {
+            written: Arc::clone(&self.written),
+            config: Arc::new(direction::apply(&self.written, &directions)?),
+        })
     }
 
     /// Returns the configuration.
@@ -67,13 +73,19 @@ impl Replicator {
     /// Config, if there is none.
     pub fn replicas(&self) -> Result<Vec<Job<'_>>> {
         let config = self.config.with_replicas()?;
-        Ok(self.jobs().into_iter().filter(|job| config.names().contains(&job.name())).collect())
+        Ok(self
+            .jobs()
+            .into_iter()
+            .filter(|job| config.names().contains(&job.name()))
+            .collect())
     }
 
     /// Looks for everything that would keep a pipeline from running. Changes nothing.
     pub async fn check(&self) -> Vec<CheckResult> {
         let (jobs, mut all) = (self.jobs(), Vec::new());
-        let pipelines: Vec<_> = jobs.chunk_by(|one, next| Slice::are_siblings(one.name(), next.name())).collect();
+        let pipelines: Vec<_> = jobs
+            .chunk_by(|one, next| Slice::are_siblings(one.name(), next.name()))
+            .collect();
         for slices in pipelines {
             all.extend(check::merged(join_all(slices.iter().map(Job::check)).await));
         }
@@ -124,14 +136,23 @@ impl Replicator {
     /// If a replica does not answer. Config, if a cluster would get two live backends, or if the journal lacks the
     /// state.
     pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<Failover> {
-        tracing::info!("asking both sides; a silent source takes {} s", self.config.timing.limits.answer.as_secs_f64());
+        tracing::info!(
+            "asking both sides; a silent source takes {} s",
+            self.config.timing.limits.answer.as_secs_f64()
+        );
         let mut directions = Box::pin(direction::read(&self.written, true)).await;
         match options.to {
             Some(Side::Source) => directions = direction::all_reversed(&self.written),
-            Some(Side::Sink) => directions.values_mut().for_each(|is_reversed| *is_reversed = false),
+            Some(Side::Sink) => directions
+                .values_mut()
+                .for_each(|is_reversed| *is_reversed = false),
             None => {}
         }
-        Box::pin(Failover::prepare(&direction::apply(&self.written, &directions)?, options)).await
+        Box::pin(Failover::prepare(
+            &direction::apply(&self.written, &directions)?,
+            options,
+        ))
+        .await
     }
 
     /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held. A backup
@@ -141,8 +162,17 @@ impl Replicator {
     /// If a replica does not answer. Config, if the changes leave no cluster, without
     /// [`crate::Permissions::replace_copy`].
     pub async fn resume(&self) -> Result<Vec<(String, Option<Held>)>> {
-        let replicas = Box::pin(hold::resume(&self.config)).await?.into_iter().map(|(name, held)| (name, Some(held)));
-        Ok(replicas.chain(backup::resume(&self.config)?.into_iter().map(|name| (name, None))).collect())
+        let replicas = Box::pin(hold::resume(&self.config))
+            .await?
+            .into_iter()
+            .map(|(name, held)| (name, Some(held)));
+        Ok(replicas
+            .chain(
+                backup::resume(&self.config)?
+                    .into_iter()
+                    .map(|name| (name, None)),
+            )
+            .collect())
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion

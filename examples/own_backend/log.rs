@@ -27,7 +27,8 @@ impl Log {
     }
 
     pub fn append(&self, key: &[u8], body: Option<&[u8]>) {
-        self.changes.send_modify(|changes| changes.push((key.to_vec(), body.map(<[u8]>::to_vec))));
+        self.changes
+            .send_modify(|changes| changes.push((key.to_vec(), body.map(<[u8]>::to_vec))));
     }
 }
 
@@ -38,7 +39,14 @@ fn position(count: usize) -> Position {
 
 impl Source for Log {
     fn head(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(async { Ok([(self.partition.clone(), position(self.changes.borrow().len()))].into_iter().collect()) })
+        Box::pin(async {
+            Ok([(
+                self.partition.clone(),
+                position(self.changes.borrow().len()),
+            )]
+            .into_iter()
+            .collect())
+        })
     }
 
     /// This log forgets nothing, so any head will do.
@@ -48,10 +56,20 @@ impl Source for Log {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async {
-            let next = from.get(&self.partition).boundary().and_then(|at| at.try_into().ok()).map(usize::from_be_bytes);
+            let next = from
+                .get(&self.partition)
+                .boundary()
+                .and_then(|at| at.try_into().ok())
+                .map(usize::from_be_bytes);
             let next = next.filter(|next| *next <= self.changes.borrow().len());
-            let next = next.ok_or_else(|| Error::position_lost("cannot follow the log: it never had this position"))?;
-            Ok(Box::new(LogTail { log: self.clone(), pool: pool.clone(), next }) as Box<dyn Tail>)
+            let next = next.ok_or_else(|| {
+                Error::position_lost("cannot follow the log: it never had this position")
+            })?;
+            Ok(Box::new(LogTail {
+                log: self.clone(),
+                pool: pool.clone(),
+                next,
+            }) as Box<dyn Tail>)
         })
     }
 }
@@ -65,14 +83,27 @@ struct LogTail {
 impl Tail for LogTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async {
-            drop(self.log.changes.subscribe().wait_for(|changes| changes.len() > self.next).await);
+            drop(
+                self.log
+                    .changes
+                    .subscribe()
+                    .wait_for(|changes| changes.len() > self.next)
+                    .await,
+            );
             let mut batch = self.pool.take().await;
             // Nothing waits from here on, so a dropped call loses nothing.
             batch.begin(&self.log.partition, position(self.next), Steps::Ordinal);
             let table = batch.table(&table());
             for (key, body) in &self.log.changes.borrow()[self.next..] {
                 let op = if body.is_some() { Op::Put } else { Op::Delete };
-                batch.push(op, false, table, key, body.as_deref().unwrap_or_default(), 0);
+                batch.push(
+                    op,
+                    false,
+                    table,
+                    key,
+                    body.as_deref().unwrap_or_default(),
+                    0,
+                );
                 self.next += 1;
                 batch.resume_at(position(self.next));
                 if batch.bytes() >= self.pool.batch_bytes() {

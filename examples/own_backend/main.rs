@@ -7,8 +7,12 @@ mod map;
 
 use std::sync::{Arc, LazyLock};
 
-use driftless::{CancellationToken, Error, Registry, Replicator, Result, VerifyOptions, config, sqlite};
-use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
+use driftless::{
+    CancellationToken, Error, Registry, Replicator, Result, VerifyOptions, config, sqlite,
+};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+};
 use driftless_core::model::{Backend, Layout};
 use driftless_core::yaml::Process;
 
@@ -31,7 +35,10 @@ static SERVER: LazyLock<(Arc<Map>, Arc<Log>)> = LazyLock::new(server);
 fn server() -> (Arc<Map>, Arc<Log>) {
     let log = Log::new();
     let written = log.clone();
-    (Arc::new(Map::new(move |key, body| written.append(key, body))), Arc::new(log))
+    (
+        Arc::new(Map::new(move |key, body| written.append(key, body))),
+        Arc::new(log),
+    )
 }
 
 #[derive(Debug)]
@@ -61,7 +68,11 @@ impl Settings for Memory {
 
     fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
         let (map, _) = SERVER.clone();
-        Ok(SinkEndpoint::new("memory".into(), Arc::<Map>::clone(&map), map))
+        Ok(SinkEndpoint::new(
+            "memory".into(),
+            Arc::<Map>::clone(&map),
+            map,
+        ))
     }
 }
 
@@ -72,11 +83,20 @@ async fn copy_through_memory(from: &str, to: &str) -> Result<bool> {
           - {{ name: into, src: {{ type: sqlite, path: {from:?} }}, dst: {{ type: memory }} }}
           - {{ name: out, src: {{ type: memory }}, dst: {{ type: sqlite, path: {to:?} }} }}"
     );
-    let mut config = config::parse_with(&Registry::default().with(&MEMORY), "the example", &yaml, &Process)?;
+    let mut config = config::parse_with(
+        &Registry::default().with(&MEMORY),
+        "the example",
+        &yaml,
+        &Process,
+    )?;
     config.state_dir = format!("{to}-state").into();
     let replicator = Replicator::new(config)?;
     replicator.copy(&CancellationToken::new()).await?;
-    Ok(replicator.verify(VerifyOptions::default()).await?.iter().all(|verified| verified.equal))
+    Ok(replicator
+        .verify(VerifyOptions::default())
+        .await?
+        .iter()
+        .all(|verified| verified.equal))
 }
 
 #[tokio::main]
@@ -98,8 +118,10 @@ mod tests {
     async fn rig() -> Rig {
         let ((store, source), (sink, _)) = (server(), server());
         let written = Arc::clone(&store);
-        let write =
-            move |all: &[Write]| all.iter().for_each(|(key, body)| written.0.lock().write(key, body.as_deref()));
+        let write = move |all: &[Write]| {
+            all.iter()
+                .for_each(|(key, body)| written.0.lock().write(key, body.as_deref()))
+        };
         Rig {
             source,
             store,

@@ -5,7 +5,9 @@ mod map;
 use std::sync::Arc;
 
 use driftless::{CancellationToken, Config, Error, Pipeline, Replicator, Result, sqlite};
-use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+};
 use driftless_core::model::{Backend, Layout, shown};
 
 use crate::map::Map;
@@ -46,17 +48,34 @@ impl Settings for Printer {
 
     fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
         // Values hold private keys, and keys may hold tokens: `shown` hides these.
-        let map =
-            Map::new(|key, body| println!("{} {}", if body.is_some() { "put" } else { "delete" }, shown("", key)));
-        Ok(SinkEndpoint::new("printer".into(), Arc::new(map.clone()), Arc::new(map)))
+        let map = Map::new(|key, body| {
+            println!(
+                "{} {}",
+                if body.is_some() { "put" } else { "delete" },
+                shown("", key)
+            )
+        });
+        Ok(SinkEndpoint::new(
+            "printer".into(),
+            Arc::new(map.clone()),
+            Arc::new(map),
+        ))
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let from = std::env::args().nth(1).ok_or_else(|| Error::config("name the folder of a backend"))?;
-    let mut pipeline = Pipeline::new("printed", Arc::new(sqlite::Options::new(from)), Arc::new(Printer));
+    let from = std::env::args()
+        .nth(1)
+        .ok_or_else(|| Error::config("name the folder of a backend"))?;
+    let mut pipeline = Pipeline::new(
+        "printed",
+        Arc::new(sqlite::Options::new(from)),
+        Arc::new(Printer),
+    );
     // The map begins empty at each start, so a journal would be of no use.
     pipeline.journal.enabled = driftless::config::Enabled::Off;
-    Replicator::new(Config::new([pipeline]))?.run(&CancellationToken::new()).await
+    Replicator::new(Config::new([pipeline]))?
+        .run(&CancellationToken::new())
+        .await
 }

@@ -39,7 +39,11 @@ impl Data {
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
         let known = self.records.get(&claim.pipeline);
         if known.is_none() {
-            ledger::refuse_neighbours(claim, "the map", self.records.keys().map(PipelineId::as_str))?;
+            ledger::refuse_neighbours(
+                claim,
+                "the map",
+                self.records.keys().map(PipelineId::as_str),
+            )?;
         }
         let Takeover { record, lane, .. } = Takeover::of(claim, "", known, false)?;
         self.records.insert(claim.pipeline.clone(), record);
@@ -59,7 +63,12 @@ impl Map {
 
 impl Sink for Map {
     fn limits(&self) -> Limits {
-        Limits { changes: 10_000, bytes: 4 << 20, stage: false, in_flight: 1 }
+        Limits {
+            changes: 10_000,
+            bytes: 4 << 20,
+            stage: false,
+            in_flight: 1,
+        }
     }
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
@@ -69,7 +78,12 @@ impl Sink for Map {
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
         Box::pin(async {
             let lane = self.0.lock().claim(claim)?;
-            let writer = MapWriter { map: self.clone(), claim: claim.clone(), epoch: lane.epoch, sent: lane.number };
+            let writer = MapWriter {
+                map: self.clone(),
+                claim: claim.clone(),
+                epoch: lane.epoch,
+                sent: lane.number,
+            };
             Ok((lane, Box::new(writer) as Box<dyn Writer>))
         })
     }
@@ -98,20 +112,26 @@ impl MapWriter {
         let mut data = self.map.0.lock();
         let record = data.records.get_mut(&self.claim.pipeline);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(self.claim.lane)));
-        let lane =
-            lane.filter(|lane| lane.epoch == self.epoch).ok_or_else(|| Error::fenced("the lane has another owner"))?;
+        let lane = lane
+            .filter(|lane| lane.epoch == self.epoch)
+            .ok_or_else(|| Error::fenced("the lane has another owner"))?;
         if CommitState::of(lane.number, commit.number, self.sent)? == CommitState::Landed {
             return Ok(());
         }
         if commit.changes.iter().any(|row| row.op == Op::Patch) {
-            return Err(Error::rejected("cannot apply a part of a row, as PostgreSQL sends for large values"));
+            return Err(Error::rejected(
+                "cannot apply a part of a row, as PostgreSQL sends for large values",
+            ));
         }
         lane.number = commit.number;
-        lane.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        lane.checkpoint
+            .retain(|partition| !commit.forget.contains(partition));
         lane.checkpoint.merge(&commit.upto);
         for row in commit.changes.iter() {
             match row.op {
-                Op::Clear => std::mem::take(&mut data.rows).keys().for_each(|key| data.write(key, None)),
+                Op::Clear => std::mem::take(&mut data.rows)
+                    .keys()
+                    .for_each(|key| data.write(key, None)),
                 op => data.write(row.key, (op == Op::Put).then_some(row.body)),
             }
         }
@@ -121,7 +141,9 @@ impl MapWriter {
 
 impl Writer for MapWriter {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(ready(Err(Error::bug("cannot stage changes: `limits` says so"))))
+        Box::pin(ready(Err(Error::bug(
+            "cannot stage changes: `limits` says so",
+        ))))
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
@@ -132,7 +154,10 @@ impl Writer for MapWriter {
 
 /// The one table of a key-value store.
 pub fn table() -> Arc<Table> {
-    Arc::new(Table { name: String::new(), shape: Vec::new() })
+    Arc::new(Table {
+        name: String::new(),
+        shape: Vec::new(),
+    })
 }
 
 /// With these reads, driftless verifies the sink, and repairs it after a gap.
@@ -146,12 +171,25 @@ impl Store for Map {
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(ready(Ok(Range { name: name.to_owned(), table: table() })))
+        Box::pin(ready(Ok(Range {
+            name: name.to_owned(),
+            table: table(),
+        })))
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, mut page: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        mut page: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         let (data, table, mut end) = (self.0.lock(), page.table(&range.table), Position::End);
-        for (key, body) in after.boundary().into_iter().flat_map(|after| data.rows.range([after, &[0]].concat()..)) {
+        for (key, body) in after
+            .boundary()
+            .into_iter()
+            .flat_map(|after| data.rows.range([after, &[0]].concat()..))
+        {
             page.push(Op::Put, false, table, key, body, 0);
             if page.bytes() >= fill_bytes {
                 end = Position::at(key);
@@ -162,7 +200,12 @@ impl Store for Map {
         Box::pin(ready(Ok(page)))
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut rows: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut rows: Batch,
+    ) -> Fut<'a, Batch> {
         let (data, table) = (self.0.lock(), rows.table(table));
         for (key, body) in keys.iter().filter_map(|key| data.rows.get_key_value(*key)) {
             rows.push(Op::Put, false, table, key, body, 0);

@@ -33,34 +33,61 @@ pub(super) fn identity(file: Option<&Path>) -> Result<Option<Keyring>> {
     // The user may have given the key itself, so the error does not repeat the argument.
     let failed = |why: &str| Error::config(format!("cannot read the file of `--identity`: {why}"));
     let keys = Keyring::of_identities(&read_text(file).map_err(|why| failed(&why.to_string()))?);
-    keys.map(Some).ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
+    keys.map(Some)
+        .ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
 }
 
 impl Archive {
     /// Reads the identity, and the configuration with `load`.
-    pub(super) fn load(args: &ArchiveArgs, load: impl FnOnce(&Target) -> Result<Config>) -> Result<Self> {
+    pub(super) fn load(
+        args: &ArchiveArgs,
+        load: impl FnOnce(&Target) -> Result<Config>,
+    ) -> Result<Self> {
         let keys = identity(args.identity.as_deref())?;
-        let from = args.from.as_ref().zip(keys.clone()).map(|(uri, keys)| Backup::new(uri, keys)).transpose()?;
-        let (config, _state) =
-            match from.is_none() || args.target.config.given.is_some() || !args.target.pipelines.is_empty() {
-                true => (load(&args.target)?, None),
-                false => {
-                    let failed = |error| Error::config("cannot create a temporary folder; set TMPDIR").because(error);
-                    let state = TempDir::with_prefix("driftless-").map_err(failed)?;
-                    (Config { state_dir: state.path().join("state"), ..config::empty()? }, Some(state))
-                }
-            };
+        let from = args
+            .from
+            .as_ref()
+            .zip(keys.clone())
+            .map(|(uri, keys)| Backup::new(uri, keys))
+            .transpose()?;
+        let (config, _state) = match from.is_none()
+            || args.target.config.given.is_some()
+            || !args.target.pipelines.is_empty()
+        {
+            true => (load(&args.target)?, None),
+            false => {
+                let failed = |error| {
+                    Error::config("cannot create a temporary folder; set TMPDIR").because(error)
+                };
+                let state = TempDir::with_prefix("driftless-").map_err(failed)?;
+                (
+                    Config {
+                        state_dir: state.path().join("state"),
+                        ..config::empty()?
+                    },
+                    Some(state),
+                )
+            }
+        };
         if keys.is_some() && from.is_none() {
             configured(&config)?;
         }
-        Ok(Self { config, from, identity: keys, _state })
+        Ok(Self {
+            config,
+            from,
+            identity: keys,
+            _state,
+        })
     }
 
     /// Returns the backup of `--from`, or those of the configuration.
     pub(super) fn backups(&self) -> Result<Vec<Backup>> {
         Ok(match &self.from {
             Some(backup) => vec![backup.clone()],
-            None => configured(&self.config)?.into_iter().map(|(_, backup)| self.unlocked(backup)).collect(),
+            None => configured(&self.config)?
+                .into_iter()
+                .map(|(_, backup)| self.unlocked(backup))
+                .collect(),
         })
     }
 
@@ -69,28 +96,48 @@ impl Archive {
         if self.from.is_some() || self.identity.is_none() {
             return Ok(self.from.clone());
         }
-        Ok(self.one_source()?.pop().and_then(|pipeline| pipeline.backup).map(|backup| self.unlocked(backup)))
+        Ok(self
+            .one_source()?
+            .pop()
+            .and_then(|pipeline| pipeline.backup)
+            .map(|backup| self.unlocked(backup)))
     }
 
     fn unlocked(&self, backup: Backup) -> Backup {
-        Backup { keys: self.identity.clone().unwrap_or(backup.keys), ..backup }
+        Backup {
+            keys: self.identity.clone().unwrap_or(backup.keys),
+            ..backup
+        }
     }
 
     /// Returns the pipelines of one source: one, or one for each partition of a topic. Prefers those of a cluster's
     /// state, and then those with a journal.
     pub(super) fn one_source(&self) -> Result<Vec<AnyPipeline>> {
         let rank = |one: &AnyPipeline| {
-            (self.identity.is_some() && one.backup.is_some(), one.src.layout() == Layout::Cluster, one.is_journaled())
+            (
+                self.identity.is_some() && one.backup.is_some(),
+                one.src.layout() == Layout::Cluster,
+                one.is_journaled(),
+            )
         };
         let best = self.config.sources().map(|one| rank(&one)).max();
-        let mut chosen: Vec<_> = self.config.sources().filter(|one| Some(rank(one)) == best).collect();
+        let mut chosen: Vec<_> = self
+            .config
+            .sources()
+            .filter(|one| Some(rank(one)) == best)
+            .collect();
         chosen.sort_by(|one, other| one.reader.cmp(&other.reader));
         chosen.dedup_by(|one, other| one.reader == other.reader);
-        let mut names: Vec<_> = chosen.iter().map(|one| Slice::pipeline(&one.name)).collect();
+        let mut names: Vec<_> = chosen
+            .iter()
+            .map(|one| Slice::pipeline(&one.name))
+            .collect();
         names.dedup();
         if names.len() > 1 {
             let names = names.join(" or -p ");
-            return Err(Error::config(format!("cannot read the history of several sources at once; add -p {names}")));
+            return Err(Error::config(format!(
+                "cannot read the history of several sources at once; add -p {names}"
+            )));
         }
         Ok(chosen)
     }
@@ -99,7 +146,8 @@ impl Archive {
     pub(super) fn reader_of(&self, download: Arc<Download>) -> Result<(AnyPipeline, Log)> {
         let (origin, configured) = (&download.last.origin, self.one_source()?.pop());
         let src = read::source(origin, configured.as_ref().map(|one| &one.src))?;
-        let pipeline = configured.unwrap_or_else(|| Pipeline::with_defaults(&origin.pipeline, Arc::clone(&src), None));
+        let pipeline = configured
+            .unwrap_or_else(|| Pipeline::with_defaults(&origin.pipeline, Arc::clone(&src), None));
         Ok((Pipeline { src, ..pipeline }, download.into()))
     }
 }
@@ -109,7 +157,12 @@ pub(super) fn window(since: Option<&Bound>, until: Option<&Bound>) -> Result<Win
     let time = |bound: Option<&Bound>| match bound {
         None | Some(Bound::End) => Ok(None),
         Some(Bound::Time(time)) => Ok(commit_time(*time).or(Some(Timestamp::UNIX_EPOCH))),
-        Some(Bound::Position(..)) => Err(Error::config("cannot find a position in a backup; give a time")),
+        Some(Bound::Position(..)) => Err(Error::config(
+            "cannot find a position in a backup; give a time",
+        )),
     };
-    Ok(Window { since: time(since)?, until: time(until)? })
+    Ok(Window {
+        since: time(since)?,
+        until: time(until)?,
+    })
 }

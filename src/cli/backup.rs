@@ -16,8 +16,12 @@ use crate::cli::{block_on, load};
 use crate::ops::backup::{self, BackedUp};
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
-    let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify(args))) = &options.command else {
-        return block_on(Box::pin(now(&Replicator::new(load(&options.target)?)?, printer)));
+    let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify(args))) = &options.command
+    else {
+        return block_on(Box::pin(now(
+            &Replicator::new(load(&options.target)?)?,
+            printer,
+        )));
     };
     let backups = Archive::load(args, load)?.backups()?;
     block_on(async {
@@ -26,10 +30,16 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
             let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
             match command {
                 BackupCommand::Ls(_) => waiting(what, Box::pin(list(&repository, printer))).await?,
-                BackupCommand::Verify(_) => is_sound &= waiting(what, Box::pin(verify(&repository, printer))).await?,
+                BackupCommand::Verify(_) => {
+                    is_sound &= waiting(what, Box::pin(verify(&repository, printer))).await?
+                }
             }
         }
-        Ok(if is_sound { Exit::Done } else { Exit::Different })
+        Ok(if is_sound {
+            Exit::Done
+        } else {
+            Exit::Different
+        })
     })
 }
 
@@ -37,9 +47,18 @@ async fn now(replicator: &Replicator, printer: Printer) -> Result<Exit> {
     let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
     for (pipeline, backup) in backup::configured(replicator.config())? {
         let begun = Instant::now();
-        let BackedUp { source, snapshot, files, unread } =
-            backup::back_up(replicator.config(), &pipeline, &backup).await?;
-        let (SnapshotInfo { time, items, bytes, .. }, seconds) = (snapshot, begun.elapsed().as_secs_f64());
+        let BackedUp {
+            source,
+            snapshot,
+            files,
+            unread,
+        } = backup::back_up(replicator.config(), &pipeline, &backup).await?;
+        let (
+            SnapshotInfo {
+                time, items, bytes, ..
+            },
+            seconds,
+        ) = (snapshot, begun.elapsed().as_secs_f64());
         let (name, uri) = (&pipeline.name, backup.location.to_string());
         let value = json!({"name": name, "uri": uri, "at": time, "items": items, "files": files, "bytes": bytes, "seconds": seconds});
         let (items, bytes) = (number(items), size(bytes));
@@ -58,28 +77,57 @@ async fn now(replicator: &Replicator, printer: Printer) -> Result<Exit> {
 
 async fn list(repository: &Repository, printer: Printer) -> Result<()> {
     let ((newest, snapshots), uri) = (repository.list().await?, repository.settings.to_string());
-    let (name, backend, hold) = (&newest.origin.pipeline, &newest.origin.backend, &newest.brake.hold);
-    let rows = snapshots.iter().map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);
+    let (name, backend, hold) = (
+        &newest.origin.pipeline,
+        &newest.origin.backend,
+        &newest.brake.hold,
+    );
+    let rows = snapshots
+        .iter()
+        .map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);
     let mut text = columns(["SNAPSHOT", "SIZE", "FOLDER"], rows);
     let complete = newest.complete.filter(|_| !snapshots.is_empty());
-    let state = if snapshots.is_empty() { "has no snapshot, and cannot be restored".into() } else { reach(complete) };
+    let state = if snapshots.is_empty() {
+        "has no snapshot, and cannot be restored".into()
+    } else {
+        reach(complete)
+    };
     text += &line(format!("{name}: the backup of {backend} in {uri} {state}"));
-    text.extend(hold.iter().map(|hold| line(format!("{name}: HELD since {:.0}, because {}", hold.since, hold.damage))));
+    text.extend(hold.iter().map(|hold| {
+        line(format!(
+            "{name}: HELD since {:.0}, because {}",
+            hold.since, hold.damage
+        ))
+    }));
     let value = json!({"name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold, "snapshots": snapshots});
     printer.either(&value, &text)
 }
 
 async fn verify(repository: &Repository, printer: Printer) -> Result<bool> {
     let report = repository.verify().await?;
-    let Report { entries, snapshots, decrypted, complete, damage, warnings } = &report;
-    let mut text: String = warnings.iter().map(|what| line(format!("warning: {what}"))).collect();
+    let Report {
+        entries,
+        snapshots,
+        decrypted,
+        complete,
+        damage,
+        warnings,
+    } = &report;
+    let mut text: String = warnings
+        .iter()
+        .map(|what| line(format!("warning: {what}")))
+        .collect();
     text.extend(damage.iter().map(|what| line(format!("error: {what}"))));
     let verdict = match (damage.is_empty(), decrypted) {
         (false, _) => "DAMAGED (`driftless backup` adds a whole snapshot)",
         (true, true) => "sound",
         (true, false) => "complete (`--identity` also checks the contents)",
     };
-    text += &line(format!("{}: {verdict}: {snapshots} snapshots, {} entries", repository.settings, number(*entries)));
+    text += &line(format!(
+        "{}: {verdict}: {snapshots} snapshots, {} entries",
+        repository.settings,
+        number(*entries)
+    ));
     text.extend(complete.map(|at| line(format!("a restore {}", reach(Some(at))))));
     printer.either(&report, &text).map(|()| damage.is_empty())
 }

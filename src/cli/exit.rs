@@ -83,11 +83,22 @@ pub(crate) fn install_panic_hook(json: bool) {
 
 fn describe(info: &PanicHookInfo<'_>) -> String {
     // Tokio has no error for this.
-    if let Some(why) = info.payload_as_str().and_then(|text| text.strip_prefix("OS can't spawn worker thread: ")) {
-        return format!("cannot start a thread: {why}; raise `ulimit -u`, `TasksMax` or the pod's limit of processes");
+    if let Some(why) = info
+        .payload_as_str()
+        .and_then(|text| text.strip_prefix("OS can't spawn worker thread: "))
+    {
+        return format!(
+            "cannot start a thread: {why}; raise `ulimit -u`, `TasksMax` or the pod's limit of processes"
+        );
     }
-    let place = info.location().map_or_else(|| "an unknown place".into(), |at| format!("{}:{}", at.file(), at.line()));
-    let invariant = info.payload().downcast_ref::<&'static str>().map_or(String::new(), |text| format!(" ({text})"));
+    let place = info.location().map_or_else(
+        || "an unknown place".into(),
+        |at| format!("{}:{}", at.file(), at.line()),
+    );
+    let invariant = info
+        .payload()
+        .downcast_ref::<&'static str>()
+        .map_or(String::new(), |text| format!(" ({text})"));
     let version = version();
     format!(
         "stopped at {place}: an invariant of driftless {version} does not hold{invariant}; no wrong data was \

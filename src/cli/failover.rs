@@ -36,26 +36,62 @@ pub(super) async fn promote(
     identity: Option<Keyring>,
     printer: Printer,
 ) -> Result<Exit> {
-    let Promote { to, at, planned, force, accept_held, .. } = *options;
+    let Promote {
+        to,
+        at,
+        planned,
+        force,
+        accept_held,
+        ..
+    } = *options;
     let servers_stopped = options.servers_stopped || planned;
     let source_lost = options.source_lost || at.is_some();
-    let mut given = Permissions { source_lost, servers_stopped, force, accept_held, ..Permissions::default() };
-    let mut failover = replicator.prepare_failover(FailoverOptions { to, source_lost, at, identity, planned }).await?;
+    let mut given = Permissions {
+        source_lost,
+        servers_stopped,
+        force,
+        accept_held,
+        ..Permissions::default()
+    };
+    let mut failover = replicator
+        .prepare_failover(FailoverOptions {
+            to,
+            source_lost,
+            at,
+            identity,
+            planned,
+        })
+        .await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
         failover.dry_run(given).await?;
         if !printer.json {
-            printer.text("Dry run: nothing speaks against this promotion, and nothing was changed.\n")?;
+            printer.text(
+                "Dry run: nothing speaks against this promotion, and nothing was changed.\n",
+            )?;
         }
         return Ok(Exit::Done);
     }
     let promoted = if planned {
-        let servers: Vec<_> = failover.previews().flat_map(|receipt| receipt.servers.clone()).collect();
-        let is_cluster = failover.previews().any(|receipt| !receipt.contents.cluster.is_empty());
-        let who = if is_cluster { "auth servers" } else { "applications" };
+        let servers: Vec<_> = failover
+            .previews()
+            .flat_map(|receipt| receipt.servers.clone())
+            .collect();
+        let is_cluster = failover
+            .previews()
+            .any(|receipt| !receipt.contents.cluster.is_empty());
+        let who = if is_cluster {
+            "auth servers"
+        } else {
+            "applications"
+        };
         failover
-            .promote_planned(given, &|is_written| Box::pin(ask_to_stop(who, &servers, is_written, printer)), print)
+            .promote_planned(
+                given,
+                &|is_written| Box::pin(ask_to_stop(who, &servers, is_written, printer)),
+                print,
+            )
             .await?
     } else {
         choose_state(replicator, options, &mut failover, &mut given, print).await?;
@@ -85,23 +121,45 @@ pub(super) async fn promote(
 }
 
 /// Asks the operator, or a script, to stop the auth `servers`. Replication goes on meanwhile.
-async fn ask_to_stop(who: &str, servers: &[String], is_written: bool, printer: Printer) -> Result<()> {
-    let news = if is_written { "The source is STILL WRITTEN." } else { "Both sides are compared." };
-    let text = line(format!("{news} Now stop the {who} of the source for good, and then answer yes."))
-        + &servers.iter().map(|server| line(format!("  {server}"))).collect::<String>()
-        + &line("This process replicates meanwhile. If it ends without a promotion, start `driftless run` again.");
-    printer.event("stop_servers", &json!({ "servers": servers, "still_written": is_written }), &text)?;
+async fn ask_to_stop(
+    who: &str,
+    servers: &[String],
+    is_written: bool,
+    printer: Printer,
+) -> Result<()> {
+    let news = if is_written {
+        "The source is STILL WRITTEN."
+    } else {
+        "Both sides are compared."
+    };
+    let text = line(format!(
+        "{news} Now stop the {who} of the source for good, and then answer yes."
+    )) + &servers
+        .iter()
+        .map(|server| line(format!("  {server}")))
+        .collect::<String>()
+        + &line(
+            "This process replicates meanwhile. If it ends without a promotion, start `driftless run` again.",
+        );
+    printer.event(
+        "stop_servers",
+        &json!({ "servers": servers, "still_written": is_written }),
+        &text,
+    )?;
     let (sender, answer) = tokio::sync::oneshot::channel();
     // The runtime would wait for a blocking task, even after an error.
     std::thread::spawn(move || {
         let question = "Are they stopped? Answer yes, or no to give up:";
         let (words, is_script) = (["y", "yes", "n", "no"], !std::io::stdin().is_terminal());
-        let is_clear = |answer: &String| is_script || answer.is_empty() || words.contains(&answer.trim());
+        let is_clear =
+            |answer: &String| is_script || answer.is_empty() || words.contains(&answer.trim());
         sender.send(std::iter::repeat_with(|| ask(question).unwrap_or_default()).find(is_clear))
     });
     match answer.await {
         Ok(Some(answer)) if ["y", "yes"].contains(&answer.trim()) => Ok(()),
-        _ => Err(Error::config("nothing was promoted, because the answer on stdin was not yes")),
+        _ => Err(Error::config(
+            "nothing was promoted, because the answer on stdin was not yes",
+        )),
     }
 }
 
@@ -111,7 +169,10 @@ fn ask(question: &str) -> std::io::Result<String> {
     if input.is_terminal() {
         write!(std::io::stderr(), "{question} ")?;
     }
-    input.lock().read_line(&mut answer).map(|_| answer.to_lowercase())
+    input
+        .lock()
+        .read_line(&mut answer)
+        .map(|_| answer.to_lowercase())
 }
 
 /// At a terminal, asks what becomes of held changes, and shows an earlier state. Elsewhere, prints what is held.
@@ -122,12 +183,24 @@ async fn choose_state(
     given: &mut Permissions,
     print: impl Fn(&Receipt) -> Result<()>,
 ) -> Result<()> {
-    let undecided = failover.previews().find(|receipt| receipt.awaits_choice() && !given.accept_held).cloned();
-    if let Some(preview @ Receipt { held: Some(Held { hold, .. }), .. }) = &undecided {
+    let undecided = failover
+        .previews()
+        .find(|receipt| receipt.awaits_choice() && !given.accept_held)
+        .cloned();
+    if let Some(
+        preview @ Receipt {
+            held: Some(Held { hold, .. }),
+            ..
+        },
+    ) = &undecided
+    {
         let (shown, back) = (receipt::text(preview), hold.way_back());
         if !std::io::stdin().is_terminal() {
             print(preview)?;
-        } else if ask_yes_no(&back, &format!("{shown}\nUse the state before the damage ({back})?"))? {
+        } else if ask_yes_no(
+            &back,
+            &format!("{shown}\nUse the state before the damage ({back})?"),
+        )? {
             given.source_lost = true;
             *failover = replicator
                 .prepare_failover(FailoverOptions {
@@ -138,17 +211,32 @@ async fn choose_state(
                 })
                 .await?;
         } else {
-            given.accept_held = ask_yes_no("--accept-held", "Apply all held changes, and promote that state?")?;
+            given.accept_held = ask_yes_no(
+                "--accept-held",
+                "Apply all held changes, and promote that state?",
+            )?;
         }
     }
     // The operator has not seen this state yet, and cannot choose another one afterwards.
-    if given.source_lost && !options.source_lost && std::io::stdin().is_terminal() && failover.admit(*given).is_ok() {
-        let shown: String =
-            failover.previews().filter(|one| !one.promoted && one.objects.is_none()).map(receipt::text).collect();
+    if given.source_lost
+        && !options.source_lost
+        && std::io::stdin().is_terminal()
+        && failover.admit(*given).is_ok()
+    {
+        let shown: String = failover
+            .previews()
+            .filter(|one| !one.promoted && one.objects.is_none())
+            .map(receipt::text)
+            .collect();
         if !shown.is_empty()
-            && !ask_yes_no("--source-lost", &format!("{shown}\nPromote this state, without the source?"))?
+            && !ask_yes_no(
+                "--source-lost",
+                &format!("{shown}\nPromote this state, without the source?"),
+            )?
         {
-            return Err(Error::config("nothing was promoted, because the answer was no"));
+            return Err(Error::config(
+                "nothing was promoted, because the answer was no",
+            ));
         }
     }
     Ok(())
@@ -157,23 +245,41 @@ async fn choose_state(
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Asks nothing that an
 /// option has answered, and nothing at all if no answer would help.
 fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
-    let open = || failover.previews().filter(|receipt| !receipt.promoted && receipt.objects.is_none());
+    let open = || {
+        failover
+            .previews()
+            .filter(|receipt| !receipt.promoted && receipt.objects.is_none())
+    };
     let is_written = open().any(|receipt| receipt.source == Source::Written);
     if given.source_lost
         || is_written
-        || failover.admit(Permissions { source_lost: true, servers_stopped: true, ..given }).is_err()
+        || failover
+            .admit(Permissions {
+                source_lost: true,
+                servers_stopped: true,
+                ..given
+            })
+            .is_err()
     {
         return Ok(given);
     }
-    let lost: String = open().filter(|receipt| !receipt.source_used).map(receipt::text).collect();
+    let lost: String = open()
+        .filter(|receipt| !receipt.source_used)
+        .map(receipt::text)
+        .collect();
     let question = format!(
         "{lost}\nPromote the replica without the source? Changes that only the source has will never be merged."
     );
     given.source_lost = !lost.is_empty() && ask_yes_no("--source-lost", &question)?;
-    let used: String =
-        open().filter(|receipt| receipt.source_used && !receipt.servers.is_empty()).map(receipt::text).collect();
-    let question = format!("{used}\nThese auth servers may still write to the source. Have you stopped them for good?");
-    given.servers_stopped = given.servers_stopped || (!used.is_empty() && ask_yes_no("--servers-stopped", &question)?);
+    let used: String = open()
+        .filter(|receipt| receipt.source_used && !receipt.servers.is_empty())
+        .map(receipt::text)
+        .collect();
+    let question = format!(
+        "{used}\nThese auth servers may still write to the source. Have you stopped them for good?"
+    );
+    given.servers_stopped =
+        given.servers_stopped || (!used.is_empty() && ask_yes_no("--servers-stopped", &question)?);
     Ok(given)
 }
 
@@ -182,10 +288,16 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
     for (name, held) in &all {
         let text = match held {
             Some(held) => {
-                line(format!("{name}: accepted; `driftless run` applies the changes"))
-                    + &receipt::held_lines(held).iter().map(line).collect::<String>()
+                line(format!(
+                    "{name}: accepted; `driftless run` applies the changes"
+                )) + &receipt::held_lines(held)
+                    .iter()
+                    .map(line)
+                    .collect::<String>()
             }
-            None => line(format!("{name}: accepted all changes so far; `driftless run` records that in the backup")),
+            None => line(format!(
+                "{name}: accepted all changes so far; `driftless run` records that in the backup"
+            )),
         };
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
     }
@@ -195,7 +307,11 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
     Ok(Exit::Done)
 }
 
-pub(super) async fn failback(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
+pub(super) async fn failback(
+    replicator: &Replicator,
+    print_iam: bool,
+    printer: Printer,
+) -> Result<Exit> {
     if print_iam {
         let config = replicator.config();
         let all = direction::all_reversed(config);
@@ -205,7 +321,8 @@ pub(super) async fn failback(replicator: &Replicator, print_iam: bool, printer: 
         return Ok(Exit::Done);
     }
     let all = replicator.failback().await?;
-    all.iter().try_for_each(|one| printer.event("failback", one, &receipt::failed_back(one)))?;
+    all.iter()
+        .try_for_each(|one| printer.event("failback", one, &receipt::failed_back(one)))?;
     if !printer.json {
         printer.text(receipt::after_failback(all.iter().any(|one| one.reversed)))?;
     }
@@ -219,7 +336,10 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
         return Ok(false);
     }
     let answer = ask(&format!("{question} [y/N]")).map_err(|error| {
-        Error::config(format!("cannot read your answer at the terminal; add `{option}` instead")).because(error)
+        Error::config(format!(
+            "cannot read your answer at the terminal; add `{option}` instead"
+        ))
+        .because(error)
     })?;
     Ok(["y", "yes"].contains(&answer.trim()))
 }
@@ -228,10 +348,17 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
 pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) -> Result<Exit> {
     let config = &direction::apply(config, &direction::read(config, false).await)?;
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
-    let program = Program { teleport: &options.teleport, license: options.license.as_deref() };
+    let program = Program {
+        teleport: &options.teleport,
+        license: options.license.as_deref(),
+    };
     let mut exit = Exit::Done;
     // Skip audit pipelines, unless there is no other: an auth server needs no old audit events to start.
-    for slices in config.replicas().into_iter().filter(|slices| !slices[0].is_audit() || config.replicas().len() == 1) {
+    for slices in config
+        .replicas()
+        .into_iter()
+        .filter(|slices| !slices[0].is_audit() || config.replicas().len() == 1)
+    {
         let rehearsal = tokio::select! {
             done = Box::pin(drill::drill(config, slices, program, stopped.clone())) => done?,
             _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
@@ -247,7 +374,15 @@ pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) ->
 /// Formats the result of a drill.
 #[cfg(feature = "sqlite")]
 fn drill_text(rehearsal: &Rehearsal) -> String {
-    let Rehearsal { pipeline, passed, problems, warnings, contents, start_seconds, seconds } = rehearsal;
+    let Rehearsal {
+        pipeline,
+        passed,
+        problems,
+        warnings,
+        contents,
+        start_seconds,
+        seconds,
+    } = rehearsal;
     let mut lines = vec![match passed {
         true => format!(
             "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, and started \
@@ -255,10 +390,21 @@ fn drill_text(rehearsal: &Rehearsal) -> String {
         ),
         false => format!("{pipeline}: FAILED after {seconds:.0} s."),
     }];
-    lines.extend(problems.iter().map(|problem| format!("  PROBLEM         {problem}")));
-    lines.extend((*start_seconds > 0.0).then(|| format!("  auth server     ready after {start_seconds:.0} s")));
+    lines.extend(
+        problems
+            .iter()
+            .map(|problem| format!("  PROBLEM         {problem}")),
+    );
+    lines.extend(
+        (*start_seconds > 0.0)
+            .then(|| format!("  auth server     ready after {start_seconds:.0} s")),
+    );
     lines.extend(receipt::contents_lines(contents));
-    lines.extend(warnings.iter().map(|warning| format!("  WARNING         {warning}")));
+    lines.extend(
+        warnings
+            .iter()
+            .map(|warning| format!("  WARNING         {warning}")),
+    );
     lines.push("The drill has removed everything that it created.".to_owned());
     lines.iter().map(line).collect()
 }
@@ -285,11 +431,17 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
             }
         }
         let Some(name) = closed else {
-            printer.event("gate", &json!({ "open": true }), "open: an auth server may start here\n")?;
+            printer.event(
+                "gate",
+                &json!({ "open": true }),
+                "open: an auth server may start here\n",
+            )?;
             return Ok(Exit::Done);
         };
         if !options.wait {
-            let what = format!("closed: {name} is still a replica; `driftless promote` makes it the live backend\n");
+            let what = format!(
+                "closed: {name} is still a replica; `driftless promote` makes it the live backend\n"
+            );
             printer.event("gate", &json!({ "open": false, "pipeline": name }), &what)?;
             return Ok(Exit::Failed);
         }
@@ -304,7 +456,10 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
 pub(super) async fn refuse_replicas(config: &Config) -> Result<Exit> {
     for pipeline in &config.pipelines {
         // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
-        if promote::promotion::read(&Route::open(config, pipeline)?).await?.is_none() {
+        if promote::promotion::read(&Route::open(config, pipeline)?)
+            .await?
+            .is_none()
+        {
             return Err(Error::config(format!(
                 "cannot reverse {}: the destination is still a replica; make it the live backend first, with \
                  `driftless promote`",
@@ -317,7 +472,12 @@ pub(super) async fn refuse_replicas(config: &Config) -> Result<Exit> {
 
 /// Writes `text` to the new file `output`, or else prints it. The file, or the one that stdout is redirected to, gets
 /// the owner and the mode of `original`, because it has the same passwords.
-pub(super) fn write_like(original: &Path, output: Option<&Path>, text: &str, printer: Printer) -> Result<()> {
+pub(super) fn write_like(
+    original: &Path,
+    output: Option<&Path>,
+    text: &str,
+    printer: Printer,
+) -> Result<()> {
     if let Some(output) = output {
         return ops::init::save(output, text).map(|file| protect_like(original, &file));
     }
@@ -328,21 +488,25 @@ pub(super) fn write_like(original: &Path, output: Option<&Path>, text: &str, pri
 }
 
 fn protect_like(original: &Path, output: &File) {
-    let Ok(original) = original.metadata() else { return };
+    let Ok(original) = original.metadata() else {
+        return;
+    };
     if output.metadata().is_ok_and(|output| output.is_file()) && original.is_file() {
         // Only root may change a file's owner. If that fails, the group may differ too, so give it no access.
         let has_owner = fchown(output, Some(original.uid()), Some(original.gid())).is_ok();
-        drop(
-            output.set_permissions(std::fs::Permissions::from_mode(
-                original.mode() & if has_owner { 0o666 } else { 0o606 },
-            )),
-        );
+        drop(output.set_permissions(std::fs::Permissions::from_mode(
+            original.mode() & if has_owner { 0o666 } else { 0o606 },
+        )));
     }
 }
 
 pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
     for (name, what) in ops::forget::forget(&direction::both(config).await?).await? {
-        printer.event("forgotten", &json!({ "name": name, "what": what }), &line(format!("{name}: {what}")))?;
+        printer.event(
+            "forgotten",
+            &json!({ "name": name, "what": what }),
+            &line(format!("{name}: {what}")),
+        )?;
     }
     Ok(Exit::Done)
 }

@@ -39,8 +39,7 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 /// LIMIT: for how long after a request for the page the server follows the journals. That reads every change again.
 const AUDIENCE: Duration = Duration::from_secs(120);
 /// The page may load nothing but itself.
-const POLICY: &str =
-    "default-src 'none'; connect-src 'self'; img-src data:; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
+const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src data:; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
 /// The data that the server shows.
 pub(crate) struct Dashboard {
@@ -67,8 +66,21 @@ impl Dashboard {
         metrics: PrometheusHandle,
     ) -> Self {
         let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
-        let overviews = Mutex::new(config.sources().map(|one| Overview::read(config, one)).collect());
-        Self { pipelines, sides, metrics, histories, config: config.clone(), overviews, viewed: Mutex::default() }
+        let overviews = Mutex::new(
+            config
+                .sources()
+                .map(|one| Overview::read(config, one))
+                .collect(),
+        );
+        Self {
+            pipelines,
+            sides,
+            metrics,
+            histories,
+            config: config.clone(),
+            overviews,
+            viewed: Mutex::default(),
+        }
     }
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
@@ -87,8 +99,16 @@ impl Dashboard {
         let parts = self.pipelines.iter().zip(&self.sides).zip(histories.iter());
         let shown = parts.map(|(((shared, budget), sides), history)| {
             let status = shared.get();
-            let overview = overviews.iter().find(|one| one.pipeline.name == status.name);
-            PipelineInfo { budget: *budget, overview, status, sides, history }
+            let overview = overviews
+                .iter()
+                .find(|one| one.pipeline.name == status.name);
+            PipelineInfo {
+                budget: *budget,
+                overview,
+                status,
+                sides,
+                history,
+            }
         });
         page(&shown.collect::<Vec<_>>(), wall_clock())
     }
@@ -97,7 +117,9 @@ impl Dashboard {
     async fn record_history(&self) {
         loop {
             let now = wall_clock();
-            for ((shared, _), history) in self.pipelines.iter().zip(self.histories.lock().iter_mut()) {
+            for ((shared, _), history) in
+                self.pipelines.iter().zip(self.histories.lock().iter_mut())
+            {
                 history.note(shared.get(), now);
             }
             tokio::time::sleep(HISTORY_INTERVAL).await;
@@ -106,16 +128,27 @@ impl Dashboard {
 
     /// Keeps the overviews current, on a thread where a slow disk delays no request.
     async fn read_overviews(self: &Arc<Self>) -> Result<()> {
-        let mut journals: Vec<Option<RecentChanges>> = self.config.sources().map(|_| None).collect();
+        let mut journals: Vec<Option<RecentChanges>> =
+            self.config.sources().map(|_| None).collect();
         loop {
             let own = Arc::clone(self);
             journals = blocking("read the local state", move || {
-                let (config, is_viewed) = (&own.config, own.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE));
+                let (config, is_viewed) = (
+                    &own.config,
+                    own.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE),
+                );
                 let read = |(pipeline, known): (_, Option<RecentChanges>)| {
-                    let open = || known.or_else(|| RecentChanges::open(config, &pipeline, wall_clock()));
+                    let open =
+                        || known.or_else(|| RecentChanges::open(config, &pipeline, wall_clock()));
                     let mut journal = is_viewed.then(open).flatten();
                     let changes = journal.as_mut().and_then(|journal| journal.read().ok());
-                    (journal.filter(|_| changes.is_some()), Overview { changes, ..Overview::read(config, pipeline) })
+                    (
+                        journal.filter(|_| changes.is_some()),
+                        Overview {
+                            changes,
+                            ..Overview::read(config, pipeline)
+                        },
+                    )
                 };
                 let (journals, overviews) = config.sources().zip(journals).map(read).unzip();
                 *own.overviews.lock() = overviews;
@@ -130,7 +163,12 @@ impl Dashboard {
         for (shared, budget) in &self.pipelines {
             let status = shared.get();
             let is_ready = unready(&status, *budget).is_none();
-            telemetry::pipeline(&status.name, &State::from(&status).to_string(), status.lag_changes, is_ready);
+            telemetry::pipeline(
+                &status.name,
+                &State::from(&status).to_string(),
+                status.lag_changes,
+                is_ready,
+            );
         }
         self.metrics.render()
     }
@@ -153,12 +191,19 @@ impl Server {
             let (fault, why) = match error.kind() {
                 ErrorKind::AddrInUse => (
                     Fault::Transient,
-                    "the port is in use, perhaps by another driftless; set `listen` to a free one".to_owned(),
+                    "the port is in use, perhaps by another driftless; set `listen` to a free one"
+                        .to_owned(),
                 ),
-                ErrorKind::AddrNotAvailable => {
-                    (Fault::Transient, "this machine does not have that address; change `listen`".to_owned())
+                ErrorKind::AddrNotAvailable => (
+                    Fault::Transient,
+                    "this machine does not have that address; change `listen`".to_owned(),
+                ),
+                _ => {
+                    return Error::config(format!(
+                        "cannot listen on {address}, which `listen` names"
+                    ))
+                    .because(error);
                 }
-                _ => return Error::config(format!("cannot listen on {address}, which `listen` names")).because(error),
             };
             Error::new(fault, format!("cannot listen on {address}: {why}"))
         })?;
@@ -176,7 +221,10 @@ impl Server {
             Err(taken) => taken,
         };
         let server = Self::bind(SocketAddr::new(address.ip(), 0)).await?;
-        let fallback = server.address().map(|address| address.to_string()).unwrap_or_default();
+        let fallback = server
+            .address()
+            .map(|address| address.to_string())
+            .unwrap_or_default();
         tracing::warn!(%taken, "metrics and status are served at {fallback} instead");
         Ok(server)
     }
@@ -189,7 +237,10 @@ impl Server {
     /// Answers requests until `stop` is cancelled, and then closes all open connections.
     pub(crate) async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
         let mut router = router(Arc::clone(&dashboard));
-        if self.address().is_some_and(|address| address.ip().is_loopback()) {
+        if self
+            .address()
+            .is_some_and(|address| address.ip().is_loopback())
+        {
             router = router.layer(middleware::map_request(refuse_other_hosts));
         }
         let serving = serve(|| self.listener.accept(), router, &stop);
@@ -210,22 +261,47 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
         }
     };
     let metrics = |data: Data| async move {
-        ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], data.metrics())
+        (
+            [(
+                header::CONTENT_TYPE,
+                "text/plain; version=0.0.4; charset=utf-8",
+            )],
+            data.metrics(),
+        )
     };
     let status = |data: Data| async move {
-        Json(Views { pipelines: data.pipelines.iter().map(|(shared, _)| View::from(&shared.get())).collect() })
+        Json(Views {
+            pipelines: data
+                .pipelines
+                .iter()
+                .map(|(shared, _)| View::from(&shared.get()))
+                .collect(),
+        })
     };
     let uncached = |mut response: Response| async {
-        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+            .headers_mut()
+            .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     };
     Router::new()
-        .route("/", get(|data: Data| async move { ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(data.page())) }))
+        .route(
+            "/",
+            get(|data: Data| async move {
+                (
+                    [(header::CONTENT_SECURITY_POLICY, POLICY)],
+                    Html(data.page()),
+                )
+            }),
+        )
         .route("/livez", get("ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
         .route("/status.json", get(status))
-        .fallback((StatusCode::NOT_FOUND, "not found; try /metrics, /livez, /readyz or /status.json\n"))
+        .fallback((
+            StatusCode::NOT_FOUND,
+            "not found; try /metrics, /livez, /readyz or /status.json\n",
+        ))
         .layer(middleware::map_response(uncached))
         .with_state(dashboard)
 }
@@ -233,14 +309,23 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
 /// Refuses a request for any name but `localhost`. Otherwise a web site could point its own name at the loopback
 /// address, and read these pages through the operator's browser (DNS rebinding).
 async fn refuse_other_hosts(request: Request) -> Result<Request, (StatusCode, &'static str)> {
-    let Some(host) = request.headers().get(header::HOST) else { return Ok(request) };
+    let Some(host) = request.headers().get(header::HOST) else {
+        return Ok(request);
+    };
     let is_local = |host: &str| {
-        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
+        host.eq_ignore_ascii_case("localhost")
+            || host
+                .trim_matches(['[', ']'])
+                .parse::<std::net::IpAddr>()
+                .is_ok()
     };
     if Authority::try_from(host.as_bytes()).is_ok_and(|named| is_local(named.host())) {
         return Ok(request);
     }
-    Err((StatusCode::MISDIRECTED_REQUEST, "this server listens on loopback; ask for localhost, or change `listen`\n"))
+    Err((
+        StatusCode::MISDIRECTED_REQUEST,
+        "this server listens on loopback; ask for localhost, or change `listen`\n",
+    ))
 }
 
 #[cfg(test)]
@@ -261,12 +346,21 @@ mod tests {
         });
         let metrics = telemetry::start_metrics().unwrap();
         let sides = vec![["sqlite /a".to_owned(), "sqlite /b".to_owned()]];
-        Arc::new(Dashboard::new(&Config::new([]), vec![(shared, Duration::from_secs(5))], sides, metrics))
+        Arc::new(Dashboard::new(
+            &Config::new([]),
+            vec![(shared, Duration::from_secs(5))],
+            sides,
+            metrics,
+        ))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
-        write!(stream, "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+        write!(
+            stream,
+            "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+        )
+        .unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         answer
@@ -277,7 +371,8 @@ mod tests {
         let address = server.address().unwrap();
         let stop = CancellationToken::new();
         let serving = tokio::spawn(server.serve(dashboard, stop.clone()));
-        let asking = tokio::task::spawn_blocking(move || requests.iter().map(|r| get(address, r)).collect());
+        let asking =
+            tokio::task::spawn_blocking(move || requests.iter().map(|r| get(address, r)).collect());
         let answers = asking.await.unwrap();
         stop.cancel();
         serving.await.unwrap();
@@ -286,27 +381,59 @@ mod tests {
 
     #[tokio::test]
     async fn each_endpoint_reports_a_consistent_pipeline() {
-        let requests =
-            &["GET /livez", "GET /readyz", "GET /status.json", "GET /metrics", "GET /x", "POST /metrics", "GET /"];
+        let requests = &[
+            "GET /livez",
+            "GET /readyz",
+            "GET /status.json",
+            "GET /metrics",
+            "GET /x",
+            "POST /metrics",
+            "GET /",
+        ];
         let answers = ask(dashboard(Phase::Following, true), requests).await;
-        for (answer, line) in answers.iter().zip(["200 OK", "200 OK", "200 OK", "200 OK", "404 Not", "405 Method"]) {
+        for (answer, line) in answers.iter().zip([
+            "200 OK",
+            "200 OK",
+            "200 OK",
+            "200 OK",
+            "404 Not",
+            "405 Method",
+        ]) {
             assert!(answer.starts_with(&format!("HTTP/1.1 {line}")), "{answer}");
         }
         let page = &answers[6];
-        assert!(page.contains("text/html") && page.contains("cluster-state") && page.contains("following"), "{page}");
+        assert!(
+            page.contains("text/html")
+                && page.contains("cluster-state")
+                && page.contains("following"),
+            "{page}"
+        );
         let json = answers[2].split("\r\n\r\n").nth(1).unwrap();
         let views: Views = serde_json::from_str(json).unwrap();
-        assert_eq!((views.pipelines[0].state, views.pipelines[0].epoch), (State::Following, 3));
+        assert_eq!(
+            (views.pipelines[0].state, views.pipelines[0].epoch),
+            (State::Following, 3)
+        );
         let metrics = &answers[3];
-        assert!(metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"following\"} 1"), "{metrics}");
-        assert!(metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"gap\"} 0"), "{metrics}");
+        assert!(
+            metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"following\"} 1"),
+            "{metrics}"
+        );
+        assert!(
+            metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"gap\"} 0"),
+            "{metrics}"
+        );
     }
 
     #[tokio::test]
     async fn readyz_returns_503_and_names_the_gap() {
         let answers = ask(dashboard(Phase::Gap, false), &["GET /readyz", "GET /livez"]).await;
         assert!(answers[0].starts_with("HTTP/1.1 503"), "{}", answers[0]);
-        assert!(answers[0].ends_with("\r\n\r\ncluster-state: resyncing after a gap\n"), "{}", answers[0]);
+        assert!(
+            answers[0].ends_with("\r\n\r\ncluster-state: resyncing after a gap\n"),
+            "{}",
+            answers[0]
+        );
         assert!(answers[1].starts_with("HTTP/1.1 200"));
     }
 

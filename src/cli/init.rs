@@ -20,11 +20,21 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
     let input = match (&options.teleport_config, &options.helm_values) {
         (Some(file), _) => (Input::TeleportConfig, file.as_path()),
         (None, Some(file)) => (Input::HelmValues, file.as_path()),
-        (None, None) => return Err(Error::bug("cannot run `init`: the command line names no cluster")),
+        (None, None) => {
+            return Err(Error::bug(
+                "cannot run `init`: the command line names no cluster",
+            ));
+        }
     };
-    let backup = options.backup_to.as_deref().map(|uri| (uri, Keyring::generate()));
+    let backup = options
+        .backup_to
+        .as_deref()
+        .map(|uri| (uri, Keyring::generate()));
     let request = Request {
-        backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest { uri, recipient: recipient.reveal() }),
+        backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest {
+            uri,
+            recipient: recipient.reveal(),
+        }),
         input,
         to: options.to.as_deref(),
         to_state: options.to_state.as_deref(),
@@ -33,15 +43,24 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         output: options.output.as_deref(),
         gate_image: options.gate_image.as_deref(),
     };
-    let written =
-        init::init(&request, || Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?))?;
+    let written = init::init(&request, || {
+        Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?)
+    })?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");
     }
     if let Some((uri, (identity, _))) = &backup {
-        hand_over(uri, identity.reveal(), &written.files, options.output.as_ref().map(|_| printer))?;
+        hand_over(
+            uri,
+            identity.reveal(),
+            &written.files,
+            options.output.as_ref().map(|_| printer),
+        )?;
     }
-    let file = options.output.as_ref().map(|file| file.display().to_string());
+    let file = options
+        .output
+        .as_ref()
+        .map(|file| file.display().to_string());
     match &file {
         None => printer.text(&written.text)?,
         Some(file) => printer.event(
@@ -57,17 +76,31 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         ))?;
     }
     if !printer.json {
-        let (next, file) =
-            file.as_deref().map_or(("Save this as clone.yaml. Then", "clone.yaml"), |file| ("Next", file));
+        let (next, file) = file
+            .as_deref()
+            .map_or(("Save this as clone.yaml. Then", "clone.yaml"), |file| {
+                ("Next", file)
+            });
         // If stderr is closed, the configuration is complete anyway.
-        drop(writeln!(std::io::stderr(), "{next}:\n  driftless check -c {file}\n  driftless run -c {file}"));
+        drop(writeln!(
+            std::io::stderr(),
+            "{next}:\n  driftless check -c {file}\n  driftless run -c {file}"
+        ));
     }
     Ok(())
 }
 
 /// Shows the identity of a new backup, and how to protect its bucket. Without `printer`, stdout is for the file.
-fn hand_over(uri: &str, identity: &str, files: &[std::path::PathBuf], printer: Option<Printer>) -> Result<()> {
-    let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
+fn hand_over(
+    uri: &str,
+    identity: &str,
+    files: &[std::path::PathBuf],
+    printer: Option<Printer>,
+) -> Result<()> {
+    let files: Vec<_> = files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect();
     let mut text = format!(
         "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
          file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
@@ -77,8 +110,9 @@ fn hand_over(uri: &str, identity: &str, files: &[std::path::PathBuf], printer: O
     text.extend(files.iter().map(|file| format!("  {file}\n")));
     let protection = init::protection(uri);
     if let Some((policy, [first, second])) = &protection {
-        text +=
-            &format!("Create the bucket, and lock it, so that nobody can delete an object for 30 days:\n  {first}\n");
+        text += &format!(
+            "Create the bucket, and lock it, so that nobody can delete an object for 30 days:\n  {first}\n"
+        );
         text += &format!("  {second}\nAllow driftless only this:\n  {policy}\n");
     }
     let (policy, lock) = protection.unzip();

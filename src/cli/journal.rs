@@ -41,7 +41,10 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 }
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
-    journal::journals(&super::require_rows(load_as_named(target)?)?, !target.pipelines.is_empty())
+    journal::journals(
+        &super::require_rows(load_as_named(target)?)?,
+        !target.pipelines.is_empty(),
+    )
 }
 
 /// Returns the totals of all segments: frames, bytes, unpacked bytes, earliest time and latest time.
@@ -78,7 +81,10 @@ fn listing_value(listing: &Listing) -> Value {
             "begun": commit_time(s.began_at), "ended": commit_time(s.ended_at),
         })
     };
-    let snapshots = listing.snapshots.as_ref().map(|all| all.iter().map(snapshot).collect::<Vec<_>>());
+    let snapshots = listing
+        .snapshots
+        .as_ref()
+        .map(|all| all.iter().map(snapshot).collect::<Vec<_>>());
     json!({
         "name": listing.name, "pipelines": listing.pipelines, "folder": listing.folder,
         "lineage": listing.segments.last().map(|s| &s.lineage),
@@ -92,7 +98,12 @@ fn listing_value(listing: &Listing) -> Value {
 fn listing_text(listing: &Listing) -> String {
     let shown = |at: Option<Timestamp>| at.map_or_else(|| "unknown".into(), |at| at.to_string());
     let (frames, bytes, unpacked, earliest, latest) = totals(listing);
-    let Listing { name, folder, pipelines, .. } = listing;
+    let Listing {
+        name,
+        folder,
+        pipelines,
+        ..
+    } = listing;
     let mut out = match pipelines.is_empty() {
         true => format!("{name}: {}\n", journal::advice(folder)),
         false => format!("{name}: {folder}, followed by {}\n", pipelines.join(", ")),
@@ -100,16 +111,45 @@ fn listing_text(listing: &Listing) -> String {
     let rows = listing.segments.iter().map(|s| {
         let encrypted = if s.key.is_some() { "yes" } else { "no" }.to_owned();
         let frames = number(s.last + 1 - s.first);
-        [s.name.clone(), s.first.to_string(), frames, size(s.bytes), encrypted, shown(s.earliest), shown(s.latest)]
+        [
+            s.name.clone(),
+            s.first.to_string(),
+            frames,
+            size(s.bytes),
+            encrypted,
+            shown(s.earliest),
+            shown(s.latest),
+        ]
     });
-    let head = ["SEGMENT", "FIRST FRAME", "FRAMES", "SIZE", "ENCRYPTED", "EARLIEST", "LATEST"];
+    let head = [
+        "SEGMENT",
+        "FIRST FRAME",
+        "FRAMES",
+        "SIZE",
+        "ENCRYPTED",
+        "EARLIEST",
+        "LATEST",
+    ];
     out.push_str(&columns(head, rows));
-    for (name, damage) in listing.segments.iter().filter_map(|s| Some((&s.name, s.damage.as_ref()?))) {
+    for (name, damage) in listing
+        .segments
+        .iter()
+        .filter_map(|s| Some((&s.name, s.damage.as_ref()?)))
+    {
         out.push_str(&line(format!("{name}: DAMAGED: {damage}")));
     }
     let rows = listing.readers.iter().map(|(reader, bytes)| {
-        let name = if reader.outrun { format!("{} (outrun)", reader.name) } else { reader.name.clone() };
-        [name, reader.sequence.to_string(), size(*bytes), shown(commit_time(reader.moved))]
+        let name = if reader.outrun {
+            format!("{} (outrun)", reader.name)
+        } else {
+            reader.name.clone()
+        };
+        [
+            name,
+            reader.sequence.to_string(),
+            size(*bytes),
+            shown(commit_time(reader.moved)),
+        ]
     });
     out.push_str(&match listing.readers.is_empty() {
         true => "no reader is registered\n".to_owned(),
@@ -126,23 +166,56 @@ fn listing_text(listing: &Listing) -> String {
         Ok(all) => {
             let rows = all.iter().map(|s| {
                 let (first, last) = (s.began.to_string(), s.ended.to_string());
-                [s.id.to_string(), first, last, shown(commit_time(s.began_at)), shown(commit_time(s.ended_at))]
+                [
+                    s.id.to_string(),
+                    first,
+                    last,
+                    shown(commit_time(s.began_at)),
+                    shown(commit_time(s.ended_at)),
+                ]
             });
-            out.push_str(&columns(["SNAPSHOT", "FIRST FRAME", "LAST FRAME", "BEGUN", "ENDED"], rows));
+            out.push_str(&columns(
+                ["SNAPSHOT", "FIRST FRAME", "LAST FRAME", "BEGUN", "ENDED"],
+                rows,
+            ));
         }
         Err(error) => out.push_str(&line(format!("cannot read the snapshots: {error}"))),
     }
     let (frames, count) = (number(frames), number(listing.segments.len() as u64));
     let (bytes, unpacked, from, to) = (size(bytes), size(unpacked), shown(earliest), shown(latest));
-    out + &format!("{count} segments, {frames} frames, {bytes}, unpacked {unpacked}, from {from} to {to}\n")
+    out + &format!(
+        "{count} segments, {frames} frames, {bytes}, unpacked {unpacked}, from {from} to {to}\n"
+    )
 }
 
 fn checked_text(checked: &Checked) -> String {
-    let Checked { name, sound, segments, frames, changes, items, damage, torn, seconds } = checked;
-    let out: String = damage.iter().map(|what| line(format!("  {what}"))).collect();
+    let Checked {
+        name,
+        sound,
+        segments,
+        frames,
+        changes,
+        items,
+        damage,
+        torn,
+        seconds,
+    } = checked;
+    let out: String = damage
+        .iter()
+        .map(|what| line(format!("  {what}")))
+        .collect();
     let verdict = if *sound { "sound" } else { "DAMAGED" };
-    let torn = if *torn { "; the last write was interrupted or is still running, which is harmless" } else { "" };
-    let (segments, frames, changes, items) = (number(*segments), number(*frames), number(*changes), number(*items));
+    let torn = if *torn {
+        "; the last write was interrupted or is still running, which is harmless"
+    } else {
+        ""
+    };
+    let (segments, frames, changes, items) = (
+        number(*segments),
+        number(*frames),
+        number(*changes),
+        number(*items),
+    );
     out + &format!(
         "{name}: {verdict}: {segments} segments, {frames} frames, {changes} changes, {items} items of snapshots \
          in {seconds:.1} s{torn}\n"

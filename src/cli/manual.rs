@@ -18,6 +18,7 @@ pub(crate) fn completions(shell: Shell, printer: Printer) -> Result<()> {
 
 /// Writes one man page for driftless and one for each command into the folder `dir`, which must exist.
 pub(crate) fn pages(dir: &Path) -> Result<()> {
-    clap_mangen::generate_to(Cli::command(), dir)
-        .map_err(|error| Error::config(format!("cannot write man pages into {}", dir.display())).because(error))
+    clap_mangen::generate_to(Cli::command(), dir).map_err(|error| {
+        Error::config(format!("cannot write man pages into {}", dir.display())).because(error)
+    })
 }

@@ -56,28 +56,52 @@ const SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
 pub fn main() -> Exit {
-    let Cli { command, output, .. } = match Cli::read() {
+    let Cli {
+        command, output, ..
+    } = match Cli::read() {
         Ok(cli) => cli,
         // clap also returns the texts of `--help` and `--version` as errors, but prints them to stdout.
         Err(error) => {
             drop(error.print());
-            return if error.use_stderr() { Exit::Usage } else { Exit::Done };
+            return if error.use_stderr() {
+                Exit::Usage
+            } else {
+                Exit::Done
+            };
         }
     };
     exit::install_panic_hook(output.json);
     start_logs(output);
     keep_memory_private();
     let started_as = geteuid();
-    let done = run(&command, Printer { json: output.json, verbose: output.verbose > 0 });
+    let done = run(
+        &command,
+        Printer {
+            json: output.json,
+            verbose: output.verbose > 0,
+        },
+    );
     if geteuid() != started_as && !matches!(done, Ok(Exit::Done)) {
-        tracing::info!("this command ran as {}, who owns `state_dir` or its folder", user::name(geteuid().as_raw()));
+        tracing::info!(
+            "this command ran as {}, who owns `state_dir` or its folder",
+            user::name(geteuid().as_raw())
+        );
     }
     done.unwrap_or_else(|error| exit::report(&error, output.json))
 }
 
 fn start_logs(output: Output) {
-    let format = if output.log_format == LogFormat::Json { Format::Json } else { Format::Text };
-    telemetry::start_logs(output.verbose, format, std::io::stderr().is_terminal(), || progress::Stderr);
+    let format = if output.log_format == LogFormat::Json {
+        Format::Json
+    } else {
+        Format::Text
+    };
+    telemetry::start_logs(
+        output.verbose,
+        format,
+        std::io::stderr().is_terminal(),
+        || progress::Stderr,
+    );
 }
 
 /// Hides this process's memory, which holds secrets, from core dumps, and from other processes of the same user.
@@ -90,8 +114,12 @@ fn keep_memory_private() {
 
 /// Starts the runtime and its threads, and runs a command.
 fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("driftless").build();
-    let runtime = runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("driftless")
+        .build();
+    let runtime =
+        runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
     runtime.spawn(waits::log_long_waits());
     let done = runtime.block_on(command);
     runtime.shutdown_timeout(SHUTDOWN);
@@ -100,83 +128,155 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
 
 /// Runs a command. [`load`] may change the user, so it must come before [`block_on`].
 fn run(command: &Command, printer: Printer) -> Result<Exit> {
-    let to_write =
-        |options: &Follow| load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover);
+    let to_write = |options: &Follow| {
+        load_to_write(
+            &options.target,
+            options.overwrite,
+            options.replace_copy,
+            options.takeover,
+        )
+    };
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(status) => block_on(watch(&as_the_service(&status.target)?, status.watch, printer)),
-        Command::Check(options) => block_on(check(&as_the_service(&options.target)?, options.print_iam, printer)),
+        Command::Status(status) => block_on(watch(
+            &as_the_service(&status.target)?,
+            status.watch,
+            printer,
+        )),
+        Command::Check(options) => block_on(check(
+            &as_the_service(&options.target)?,
+            options.print_iam,
+            printer,
+        )),
         Command::Promote(options) => {
-            let (keys, mut config) = (archive::identity(options.identity.as_deref())?, load(&options.target)?);
-            config.standby.operator_role = options.operator_role.clone().or(config.standby.operator_role);
-            block_on(Box::pin(failover::promote(&Replicator::new(config)?, options, keys, printer)))
+            let (keys, mut config) = (
+                archive::identity(options.identity.as_deref())?,
+                load(&options.target)?,
+            );
+            config.standby.operator_role = options
+                .operator_role
+                .clone()
+                .or(config.standby.operator_role);
+            block_on(Box::pin(failover::promote(
+                &Replicator::new(config)?,
+                options,
+                keys,
+                printer,
+            )))
         }
-        Command::Resume(options) => {
-            block_on(failover::resume(&replacing(&options.target, options.replace_copy)?, printer))
-        }
-        Command::Failback(options) => {
-            block_on(failover::failback(&replacing(&options.target, options.replace_copy)?, options.print_iam, printer))
-        }
+        Command::Resume(options) => block_on(failover::resume(
+            &replacing(&options.target, options.replace_copy)?,
+            printer,
+        )),
+        Command::Failback(options) => block_on(failover::failback(
+            &replacing(&options.target, options.replace_copy)?,
+            options.print_iam,
+            printer,
+        )),
         #[cfg(feature = "sqlite")]
-        Command::Drill(options) => {
-            block_on(failover::drill(&require_rows(load(&options.target)?.without_captures()?)?, options, printer))
-        }
+        Command::Drill(options) => block_on(failover::drill(
+            &require_rows(load(&options.target)?.without_captures()?)?,
+            options,
+            printer,
+        )),
         #[cfg(not(feature = "sqlite"))]
-        Command::Drill(_) => Err(Error::config("cannot run a drill: this build lacks the feature `sqlite`")),
-        Command::Gate(options) => {
-            block_on(failover::gate(&require_rows(load(&options.target)?.without_captures()?)?, options, printer))
-        }
+        Command::Drill(_) => Err(Error::config(
+            "cannot run a drill: this build lacks the feature `sqlite`",
+        )),
+        Command::Gate(options) => block_on(failover::gate(
+            &require_rows(load(&options.target)?.without_captures()?)?,
+            options,
+            printer,
+        )),
         Command::Reverse(options) => reverse(options, printer),
         Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
-        Command::DropSlot(target) => block_on(drop_slot(&require_rows(load_as_named(target)?)?, target, printer)),
+        Command::DropSlot(target) => block_on(drop_slot(
+            &require_rows(load_as_named(target)?)?,
+            target,
+            printer,
+        )),
         Command::Backup(options) => backup::run(options, printer),
-        Command::Run(options) => block_on(work::run(&Replicator::new(to_write(options)?)?, options, printer)),
-        Command::Clone(options) => block_on(work::clone(&Replicator::new(to_write(options)?)?, printer)),
-        Command::Replay(options) => {
-            block_on(Box::pin(past::replay(load_for_history(&options.archive, options.overwrite)?, options, printer)))
+        Command::Run(options) => block_on(work::run(
+            &Replicator::new(to_write(options)?)?,
+            options,
+            printer,
+        )),
+        Command::Clone(options) => {
+            block_on(work::clone(&Replicator::new(to_write(options)?)?, printer))
         }
-        Command::Restore(options) => {
-            block_on(Box::pin(past::restore(load_for_history(&options.archive, options.overwrite)?, options, printer)))
-        }
+        Command::Replay(options) => block_on(Box::pin(past::replay(
+            load_for_history(&options.archive, options.overwrite)?,
+            options,
+            printer,
+        ))),
+        Command::Restore(options) => block_on(Box::pin(past::restore(
+            load_for_history(&options.archive, options.overwrite)?,
+            options,
+            printer,
+        ))),
         Command::Verify(options) => {
-            let config = load_to_write(&options.target, options.overwrite, options.replace_copy, options.takeover)?;
+            let config = load_to_write(
+                &options.target,
+                options.overwrite,
+                options.replace_copy,
+                options.takeover,
+            )?;
             block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
         Command::History(options) => undo::history(options, printer),
         Command::Show(options) => undo::show(options, printer),
         Command::Journal(what) => journal::run(what, printer),
-        Command::Schema => printer.text(include_str!("../../packaging/clone.schema.json")).map(|()| Exit::Done),
+        Command::Schema => printer
+            .text(include_str!("../../packaging/clone.schema.json"))
+            .map(|()| Exit::Done),
         Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
         Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
         #[cfg(feature = "sqlite")]
         Command::Demo(options) => block_on(demo::run(options, printer)),
         #[cfg(not(feature = "sqlite"))]
-        Command::Demo(_) => Err(Error::config("cannot run the demo: this build lacks the feature `sqlite`")),
+        Command::Demo(_) => Err(Error::config(
+            "cannot run the demo: this build lacks the feature `sqlite`",
+        )),
     }
 }
 
 fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
-    let (all, text) = (read(target)?, ops::reverse::reverse(target.config.path(), &target.pipelines));
+    let (all, text) = (
+        read(target)?,
+        ops::reverse::reverse(target.config.path(), &target.pipelines),
+    );
     // Only that thread changes its user: only root may be able to write beside the configuration.
     let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
-    std::thread::scope(|scope| scope.spawn(check).join()).map_err(|_| Error::bug("cannot ask the destinations"))??;
-    failover::write_like(target.config.path(), output.as_deref(), &text?, printer).map(|()| Exit::Done)
+    std::thread::scope(|scope| scope.spawn(check).join())
+        .map_err(|_| Error::bug("cannot ask the destinations"))??;
+    failover::write_like(target.config.path(), output.as_deref(), &text?, printer)
+        .map(|()| Exit::Done)
 }
 
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
     let dropped = ops::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
-    dropped.iter().try_for_each(|dropped| printer.dropped(dropped))?;
-    Ok(if dropped.iter().any(|dropped| dropped.stays) { Exit::Failed } else { Exit::Done })
+    dropped
+        .iter()
+        .try_for_each(|dropped| printer.dropped(dropped))?;
+    Ok(if dropped.iter().any(|dropped| dropped.stays) {
+        Exit::Failed
+    } else {
+        Exit::Done
+    })
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
 async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
-        ops::check::policies(&[replicator.config()])?.iter().try_for_each(|policy| printer.policy(policy))?;
+        ops::check::policies(&[replicator.config()])?
+            .iter()
+            .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
     let findings = replicator.oriented().await?.check().await;
-    let wrong = findings.iter().any(|finding| finding.severity == Level::Error);
+    let wrong = findings
+        .iter()
+        .any(|finding| finding.severity == Level::Error);
     printer.findings(findings)?;
     Ok(if wrong { Exit::Failed } else { Exit::Done })
 }
@@ -189,8 +289,19 @@ async fn status(replicator: &Replicator) -> (Views, Result<()>) {
         Ok(view) => view.clone(),
         Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
     };
-    let pipelines = View::totals(&replicator.config().names().into_iter().zip(&results).map(row).collect::<Vec<_>>());
-    (Views { pipelines }, results.into_iter().try_for_each(|result| result.map(drop)))
+    let pipelines = View::totals(
+        &replicator
+            .config()
+            .names()
+            .into_iter()
+            .zip(&results)
+            .map(row)
+            .collect::<Vec<_>>(),
+    );
+    (
+        Views { pipelines },
+        results.into_iter().try_for_each(|result| result.map(drop)),
+    )
 }
 
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
@@ -221,16 +332,37 @@ async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result
 }
 
 /// Reads the configuration like [`load`], and adds what the command line allows.
-fn load_to_write(target: &Target, overwrite: Overwrite, replace_copy: bool, takeover: bool) -> Result<Config> {
-    let Overwrite { overwrite_live_cluster } = overwrite;
-    let permissions = Permissions { overwrite_live_cluster, replace_copy, takeover, ..Permissions::default() };
-    Ok(Config { permissions, ..load(target)? })
+fn load_to_write(
+    target: &Target,
+    overwrite: Overwrite,
+    replace_copy: bool,
+    takeover: bool,
+) -> Result<Config> {
+    let Overwrite {
+        overwrite_live_cluster,
+    } = overwrite;
+    let permissions = Permissions {
+        overwrite_live_cluster,
+        replace_copy,
+        takeover,
+        ..Permissions::default()
+    };
+    Ok(Config {
+        permissions,
+        ..load(target)?
+    })
 }
 
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
 fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
-    let permissions = Permissions { replace_copy, ..Permissions::default() };
-    Replicator::new(Config { permissions, ..require_rows(load(target)?)? })
+    let permissions = Permissions {
+        replace_copy,
+        ..Permissions::default()
+    };
+    Replicator::new(Config {
+        permissions,
+        ..require_rows(load(target)?)?
+    })
 }
 
 /// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.
@@ -299,7 +431,12 @@ fn read(target: &Target) -> Result<Config> {
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
 fn enter(mut config: Config, target: &Target) -> Result<Config> {
     // After a failback, `status` shows the name of the reversed pipeline.
-    let is_known = |name: &str| config.names().into_iter().any(|known| Slice::pipeline(known) == name);
+    let is_known = |name: &str| {
+        config
+            .names()
+            .into_iter()
+            .any(|known| Slice::pipeline(known) == name)
+    };
     let written = |name: &String| {
         Some(direction::back_name(name))
             .filter(|back| !is_known(name) && is_known(back))
@@ -308,9 +445,17 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
     let chosen: Vec<_> = target.pipelines.iter().map(written).collect();
     config.select(&chosen)?;
     // A pipeline may read the journal in the folder of another one.
-    let shared: Vec<_> = config.sources().flat_map(|one| one.shares.into_iter().chain([one.reader])).collect();
-    let names = config.names().into_iter().chain(shared.iter().map(String::as_str));
-    let folders: Vec<_> = names.map(|name| Local::new(&config.state_dir, name)).collect();
+    let shared: Vec<_> = config
+        .sources()
+        .flat_map(|one| one.shares.into_iter().chain([one.reader]))
+        .collect();
+    let names = config
+        .names()
+        .into_iter()
+        .chain(shared.iter().map(String::as_str));
+    let folders: Vec<_> = names
+        .map(|name| Local::new(&config.state_dir, name))
+        .collect();
     user::become_owner(&config.state_dir, &folders, target.config.path())?;
     user::warn_of_other_writers(target.config.path());
     // A change of the user resets this setting.

@@ -37,20 +37,36 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
         test_cluster: options.test_cluster,
     };
     let download = match archive.backup()? {
-        Some(backup) => {
-            Some(read::download(&backup, window(Some(&wanted.since), wanted.until.as_ref())?, false).await?)
-        }
+        Some(backup) => Some(
+            read::download(
+                &backup,
+                window(Some(&wanted.since), wanted.until.as_ref())?,
+                false,
+            )
+            .await?,
+        ),
         None => None,
     };
     if let Some(next) = download.as_ref().and_then(|download| download.continues) {
-        tracing::warn!("the replay ends early, at a gap in the backup; that goes on with a snapshot of {next}");
+        tracing::warn!(
+            "the replay ends early, at a gap in the backup; that goes on with a snapshot of {next}"
+        );
     }
-    let (config, logs) = aim(&archive, download, options.to.as_deref(), options.test_cluster)?;
-    let config =
-        if options.test_cluster { test_cluster::configure(config, options.pseudonyms.as_deref())? } else { config };
+    let (config, logs) = aim(
+        &archive,
+        download,
+        options.to.as_deref(),
+        options.test_cluster,
+    )?;
+    let config = if options.test_cluster {
+        test_cluster::configure(config, options.pseudonyms.as_deref())?
+    } else {
+        config
+    };
     if options.dry_run {
         for pipeline in &config.pipelines {
-            let (whole, planned) = dry_run(&config, pipeline, &logs[&pipeline.name], &wanted).await?;
+            let (whole, planned) =
+                dry_run(&config, pipeline, &logs[&pipeline.name], &wanted).await?;
             let mut value = to_json(&whole)?;
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
@@ -58,14 +74,32 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
         return Ok(Exit::Done);
     }
     let stop = signals::listen()?;
-    each(&config, &logs, "replay", printer, replayed, async |pipeline, log, status| {
-        Box::pin(replay::replay(&config, pipeline, log, &wanted, status, stop.clone())).await
-    })
+    each(
+        &config,
+        &logs,
+        "replay",
+        printer,
+        replayed,
+        async |pipeline, log, status| {
+            Box::pin(replay::replay(
+                &config,
+                pipeline,
+                log,
+                &wanted,
+                status,
+                stop.clone(),
+            ))
+            .await
+        },
+    )
     .await
 }
 
 pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
-    let (at, download) = match (options.at.as_deref().map(str::parse).transpose()?, archive.backup()?) {
+    let (at, download) = match (
+        options.at.as_deref().map(str::parse).transpose()?,
+        archive.backup()?,
+    ) {
         (at, None) => (at.unwrap_or(Bound::End), None),
         (Some(at), Some(backup)) => {
             let download = read::download(&backup, window(Some(&at), Some(&at))?, false).await?;
@@ -83,7 +117,8 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
                 printer.event("held", hold, &line(text))?;
             }
             (
-                hold.and_then(|hold| hold.before).map_or(Bound::End, |at| Bound::Time(at.as_microsecond())),
+                hold.and_then(|hold| hold.before)
+                    .map_or(Bound::End, |at| Bound::Time(at.as_microsecond())),
                 Some(download),
             )
         }
@@ -102,44 +137,81 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
             )?;
         }
     }
-    let ((config, logs), stop) = (aim(&archive, download, options.to.as_deref(), false)?, signals::listen()?);
-    each(&config, &logs, "restore", printer, restored, async |pipeline, log, status| {
-        let restored =
-            Box::pin(restore::restore(&config, pipeline, log, &at, options.force, status, stop.clone())).await?;
-        if restored.is_some()
-            && log.download.is_some()
-            && pipeline.dst.layout() == Layout::Cluster
-            && pipeline.rules.is_empty()
-        {
-            describe_cluster(&config, pipeline, printer).await?;
-        }
-        Ok(restored)
-    })
+    let ((config, logs), stop) = (
+        aim(&archive, download, options.to.as_deref(), false)?,
+        signals::listen()?,
+    );
+    each(
+        &config,
+        &logs,
+        "restore",
+        printer,
+        restored,
+        async |pipeline, log, status| {
+            let restored = Box::pin(restore::restore(
+                &config,
+                pipeline,
+                log,
+                &at,
+                options.force,
+                status,
+                stop.clone(),
+            ))
+            .await?;
+            if restored.is_some()
+                && log.download.is_some()
+                && pipeline.dst.layout() == Layout::Cluster
+                && pipeline.rules.is_empty()
+            {
+                describe_cluster(&config, pipeline, printer).await?;
+            }
+            Ok(restored)
+        },
+    )
     .await
 }
 
 fn restore_files(download: &Download, folder: Option<&Path>, printer: Printer) -> Result<()> {
     for file in download.files.values() {
         let Some(folder) = folder else {
-            tracing::info!("the backup also has {}; `--files-to DIR` restores it", file.path.display());
+            tracing::info!(
+                "the backup also has {}; `--files-to DIR` restores it",
+                file.path.display()
+            );
             continue;
         };
         let path = files::restore(file, folder)?.display().to_string();
-        printer.event("file", &json!({ "path": path }), &line(format!("restored {path}, mode {:o}", file.mode)))?;
+        printer.event(
+            "file",
+            &json!({ "path": path }),
+            &line(format!("restored {path}, mode {:o}", file.mode)),
+        )?;
     }
     Ok(())
 }
 
 /// Prints which cluster the destination holds now, or why no auth server may start there.
 async fn describe_cluster(config: &Config, pipeline: &Pipeline, printer: Printer) -> Result<()> {
-    let found = read_authorities(&*config.open_sink(pipeline)?.store, &*codec(&*pipeline.dst)?).await?;
+    let found = read_authorities(
+        &*config.open_sink(pipeline)?.store,
+        &*codec(&*pipeline.dst)?,
+    )
+    .await?;
     if let Some(why) = found.refusals().first() {
         tracing::warn!("{why}; if this was a cluster, restore an earlier time with `--at`");
         return Ok(());
     }
-    let pins: Vec<_> = found.own().filter(|one| one.kind == "host").flat_map(|one| one.pins.clone()).collect();
+    let pins: Vec<_> = found
+        .own()
+        .filter(|one| one.kind == "host")
+        .flat_map(|one| one.pins.clone())
+        .collect();
     let text = format!("cluster {}, CA pin {}", found.cluster, pins.join(" "));
-    printer.event("cluster", &json!({ "cluster": found.cluster, "pins": pins }), &line(text))
+    printer.event(
+        "cluster",
+        &json!({ "cluster": found.cluster, "pins": pins }),
+        &line(text),
+    )
 }
 
 /// The history of each pipeline, by its name.
@@ -153,14 +225,28 @@ fn aim(
     to: Option<&str>,
     test_cluster: bool,
 ) -> Result<(Config, Logs)> {
-    let (sources, backup) = match download.map(|download| archive.reader_of(download)).transpose()? {
+    let (sources, backup) = match download
+        .map(|download| archive.reader_of(download))
+        .transpose()?
+    {
         Some((pipeline, log)) => (vec![pipeline], Some(log)),
         None if to.is_some() => (archive.one_source()?, None),
         None => (archive.config.sources().collect(), None),
     };
-    let (mut config, mut logs) = (Config { pipelines: Vec::new(), ..archive.config.clone() }, Logs::new());
-    for source in sources.iter().filter(|one| !test_cluster || one.src.layout() == Layout::Cluster) {
-        config.pipelines.push(aimed(source.clone(), to, config.timing)?);
+    let (mut config, mut logs) = (
+        Config {
+            pipelines: Vec::new(),
+            ..archive.config.clone()
+        },
+        Logs::new(),
+    );
+    for source in sources
+        .iter()
+        .filter(|one| !test_cluster || one.src.layout() == Layout::Cluster)
+    {
+        config
+            .pipelines
+            .push(aimed(source.clone(), to, config.timing)?);
         let log = match &backup {
             Some(backup) => backup.clone(),
             None => Log::history_of(&archive.config, source)?,
@@ -210,22 +296,53 @@ fn span(first: Option<&Timestamp>, last: Option<&Timestamp>) -> String {
 }
 
 fn replayed(done: &Replayed, seconds: f64) -> String {
-    let Replayed { name, from, until, changes, first, last } = done;
+    let Replayed {
+        name,
+        from,
+        until,
+        changes,
+        first,
+        last,
+    } = done;
     let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
-    format!("{name}: replayed {changes} changes {span}, from {from} to {until}, in {seconds:.1} s\n")
+    format!(
+        "{name}: replayed {changes} changes {span}, from {from} to {until}, in {seconds:.1} s\n"
+    )
 }
 
 fn restored(done: &Restored, seconds: f64) -> String {
-    let Restored { name, at, snapshot, snapshot_ended, items, changes, place, .. } = done;
-    let (items, changes, ended) =
-        (number(*items), number(*changes), snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()));
-    let place = if place.is_empty() { String::new() } else { format!(" ({place})") };
+    let Restored {
+        name,
+        at,
+        snapshot,
+        snapshot_ended,
+        items,
+        changes,
+        place,
+        ..
+    } = done;
+    let (items, changes, ended) = (
+        number(*items),
+        number(*changes),
+        snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()),
+    );
+    let place = if place.is_empty() {
+        String::new()
+    } else {
+        format!(" ({place})")
+    };
     let warning = |tables: &[String], what| match tables {
         [] => String::new(),
         _ => format!("warning: {what}: {}\n", tables.join(", ")),
     };
-    let left_out = warning(&done.left_out, "these tables are missing, because the source did not stream them");
-    let dropped = warning(&done.dropped, "the source had dropped these tables; an earlier `--at` has them");
+    let left_out = warning(
+        &done.left_out,
+        "these tables are missing, because the source did not stream them",
+    );
+    let dropped = warning(
+        &done.dropped,
+        "the source had dropped these tables; an earlier `--at` has them",
+    );
     let altered = warning(
         &done.altered,
         "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
@@ -237,14 +354,39 @@ fn restored(done: &Restored, seconds: f64) -> String {
 }
 
 fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {
-    let Replayed { name, from, until, changes, first, last } = whole;
+    let Replayed {
+        name,
+        from,
+        until,
+        changes,
+        first,
+        last,
+    } = whole;
     let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
-    let mut out = format!("{name}: {changes} changes {span}, from {from} to {until}; driftless would write:\n");
+    let mut out = format!(
+        "{name}: {changes} changes {span}, from {from} to {until}; driftless would write:\n"
+    );
     let rows = planned.iter().map(|sort| {
-        let PlannedChanges { what, puts, patches, deletes, clears } = sort;
-        [what.clone(), number(*puts), number(*patches), number(*deletes), number(*clears)]
+        let PlannedChanges {
+            what,
+            puts,
+            patches,
+            deletes,
+            clears,
+        } = sort;
+        [
+            what.clone(),
+            number(*puts),
+            number(*patches),
+            number(*deletes),
+            number(*clears),
+        ]
     });
     let head = ["", "PUTS", "PATCHES", "DELETES", "CLEARS"];
-    out.push_str(&if planned.is_empty() { "nothing\n".into() } else { columns(head, rows) });
+    out.push_str(&if planned.is_empty() {
+        "nothing\n".into()
+    } else {
+        columns(head, rows)
+    });
     out
 }

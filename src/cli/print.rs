@@ -44,12 +44,22 @@ impl Printer {
 
     /// If `json` is set, prints the event `name` with its `fields` as JSON. Otherwise prints `text`.
     pub(crate) fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
-        self.either(&Event { event: name, fields }, text)
+        self.either(
+            &Event {
+                event: name,
+                fields,
+            },
+            text,
+        )
     }
 
     /// Prints the status of every pipeline. Returns false if stdout is closed.
     pub(crate) fn status(self, views: &Views) -> Result<bool> {
-        write(&if self.json { json_line(views) } else { table(&views.pipelines) })
+        write(&if self.json {
+            json_line(views)
+        } else {
+            table(&views.pipelines)
+        })
     }
 
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
@@ -73,31 +83,55 @@ impl Printer {
 
     /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
     pub(crate) fn difference(self, what: &str, key: &str) -> Result<()> {
-        self.event("difference", &json!({ "what": what, "key": key }), &line(format!("  {what}: {key}")))
+        self.event(
+            "difference",
+            &json!({ "what": what, "key": key }),
+            &line(format!("  {what}: {key}")),
+        )
     }
 
     /// Prints all findings of `check`, the worst ones first.
     pub(crate) fn findings(self, mut findings: Vec<CheckResult>) -> Result<()> {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        let is_coloured = width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let is_coloured =
+            width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         findings.iter().try_for_each(|finding| match self.json {
             true => self.event("finding", finding, ""),
             false if finding.severity == Level::Note && !self.verbose => Ok(()),
             false => self.text(&finding_text(finding, is_coloured)),
         })?;
-        let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
+        let count = |severity| {
+            findings
+                .iter()
+                .filter(|finding| finding.severity == severity)
+                .count()
+        };
         let (errors, warnings) = (count(Level::Error), count(Level::Warning));
-        let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
+        let counted = |count: usize, what: &str| {
+            format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+        };
         let summary = match (errors, warnings) {
             (0, 0) => "nothing wrong was found\n".to_owned(),
             (0, _) => format!("{}; `run` can start\n", counted(warnings, "warning")),
-            _ => format!("{}, {}\n", counted(errors, "error"), counted(warnings, "warning")),
+            _ => format!(
+                "{}, {}\n",
+                counted(errors, "error"),
+                counted(warnings, "warning")
+            ),
         };
         let summary = match count(Level::Note) {
-            notes @ 1.. if !self.verbose => format!("{} (-v shows {})\n", summary.trim_end(), counted(notes, "note")),
+            notes @ 1.. if !self.verbose => format!(
+                "{} (-v shows {})\n",
+                summary.trim_end(),
+                counted(notes, "note")
+            ),
             _ => summary,
         };
-        self.event("checked", &json!({ "errors": errors, "warnings": warnings }), &summary)
+        self.event(
+            "checked",
+            &json!({ "errors": errors, "warnings": warnings }),
+            &summary,
+        )
     }
 
     /// Prints `text` unchanged, even if `json` is set.
@@ -107,7 +141,11 @@ impl Printer {
 
     /// Prints `bytes` unchanged. A terminal, which they might control, gets `text` instead.
     pub(crate) fn bytes(self, bytes: &[u8], text: &str) -> Result<()> {
-        if std::io::stdout().is_terminal() { self.either(&text, text) } else { write(bytes).map(drop) }
+        if std::io::stdout().is_terminal() {
+            self.either(&text, text)
+        } else {
+            write(bytes).map(drop)
+        }
     }
 
     /// Prints the IAM policy of one role.
@@ -118,9 +156,19 @@ impl Printer {
 
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
     pub(crate) fn dropped(self, dropped: &Dropped) -> Result<()> {
-        let Dropped { name, what, advice, .. } = dropped;
-        let advice = if advice.is_empty() { String::new() } else { line(format!("    {advice}")) };
-        self.event("dropped", dropped, &(line(format!("{name}: {what}")) + &advice))
+        let Dropped {
+            name, what, advice, ..
+        } = dropped;
+        let advice = if advice.is_empty() {
+            String::new()
+        } else {
+            line(format!("    {advice}"))
+        };
+        self.event(
+            "dropped",
+            dropped,
+            &(line(format!("{name}: {what}")) + &advice),
+        )
     }
 }
 
@@ -130,13 +178,27 @@ pub(super) fn line(text: impl AsRef<str>) -> String {
 }
 
 fn copied_text(copied: &Copied) -> String {
-    let Copied { name, items, written, removed, seconds, .. } = copied;
+    let Copied {
+        name,
+        items,
+        written,
+        removed,
+        seconds,
+        ..
+    } = copied;
     let left_out = counted([
         (copied.skipped_expired, "expired"),
         (copied.skipped_excluded, "excluded"),
-        (copied.skipped_unstorable, "that cannot be copied, for the reasons in the log"),
+        (
+            copied.skipped_unstorable,
+            "that cannot be copied, for the reasons in the log",
+        ),
     ]);
-    let left_out = if left_out.is_empty() { String::new() } else { format!("; left out: {}", left_out.join(", ")) };
+    let left_out = if left_out.is_empty() {
+        String::new()
+    } else {
+        format!("; left out: {}", left_out.join(", "))
+    };
     let what = match (items == written, removed) {
         (true, 0) => format!("copied {} items", number(*items)),
         _ => format!(
@@ -146,7 +208,10 @@ fn copied_text(copied: &Copied) -> String {
             number(*removed)
         ),
     };
-    format!("{name}: {what}, {}, in {seconds:.1} s{left_out}\n", size(copied.bytes))
+    format!(
+        "{name}: {what}, {}, in {seconds:.1} s{left_out}\n",
+        size(copied.bytes)
+    )
 }
 
 fn verified_text(verified: &Verified) -> String {
@@ -161,27 +226,60 @@ fn verified_text(verified: &Verified) -> String {
         (verified.left_out, "left out because they cannot be copied"),
     ]));
     let verdict = if verified.equal { "equal" } else { "DIFFERENT" };
-    let judged = if verified.live { "" } else { ", compared as is: no process runs this pipeline" };
-    let unseen: String = verified.unseen.iter().map(|what| line(format!("  also: {what}"))).collect();
-    format!("{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}", said.join(", "))
+    let judged = if verified.live {
+        ""
+    } else {
+        ", compared as is: no process runs this pipeline"
+    };
+    let unseen: String = verified
+        .unseen
+        .iter()
+        .map(|what| line(format!("  also: {what}")))
+        .collect();
+    format!(
+        "{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}",
+        said.join(", ")
+    )
 }
 
 /// Formats each count above 0 as a text, such as `3 missing`.
 fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
-    counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{} {what}", number(*count))).collect()
+    counts
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, what)| format!("{} {what}", number(*count)))
+        .collect()
 }
 
 fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
-    let CheckResult { name, side, severity, what, advice } = finding;
+    let CheckResult {
+        name,
+        side,
+        severity,
+        what,
+        advice,
+    } = finding;
     let (severity, colour) = match severity {
         Level::Note => ("note", 32),
         Level::Info => ("info", 32),
         Level::Warning => ("warning", 33),
         Level::Error => ("ERROR", 31),
     };
-    let severity = if is_coloured { format!("\x1b[{colour}m{severity}\x1b[0m") } else { severity.to_owned() };
-    let place = if side.is_empty() { name.clone() } else { format!("{name} {side}") };
-    let advice = if advice.is_empty() { String::new() } else { line(format!("    {advice}")) };
+    let severity = if is_coloured {
+        format!("\x1b[{colour}m{severity}\x1b[0m")
+    } else {
+        severity.to_owned()
+    };
+    let place = if side.is_empty() {
+        name.clone()
+    } else {
+        format!("{name} {side}")
+    };
+    let advice = if advice.is_empty() {
+        String::new()
+    } else {
+        line(format!("    {advice}"))
+    };
     format!("{severity}: {place}: {}{advice}", line(what))
 }
 
@@ -194,22 +292,52 @@ pub(super) fn table(views: &[View]) -> String {
             (false, true) => "was",
             (false, false) => "no",
         };
-        let cells = [consistent.to_owned(), lag(view), view.lag_changes.map_or_else(|| "unknown".into(), number)];
+        let cells = [
+            consistent.to_owned(),
+            lag(view),
+            view.lag_changes.map_or_else(|| "unknown".into(), number),
+        ];
         // The live store follows nothing.
-        let [consistent, lag, behind] = if view.state == State::Promoted { ["-"; 3].map(str::to_owned) } else { cells };
-        [view.name.clone(), view.state.to_string(), consistent, lag, behind]
+        let [consistent, lag, behind] = if view.state == State::Promoted {
+            ["-"; 3].map(str::to_owned)
+        } else {
+            cells
+        };
+        [
+            view.name.clone(),
+            view.state.to_string(),
+            consistent,
+            lag,
+            behind,
+        ]
     });
     let head = ["PIPELINE", "STATE", "CONSISTENT", "LAG", "CHANGES BEHIND"];
-    let excess = columns(head, rows.clone()).lines().map(str::len).max().unwrap_or(0).saturating_sub(COLUMNS);
-    let room = views.iter().map(|view| view.name.len()).max().unwrap_or(0).saturating_sub(excess);
-    let mut out = columns(head, rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]));
+    let excess = columns(head, rows.clone())
+        .lines()
+        .map(str::len)
+        .max()
+        .unwrap_or(0)
+        .saturating_sub(COLUMNS);
+    let room = views
+        .iter()
+        .map(|view| view.name.len())
+        .max()
+        .unwrap_or(0)
+        .saturating_sub(excess);
+    let mut out = columns(
+        head,
+        rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]),
+    );
     for view in views {
         let all = [
             Some(sentence(view)).filter(|said| !said.is_empty()),
-            view.unfit.as_ref().map(|why| format!("no failover is possible: {why}")),
+            view.unfit
+                .as_ref()
+                .map(|why| format!("no failover is possible: {why}")),
             view.feed.map(|feed| feed.to_string()),
             view.backup.as_ref().map(backup_sentence),
-            (view.left_out > 0 && view.objects.is_none()).then(|| format!("{} {LEFT_OUT}", number(view.left_out))),
+            (view.left_out > 0 && view.objects.is_none())
+                .then(|| format!("{} {LEFT_OUT}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),
         ];
         let warnings = view
@@ -217,7 +345,12 @@ pub(super) fn table(views: &[View]) -> String {
             .iter()
             .flat_map(|objects| &objects.warnings)
             .filter(|one| !view.reasons.contains(&Reason::Problem((*one).clone())));
-        out.extend(all.iter().flatten().chain(warnings).map(|said| wrapped(&format!("{}: {said}", view.name))));
+        out.extend(
+            all.iter()
+                .flatten()
+                .chain(warnings)
+                .map(|said| wrapped(&format!("{}: {said}", view.name))),
+        );
     }
     out
 }
@@ -230,8 +363,13 @@ const COLUMNS: usize = 80;
 fn wrapped(text: &str) -> String {
     let (mut rest, mut out) = (printable(text), String::new());
     while let Some((limit, _)) = rest.char_indices().nth(COLUMNS) {
-        let mut spaces = rest.rmatch_indices(' ').map(|(at, _)| at).filter(|at| (3..=limit).contains(at));
-        let outside = spaces.clone().find(|at| rest[*at..].matches('`').count().is_multiple_of(2));
+        let mut spaces = rest
+            .rmatch_indices(' ')
+            .map(|(at, _)| at)
+            .filter(|at| (3..=limit).contains(at));
+        let outside = spaces
+            .clone()
+            .find(|at| rest[*at..].matches('`').count().is_multiple_of(2));
         let (first, more) = rest.split_at(outside.or(spaces.next()).unwrap_or(limit));
         out.extend([
             first, "
@@ -245,16 +383,29 @@ fn wrapped(text: &str) -> String {
 }
 
 /// Says how current the backup of a running pipeline is.
-fn backup_sentence(BackupStatus { complete, error, has_replica }: &BackupStatus) -> String {
+fn backup_sentence(
+    BackupStatus {
+        complete,
+        error,
+        has_replica,
+    }: &BackupStatus,
+) -> String {
     // Without a replica, the error is among the reasons.
-    let error = error.iter().filter(|_| *has_replica).flat_map(|error| ["; ", error]).collect::<String>();
+    let error = error
+        .iter()
+        .filter(|_| *has_replica)
+        .flat_map(|error| ["; ", error])
+        .collect::<String>();
     format!("the backup {}{error}", reach(*complete))
 }
 
 /// Says up to when a backup has every change, and how long ago that is.
 pub(super) fn reach(complete: Option<jiff::Timestamp>) -> String {
-    let Some(at) = complete else { return "has got nothing from this process yet".to_owned() };
-    let age = jiff::SignedDuration::from_secs(jiff::Timestamp::now().duration_since(at).as_secs().max(0));
+    let Some(at) = complete else {
+        return "has got nothing from this process yet".to_owned();
+    };
+    let age =
+        jiff::SignedDuration::from_secs(jiff::Timestamp::now().duration_since(at).as_secs().max(0));
     format!("has every change up to {at:.0}, {age:#} ago")
 }
 
@@ -271,7 +422,8 @@ pub(super) fn lag(view: &View) -> String {
 }
 
 fn is_estimate(view: &View) -> bool {
-    view.feed.is_some_and(|feed| feed.evidence != Evidence::Observed)
+    view.feed
+        .is_some_and(|feed| feed.evidence != Evidence::Observed)
 }
 
 /// Returns one sentence that tells an operator how current the copy is.
@@ -281,34 +433,69 @@ fn sentence(view: &View) -> String {
 
     match view.lag_seconds {
         Some(lag) if is_followed && lag >= 1.0 => {
-            let why = if view.reasons.is_empty() { String::new() } else { format!(": {}", view.reasons) };
+            let why = if view.reasons.is_empty() {
+                String::new()
+            } else {
+                format!(": {}", view.reasons)
+            };
             format!("the replica is {} s behind{why}", lag.trunc())
         }
-        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => match &view.objects {
+        Some(_) if is_followed && view.consistent && view.reasons.is_empty() => match &view.objects
+        {
             Some(objects) => objects_sentence(objects),
-            None if is_estimate(view) => "the replica has all that the stream shows; the lag is an estimate".to_owned(),
+            None if is_estimate(view) => {
+                "the replica has all that the stream shows; the lag is an estimate".to_owned()
+            }
             None => "the replica is up to date".to_owned(),
         },
         _ => view.reasons.to_string(),
     }
 }
 
-fn objects_sentence(ObjectStatus { listed, left_out, awaited, .. }: &ObjectStatus) -> String {
-    let which =
-        if *left_out == 0 { "every object".to_owned() } else { format!("all but {} objects", number(*left_out)) };
-    let listed = listed.map(|at| format!("the replica has {which} that the source listed at {at:.0}"));
-    let awaited = counted([(*awaited, "sessions have ended, and have no recording at the source yet")]);
+fn objects_sentence(
+    ObjectStatus {
+        listed,
+        left_out,
+        awaited,
+        ..
+    }: &ObjectStatus,
+) -> String {
+    let which = if *left_out == 0 {
+        "every object".to_owned()
+    } else {
+        format!("all but {} objects", number(*left_out))
+    };
+    let listed =
+        listed.map(|at| format!("the replica has {which} that the source listed at {at:.0}"));
+    let awaited = counted([(
+        *awaited,
+        "sessions have ended, and have no recording at the source yet",
+    )]);
     [Vec::from_iter(listed), awaited].concat().join("; ")
 }
 
 /// Formats a head and rows as lines with aligned columns.
-pub(super) fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn columns<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let rows = rows.map(|row| row.map(|cell| printable(&cell)));
-    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned))
+        .chain(rows)
+        .collect();
+    let width = |column: usize| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    };
     let widths: [usize; N] = std::array::from_fn(width);
     let line = |row: &[String; N]| {
-        let padded: String = row[..N - 1].iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
+        let padded: String = row[..N - 1]
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}  "))
+            .collect();
         format!("{padded}{}\n", row[N - 1])
     };
     rows.iter().map(line).collect()
@@ -332,7 +519,11 @@ pub(super) fn size(bytes: u64) -> String {
     let mut value = bytes as f64;
     for unit in ["B", "KiB", "MiB", "GiB"] {
         if value < 1024.0 {
-            return if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") };
+            return if unit == "B" {
+                format!("{bytes} B")
+            } else {
+                format!("{value:.1} {unit}")
+            };
         }
         value /= 1024.0;
     }
@@ -360,11 +551,17 @@ pub(super) fn json_line(value: &impl Serialize) -> String {
 /// Writes to stdout. Returns false if the reader of stdout has closed the pipe.
 pub(super) fn write(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<bool> {
     let mut stdout = std::io::stdout().lock();
-    match stdout.write_all(text.as_ref()).and_then(|()| stdout.flush()) {
+    match stdout
+        .write_all(text.as_ref())
+        .and_then(|()| stdout.flush())
+    {
         Ok(()) => Ok(true),
         // Discard the output: a closed pipe does not make the command fail.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Error::transient(format!("cannot write the result to stdout: {}", error.kind()))),
+        Err(error) => Err(Error::transient(format!(
+            "cannot write the result to stdout: {}",
+            error.kind()
+        ))),
     }
 }
 
@@ -374,12 +571,21 @@ mod tests {
 
     #[test]
     fn numbers_and_sizes_are_easy_to_read() {
-        for (value, text) in [(0, "0"), (999, "999"), (1_000, "1 000"), (1_234_567, "1 234 567")] {
+        for (value, text) in [
+            (0, "0"),
+            (999, "999"),
+            (1_000, "1 000"),
+            (1_234_567, "1 234 567"),
+        ] {
             assert_eq!(number(value), text);
         }
-        for (value, text) in
-            [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 30, "5.0 GiB"), (3 << 40, "3.0 TiB")]
-        {
+        for (value, text) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1536, "1.5 KiB"),
+            (5 << 30, "5.0 GiB"),
+            (3 << 40, "3.0 TiB"),
+        ] {
             assert_eq!(size(value), text);
         }
     }
@@ -403,13 +609,29 @@ mod tests {
             assert!(verified.get(field).is_some(), "{field}");
         }
         let copied = serde_json::to_value(Copied::default()).unwrap();
-        for field in ["items", "bytes", "seconds", "skipped_expired", "skipped_excluded", "removed"] {
+        for field in [
+            "items",
+            "bytes",
+            "seconds",
+            "skipped_expired",
+            "skipped_excluded",
+            "removed",
+        ] {
             assert!(copied.get(field).is_some(), "{field}");
         }
-        let view = serde_json::to_value(View::from(&driftless_engine::status::Status::default())).unwrap();
-        for field in
-            ["name", "state", "consistent", "was_consistent", "lag_seconds", "lag_changes", "frontier", "head", "epoch"]
-        {
+        let view =
+            serde_json::to_value(View::from(&driftless_engine::status::Status::default())).unwrap();
+        for field in [
+            "name",
+            "state",
+            "consistent",
+            "was_consistent",
+            "lag_seconds",
+            "lag_changes",
+            "frontier",
+            "head",
+            "epoch",
+        ] {
             assert!(view.get(field).is_some(), "{field}");
         }
     }
@@ -419,12 +641,31 @@ mod tests {
         use driftless_engine::reason::Reason;
         for (state, lag, reason, said) in [
             (State::Following, 0.0, None, "the replica is up to date"),
-            (State::CatchingUp, 3.7, Some(Reason::Failed("refused".into())), "the replica is 3 s behind: refused"),
-            (State::SourceSilent, 137.0, Some(Reason::SourceSilent(137)), "the source has not answered for 137 s"),
-            (State::Stopped, 0.0, Some(Reason::NoProcess), "no process of this machine runs the pipeline"),
+            (
+                State::CatchingUp,
+                3.7,
+                Some(Reason::Failed("refused".into())),
+                "the replica is 3 s behind: refused",
+            ),
+            (
+                State::SourceSilent,
+                137.0,
+                Some(Reason::SourceSilent(137)),
+                "the source has not answered for 137 s",
+            ),
+            (
+                State::Stopped,
+                0.0,
+                Some(Reason::NoProcess),
+                "no process of this machine runs the pipeline",
+            ),
         ] {
             assert_eq!(
-                sentence(&View { consistent: true, lag_seconds: Some(lag), ..View::new("a", state, reason) }),
+                sentence(&View {
+                    consistent: true,
+                    lag_seconds: Some(lag),
+                    ..View::new("a", state, reason)
+                }),
                 said
             );
         }
@@ -440,16 +681,29 @@ mod tests {
                 "é".repeat(200)
             ));
             let table = table(&[View::new(&"n".repeat(50), State::DestinationStalled, [why])]);
-            assert!(table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND), "{table}");
+            assert!(
+                table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND),
+                "{table}"
+            );
             assert_eq!(table.matches('é').count(), words + 200);
         }
     }
 
     #[test]
     fn copy_summary_counts_written_and_removed_items() {
-        let copied = Copied { name: "a".into(), items: 26, written: 26, seconds: 0.24, ..Copied::default() };
+        let copied = Copied {
+            name: "a".into(),
+            items: 26,
+            written: 26,
+            seconds: 0.24,
+            ..Copied::default()
+        };
         assert_eq!(copied_text(&copied), "a: copied 26 items, 0 B, in 0.2 s\n");
-        let differs = Copied { written: 3, removed: 1, ..copied };
+        let differs = Copied {
+            written: 3,
+            removed: 1,
+            ..copied
+        };
         assert_eq!(
             copied_text(&differs),
             "a: the replica holds 26 items; 3 were written and 1 removed, 0 B, in 0.2 s\n"
@@ -466,8 +720,16 @@ mod tests {
             seconds: 0.24,
             ..Verified::default()
         };
-        assert_eq!(verified_text(&verified), "a: equal: 1 200 compared in 0.2 s\n");
-        let verified = Verified { equal: false, live: false, missing: 3, ..verified };
+        assert_eq!(
+            verified_text(&verified),
+            "a: equal: 1 200 compared in 0.2 s\n"
+        );
+        let verified = Verified {
+            equal: false,
+            live: false,
+            missing: 3,
+            ..verified
+        };
         assert_eq!(
             verified_text(&verified),
             "a: DIFFERENT: 1 200 compared, 3 missing in 0.2 s, compared as is: no process runs this pipeline\n"

@@ -38,7 +38,11 @@ impl Write for Stderr {
 }
 
 /// Runs `work`, and shows what the pipelines do until it ends. If `draw` is true and stderr is a terminal, shows bars.
-pub(crate) async fn during<T>(pipelines: Vec<StatusHandle>, draw: bool, work: impl Future<Output = T>) -> T {
+pub(crate) async fn during<T>(
+    pipelines: Vec<StatusHandle>,
+    draw: bool,
+    work: impl Future<Output = T>,
+) -> T {
     let showing = tokio::spawn(show(pipelines, draw));
     let result = work.await;
     showing.abort();
@@ -48,7 +52,10 @@ pub(crate) async fn during<T>(pipelines: Vec<StatusHandle>, draw: bool, work: im
 
 async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
     let draw = draw && std::io::stderr().is_terminal();
-    let mut lines: Vec<Line> = pipelines.into_iter().map(|shared| Line::new(shared, draw)).collect();
+    let mut lines: Vec<Line> = pipelines
+        .into_iter()
+        .map(|shared| Line::new(shared, draw))
+        .collect();
     loop {
         tokio::time::sleep(if draw { REDRAW_INTERVAL } else { LOG_INTERVAL }).await;
         for line in &mut lines {
@@ -83,12 +90,27 @@ impl Line {
             let style = ProgressStyle::with_template("{prefix:.bold} {bar:24} {msg}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar())
                 .progress_chars("=> ");
-            BARS.add(ProgressBar::new(1).with_style(style).with_prefix(shared.get().name))
+            BARS.add(
+                ProgressBar::new(1)
+                    .with_style(style)
+                    .with_prefix(shared.get().name),
+            )
         });
         let now = shared.get();
-        let (rows, changes) = (Meter::starting_at(now.walk.rows), Meter::starting_at(now.changes));
+        let (rows, changes) = (
+            Meter::starting_at(now.walk.rows),
+            Meter::starting_at(now.changes),
+        );
         let since = Instant::now();
-        Self { shared, bar, rows, changes, since, state: (State::from(&now), since), last_logged: None }
+        Self {
+            shared,
+            bar,
+            rows,
+            changes,
+            since,
+            state: (State::from(&now), since),
+            last_logged: None,
+        }
     }
 
     fn tick(&mut self, now: Instant) {
@@ -101,12 +123,22 @@ impl Line {
             Some(bar) => {
                 let walk = &status.walk;
                 let walking = is_walking(status.phase);
-                bar.set_length(if walking { walk.ranges.max(1) as u64 } else { 1 });
-                bar.set_position(if walking { walk.ranges_done as u64 } else { u64::from(status.consistent) });
+                bar.set_length(if walking {
+                    walk.ranges.max(1) as u64
+                } else {
+                    1
+                });
+                bar.set_position(if walking {
+                    walk.ranges_done as u64
+                } else {
+                    u64::from(status.consistent)
+                });
                 bar.set_message(printable(&sentence));
             }
             // Without bars, log progress only during a first copy or a resync.
-            None if is_walking(status.phase) => tracing::info!(pipeline = status.name, "{sentence}"),
+            None if is_walking(status.phase) => {
+                tracing::info!(pipeline = status.name, "{sentence}")
+            }
             None => self.explain(&status, now),
         }
     }
@@ -120,7 +152,11 @@ impl Line {
         let (lasted, why) = (now.saturating_duration_since(self.state.1), reasons(status));
         if !why.is_empty() && is_due(lasted, self.last_logged) {
             self.last_logged = Some(lasted);
-            tracing::info!(pipeline = status.name, "{state} for {}: {why}", duration(lasted));
+            tracing::info!(
+                pipeline = status.name,
+                "{state} for {}: {why}",
+                duration(lasted)
+            );
         }
     }
 }
@@ -142,20 +178,36 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
         Phase::Snapshot | Phase::Gap => {
             let walk = &status.walk;
             let left = left(walk.ranges_done, walk.ranges, elapsed)
-                .map_or_else(String::new, |left| format!(", about {} left", duration(left)));
-            let what = if status.phase == Phase::Snapshot { "copying" } else { "resyncing after a gap" };
+                .map_or_else(String::new, |left| {
+                    format!(", about {} left", duration(left))
+                });
+            let what = if status.phase == Phase::Snapshot {
+                "copying"
+            } else {
+                "resyncing after a gap"
+            };
             let (count, bytes, rate) = (number(walk.rows), size(walk.bytes), per_second(rows));
             if walk.ranges == 0 && walk.rows > 0 {
                 // A listing of objects has no ranges.
                 return format!("{what}: {count} objects, {bytes}, {rate} objects/s");
             }
-            format!("{what}: {}/{} ranges, {count} rows, {bytes}, {rate} rows/s{left}", walk.ranges_done, walk.ranges)
+            format!(
+                "{what}: {}/{} ranges, {count} rows, {bytes}, {rate} rows/s{left}",
+                walk.ranges_done, walk.ranges
+            )
         }
         Phase::CatchingUp | Phase::Following => {
-            let lag = status.lag.map_or_else(|| "unknown".into(), |lag| format!("{:.1} s", lag.as_secs_f64()));
+            let lag = status.lag.map_or_else(
+                || "unknown".into(),
+                |lag| format!("{:.1} s", lag.as_secs_f64()),
+            );
             let word = State::from(status);
             let why = reasons(status).to_string();
-            let why = if why.is_empty() { why } else { format!("; {why}") };
+            let why = if why.is_empty() {
+                why
+            } else {
+                format!("; {why}")
+            };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
         Phase::Starting | Phase::Passive | Phase::Held | Phase::Stopped => match reasons(status) {
@@ -203,7 +255,11 @@ impl Meter {
         }
         let (first, before) = self.0[0];
         let seconds = now.saturating_sub(first).as_secs_f64();
-        if seconds > 0.0 { (count - before) as f64 / seconds } else { 0.0 }
+        if seconds > 0.0 {
+            (count - before) as f64 / seconds
+        } else {
+            0.0
+        }
     }
 }
 
@@ -216,13 +272,21 @@ mod tests {
     #[test]
     fn rate_covers_recent_seconds_and_survives_a_counter_reset() {
         let at = Duration::from_secs;
-        assert_eq!(Meter::starting_at(500).rate(at(10), 1_500), 100.0, "the first line already shows a rate");
+        assert_eq!(
+            Meter::starting_at(500).rate(at(10), 1_500),
+            100.0,
+            "the first line already shows a rate"
+        );
         let mut meter = Meter::starting_at(0);
         assert_eq!(meter.rate(at(0), 0), 0.0);
         for second in 1..=20 {
             meter.rate(at(second), second * 100);
         }
-        assert_eq!(meter.rate(at(21), 2_000 + 600), 200.0, "1 000 rows in four seconds, and 600 in the last one");
+        assert_eq!(
+            meter.rate(at(21), 2_000 + 600),
+            200.0,
+            "1 000 rows in four seconds, and 600 in the last one"
+        );
         assert_eq!(meter.rate(at(22), 5), 0.0);
         assert_eq!(meter.rate(at(23), 15), 10.0);
     }
@@ -242,14 +306,26 @@ mod tests {
 
     #[test]
     fn copy_progress_shows_rate_and_time_left() {
-        let walk = Walk { ranges: 4, ranges_done: 2, rows: 12_000, bytes: 6 << 20 };
-        let mut status = Status { phase: Phase::Snapshot, walk, ..Status::default() };
+        let walk = Walk {
+            ranges: 4,
+            ranges_done: 2,
+            rows: 12_000,
+            bytes: 6 << 20,
+        };
+        let mut status = Status {
+            phase: Phase::Snapshot,
+            walk,
+            ..Status::default()
+        };
         assert_eq!(
             sentence(&status, 1_500.4, 0.0, Duration::from_secs(30)),
             "copying: 2/4 ranges, 12 000 rows, 6.0 MiB, 1 500 rows/s, about 30 s left"
         );
         status.phase = Phase::Following;
         status.lag = Some(Duration::from_millis(120));
-        assert_eq!(sentence(&status, 0.0, 42.0, Duration::ZERO), "following: lag 0.1 s, 42 changes/s");
+        assert_eq!(
+            sentence(&status, 0.0, 42.0, Duration::ZERO),
+            "following: lag 0.1 s, 42 changes/s"
+        );
     }
 }

@@ -10,7 +10,12 @@ use crate::{Confirmed, FailedBack, Receipt, Step};
 
 /// Formats what a promotion did, or would do.
 pub(super) fn text(receipt: &Receipt) -> String {
-    let Receipt { pipeline, seconds, source_used, .. } = receipt;
+    let Receipt {
+        pipeline,
+        seconds,
+        source_used,
+        ..
+    } = receipt;
     let what = match (&receipt.promoted_at, receipt.promoted) {
         _ if receipt.objects.is_some() => return objects_text(receipt),
         (Some(at), _) => format!("is the live backend since {at}. At that time:"),
@@ -24,20 +29,31 @@ pub(super) fn text(receipt: &Receipt) -> String {
     };
     let risk = match (receipt.data_at_risk_seconds, &receipt.last_change) {
         _ if *source_used && receipt.promoted && receipt.warnings.is_empty() => "none".to_owned(),
-        _ if *source_used && receipt.promoted => "none, apart from what a warning below names".to_owned(),
-        _ if *source_used => "none, if nothing writes any more: the last changes are copied first".to_owned(),
+        _ if *source_used && receipt.promoted => {
+            "none, apart from what a warning below names".to_owned()
+        }
+        _ if *source_used => {
+            "none, if nothing writes any more: the last changes are copied first".to_owned()
+        }
         (Some(seconds), Some(until)) if receipt.data_at_risk_estimated => {
-            format!("changes of the last {seconds:.0} s may be missing, since {until}; that is an estimate")
+            format!(
+                "changes of the last {seconds:.0} s may be missing, since {until}; that is an estimate"
+            )
         }
         (Some(seconds), Some(until)) => {
-            format!("changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}")
+            format!(
+                "changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}"
+            )
         }
         _ => "unknown: no driftless process on this machine has followed the source".to_owned(),
     };
     let unused = if *source_used { "" } else { "; it is not used" };
     let mut lines = vec![
         format!("{pipeline}: {what}"),
-        format!("  source          {}{unused}", receipt.source.describe(receipt.source_detail.as_deref())),
+        format!(
+            "  source          {}{unused}",
+            receipt.source.describe(receipt.source_detail.as_deref())
+        ),
         format!("  data at risk    (RPO) {risk}"),
     ];
     if let Some(held) = &receipt.held {
@@ -47,12 +63,25 @@ pub(super) fn text(receipt: &Receipt) -> String {
                 .then(|| "                  these changes are left out".to_owned()),
         );
     }
-    if let Some(Consequences { revived, kept_locks, bots }) = &receipt.rewind {
+    if let Some(Consequences {
+        revived,
+        kept_locks,
+        bots,
+    }) = &receipt.rewind
+    {
         lines.push("  SET BACK        this is an earlier state, from the history".to_owned());
         for (label, names, advice) in [
-            ("REVIVED", revived, "; remove again what was removed on purpose"),
+            (
+                "REVIVED",
+                revived,
+                "; remove again what was removed on purpose",
+            ),
             ("newer locks", kept_locks, "; they are kept"),
-            ("BOTS", bots, "; Teleport will lock those that joined with a token, so join them again"),
+            (
+                "BOTS",
+                bots,
+                "; Teleport will lock those that joined with a token, so join them again",
+            ),
         ] {
             // LIMIT: after a wipe, every user is among them.
             let (first, more) = names.split_at(names.len().min(20));
@@ -61,11 +90,18 @@ pub(super) fn text(receipt: &Receipt) -> String {
             } else {
                 format!(" and {} more, see `driftless history`", more.len())
             };
-            lines.extend((!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))));
+            lines.extend(
+                (!names.is_empty())
+                    .then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))),
+            );
         }
     }
     lines.extend(contents_lines(&receipt.contents));
-    let servers = if receipt.promoted { "must be stopped" } else { "still running?" };
+    let servers = if receipt.promoted {
+        "must be stopped"
+    } else {
+        "still running?"
+    };
     for (label, all) in [
         (servers, &receipt.servers),
         ("WARNING", &receipt.warnings),
@@ -79,10 +115,23 @@ pub(super) fn text(receipt: &Receipt) -> String {
 }
 
 /// Formats why the brake holds changes, and which.
-pub(super) fn held_lines(Held { hold, writes, deletes, .. }: &Held) -> Vec<String> {
-    let mut lines = vec![format!("  HELD            since {:.0}, because {}", hold.since, hold.damage)];
+pub(super) fn held_lines(
+    Held {
+        hold,
+        writes,
+        deletes,
+        ..
+    }: &Held,
+) -> Vec<String> {
+    let mut lines = vec![format!(
+        "  HELD            since {:.0}, because {}",
+        hold.since, hold.damage
+    )];
     for (label, counts) in [("held writes", writes), ("held deletes", deletes)] {
-        let counts: Vec<_> = counts.iter().map(|(class, count)| format!("{} {class}", number(*count))).collect();
+        let counts: Vec<_> = counts
+            .iter()
+            .map(|(class, count)| format!("{} {class}", number(*count)))
+            .collect();
         lines.extend((!counts.is_empty()).then(|| format!("  {label:15} {}", counts.join(", "))));
     }
     lines
@@ -90,22 +139,49 @@ pub(super) fn held_lines(Held { hold, writes, deletes, .. }: &Held) -> Vec<Strin
 
 /// Formats the receipt of a pipeline that copies objects.
 fn objects_text(receipt: &Receipt) -> String {
-    let Receipt { pipeline, last_change, objects, .. } = receipt;
+    let Receipt {
+        pipeline,
+        last_change,
+        objects,
+        ..
+    } = receipt;
     let left_out = objects.as_ref().map_or(0, |objects| objects.left_out);
-    let what = match (objects.as_ref().and_then(|objects| objects.count), last_change) {
+    let what = match (
+        objects.as_ref().and_then(|objects| objects.count),
+        last_change,
+    ) {
         (Some(count), _) if left_out == 0 => {
             format!("has all {} objects of the source", number(count))
         }
-        (Some(count), _) => format!("has {} objects of the source, and lacks {}", number(count), number(left_out)),
+        (Some(count), _) => format!(
+            "has {} objects of the source, and lacks {}",
+            number(count),
+            number(left_out)
+        ),
         (None, Some(until)) if left_out > 0 => {
-            format!("lacks {} objects, and has the others up to {until}; later ones may be missing", number(left_out))
+            format!(
+                "lacks {} objects, and has the others up to {until}; later ones may be missing",
+                number(left_out)
+            )
         }
         (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
-        (None, None) => "may be incomplete: no driftless process on this machine has finished copying".to_owned(),
+        (None, None) => {
+            "may be incomplete: no driftless process on this machine has finished copying"
+                .to_owned()
+        }
     };
-    let source = receipt.source_detail.iter().map(|error| line(format!("  source          does not answer: {error}")));
-    let warnings = receipt.warnings.iter().map(|warning| line(format!("  WARNING         {warning}")));
-    format!("{pipeline}: the replica {what}\n{}", source.chain(warnings).collect::<String>())
+    let source = receipt
+        .source_detail
+        .iter()
+        .map(|error| line(format!("  source          does not answer: {error}")));
+    let warnings = receipt
+        .warnings
+        .iter()
+        .map(|warning| line(format!("  WARNING         {warning}")));
+    format!(
+        "{pipeline}: the replica {what}\n{}",
+        source.chain(warnings).collect::<String>()
+    )
 }
 
 /// Formats the cluster name, item counts and authorities of a store. Returns no lines if `contents` is empty, as for
@@ -114,16 +190,37 @@ pub(super) fn contents_lines(contents: &Contents) -> Vec<String> {
     if *contents == Contents::default() {
         return Vec::new();
     }
-    let classes: Vec<_> = contents.classes.iter().map(|(class, count)| format!("{} {class}", number(*count))).collect();
+    let classes: Vec<_> = contents
+        .classes
+        .iter()
+        .map(|(class, count)| format!("{} {class}", number(*count)))
+        .collect();
     let mut lines = vec![
-        format!("  cluster         {}", if contents.cluster.is_empty() { "none" } else { &contents.cluster }),
+        format!(
+            "  cluster         {}",
+            if contents.cluster.is_empty() {
+                "none"
+            } else {
+                &contents.cluster
+            }
+        ),
         match contents.items {
-            Some(items) => format!("  items           {}: {}", number(items), classes.join(", ")),
+            Some(items) => format!(
+                "  items           {}: {}",
+                number(items),
+                classes.join(", ")
+            ),
             None => "  items           not counted, because that would take too long".to_owned(),
         },
     ];
-    let own = contents.own().filter(|one| ["host", "user"].contains(&one.kind.as_str()));
-    lines.extend(own.flat_map(|one| one.pins.iter().map(move |pin| format!("  authority       {} {pin}", one.kind))));
+    let own = contents
+        .own()
+        .filter(|one| ["host", "user"].contains(&one.kind.as_str()));
+    lines.extend(own.flat_map(|one| {
+        one.pins
+            .iter()
+            .map(move |pin| format!("  authority       {} {pin}", one.kind))
+    }));
     lines
 }
 
@@ -131,25 +228,49 @@ pub(super) fn steps(steps: &[Step]) -> String {
     let mut text = "\nNext:\n".to_owned();
     for (number, Step { what, commands }) in (1..).zip(steps) {
         text += &line(format!("{number:3}. {what}"));
-        text.extend(commands.iter().map(|command| line(format!("       {command}"))));
+        text.extend(
+            commands
+                .iter()
+                .map(|command| line(format!("       {command}"))),
+        );
     }
     text
 }
 
-pub(super) fn confirmed(Confirmed { cluster, server, proxy, proxy_error }: &Confirmed) -> String {
+pub(super) fn confirmed(
+    Confirmed {
+        cluster,
+        server,
+        proxy,
+        proxy_error,
+    }: &Confirmed,
+) -> String {
     let proxy = match (proxy, proxy_error) {
-        (None, _) => "No proxy was asked, because the cluster's public address is unknown.".to_owned(),
+        (None, _) => {
+            "No proxy was asked, because the cluster's public address is unknown.".to_owned()
+        }
         (Some(address), None) => format!("A proxy of this cluster answers at {address}."),
         (Some(address), Some(why)) => {
-            format!("WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS.")
+            format!(
+                "WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS."
+            )
         }
     };
-    let confirmed =
-        format!("CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities.");
+    let confirmed = format!(
+        "CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities."
+    );
     ["", &confirmed, &proxy].map(line).concat()
 }
 
-pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBack) -> String {
+pub(super) fn failed_back(
+    FailedBack {
+        pipeline,
+        from,
+        to,
+        lost,
+        ..
+    }: &FailedBack,
+) -> String {
     /// LIMIT: how many names are shown in a line. Locks are always shown.
     const SHOWN: usize = 20;
     let some = |names: &[String]| match names.split_at_checked(SHOWN) {
@@ -162,7 +283,12 @@ pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBa
             .iter()
             .zip(&lost.resources)
             .filter(|(_, one)| one["kind"] == "lock")
-            .map(|(name, lock)| line(format!("  LOST LOCK       {name} on {}", lock["spec"]["target"]))),
+            .map(|(name, lock)| {
+                line(format!(
+                    "  LOST LOCK       {name} on {}",
+                    lock["spec"]["target"]
+                ))
+            }),
     );
     if let Some(file) = &lost.file {
         text += &line(format!("  only there      {}", some(&lost.only_old)));
@@ -172,11 +298,21 @@ pub(super) fn failed_back(FailedBack { pipeline, from, to, lost, .. }: &FailedBa
         );
     }
     if !lost.differed.is_empty() {
-        text += &line(format!("  differed        {}; the old versions are in replaced.jsonl", some(&lost.differed)));
+        text += &line(format!(
+            "  differed        {}; the old versions are in replaced.jsonl",
+            some(&lost.differed)
+        ));
     }
-    let unsaved: Vec<_> = lost.unsaved.iter().map(|(class, count)| format!("{count} {class}")).collect();
+    let unsaved: Vec<_> = lost
+        .unsaved
+        .iter()
+        .map(|(class, count)| format!("{count} {class}"))
+        .collect();
     if !unsaved.is_empty() {
-        text += &format!("  also replaced   {}; replaced.jsonl has only their paths\n", unsaved.join(", "));
+        text += &format!(
+            "  also replaced   {}; replaced.jsonl has only their paths\n",
+            unsaved.join(", ")
+        );
     }
     text
 }

@@ -11,7 +11,11 @@ use crate::cli::exit::Exit;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
 pub(crate) fn listen() -> Result<CancellationToken> {
-    start(|| tracing::info!("stopping: finishing the writes in progress; press Ctrl-C again to stop at once"))
+    start(|| {
+        tracing::info!(
+            "stopping: finishing the writes in progress; press Ctrl-C again to stop at once"
+        )
+    })
 }
 
 /// Listens for signals, like [`listen`], for a command that only reads. Logs nothing at the first signal.
@@ -22,7 +26,8 @@ pub(crate) fn listen_quietly() -> Result<CancellationToken> {
 /// Listens for the signal that a terminal sends when it closes.
 #[cfg(feature = "sqlite")]
 pub(crate) fn hangup() -> Result<tokio::signal::unix::Signal> {
-    signal(SignalKind::hangup()).map_err(|error| Error::bug("cannot listen for signals").because(error))
+    signal(SignalKind::hangup())
+        .map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 
 fn start(say: fn()) -> Result<CancellationToken> {
@@ -39,7 +44,9 @@ fn start(say: fn()) -> Result<CancellationToken> {
                 _ = terminate.recv() => {}
             }
             if again {
-                tracing::warn!("stopped at once; the next start continues from the last checkpoint");
+                tracing::warn!(
+                    "stopped at once; the next start continues from the last checkpoint"
+                );
                 std::process::exit(i32::from(Exit::Failed as u8));
             }
             again = true;

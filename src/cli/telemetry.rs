@@ -36,13 +36,27 @@ where
         1 => ("debug", "warn"),
         _ => ("trace", "warn"),
     };
-    let filter = EnvFilter::new(format!("warn,aws_config={aws},aws_runtime={aws},driftless={level}"));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colours);
+    let filter = EnvFilter::new(format!(
+        "warn,aws_config={aws},aws_runtime={aws},driftless={level}"
+    ));
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(writer)
+        .with_ansi(colours);
     // If logging is already set up in this process (tests), the first setup stays.
     match format {
-        Format::Text => drop(builder.with_target(false).map_fmt_fields(Escaped).try_init()),
+        Format::Text => drop(
+            builder
+                .with_target(false)
+                .map_fmt_fields(Escaped)
+                .try_init(),
+        ),
         Format::Json => {
-            let builder = builder.json().flatten_event(true).with_current_span(false).with_span_list(false);
+            let builder = builder
+                .json()
+                .flatten_event(true)
+                .with_current_span(false)
+                .with_span_list(false);
             drop(builder.map_event_format(Escaped).try_init());
         }
     }
@@ -53,7 +67,11 @@ where
 struct Escaped<F>(F);
 
 impl<'w, F: for<'a> FormatFields<'a>> FormatFields<'w> for Escaped<F> {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
         let mut text = String::new();
         self.0.format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&printable(&text))
@@ -72,7 +90,8 @@ where
         event: &Event<'_>,
     ) -> std::fmt::Result {
         let mut text = String::new();
-        self.0.format_event(context, Writer::new(&mut text), event)?;
+        self.0
+            .format_event(context, Writer::new(&mut text), event)?;
         writeln!(writer, "{}", printable(text.trim_end()))
     }
 }
@@ -89,7 +108,9 @@ pub(crate) fn start_metrics() -> Result<PrometheusHandle> {
     }
     let handle = PrometheusBuilder::new()
         .install_recorder()
-        .map_err(|error| Error::bug("cannot start metrics: another recorder is installed").because(error))?;
+        .map_err(|error| {
+            Error::bug("cannot start metrics: another recorder is installed").because(error)
+        })?;
     describe();
     Ok(started.insert(handle).clone())
 }
@@ -112,10 +133,12 @@ const STATES: [&str; 10] = [
 pub(crate) fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, ready: bool) {
     let one = |yes: bool| if yes { 1.0 } else { 0.0 };
     for word in STATES {
-        gauge!(names::STATE, "pipeline" => pipeline.to_owned(), "state" => word).set(one(word == state));
+        gauge!(names::STATE, "pipeline" => pipeline.to_owned(), "state" => word)
+            .set(one(word == state));
     }
     let unknown = f64::NAN;
-    gauge!(names::LAG_CHANGES, "pipeline" => pipeline.to_owned()).set(lag_changes.map_or(unknown, |n| n as f64));
+    gauge!(names::LAG_CHANGES, "pipeline" => pipeline.to_owned())
+        .set(lag_changes.map_or(unknown, |n| n as f64));
     gauge!(names::READY, "pipeline" => pipeline.to_owned()).set(one(ready));
 }
 
@@ -128,32 +151,88 @@ pub(crate) async fn upkeep(handle: PrometheusHandle) {
 }
 
 fn describe() {
-    describe_counter!(names::CHANGES, Unit::Count, "Changes written to the destination");
+    describe_counter!(
+        names::CHANGES,
+        Unit::Count,
+        "Changes written to the destination"
+    );
     describe_counter!(names::COMMITS, Unit::Count, "Commits to the destination");
-    describe_counter!(names::BYTES, Unit::Bytes, "Bytes of changes written to the destination");
-    describe_counter!(names::RETRIES, Unit::Count, "Commits that driftless sent again");
-    describe_counter!(names::SPLIT, Unit::Count, "Source transactions too large for one commit, written in parts");
-    describe_counter!(names::GAPS, Unit::Count, "Gaps: the replica needed changes that the source no longer sends");
-    describe_gauge!(names::CONSISTENT, "1 if the replica equals a state that the source had, with nothing missing");
+    describe_counter!(
+        names::BYTES,
+        Unit::Bytes,
+        "Bytes of changes written to the destination"
+    );
+    describe_counter!(
+        names::RETRIES,
+        Unit::Count,
+        "Commits that driftless sent again"
+    );
+    describe_counter!(
+        names::SPLIT,
+        Unit::Count,
+        "Source transactions too large for one commit, written in parts"
+    );
+    describe_counter!(
+        names::GAPS,
+        Unit::Count,
+        "Gaps: the replica needed changes that the source no longer sends"
+    );
+    describe_gauge!(
+        names::CONSISTENT,
+        "1 if the replica equals a state that the source had, with nothing missing"
+    );
     describe_gauge!(
         names::LAG_SECONDS,
         Unit::Seconds,
         "Age of the oldest change that the replica lacks, or the source's silence if longer; NaN if unknown"
     );
-    describe_gauge!(names::LAG_CHANGES, Unit::Count, "Changes received and not yet written; NaN if unknown");
-    describe_gauge!(names::STATE, "1 for the state that the pipeline is in, 0 for the others");
-    describe_gauge!(names::VERIFY_AGE, Unit::Seconds, "Time since the replica was last found equal; NaN if never");
-    describe_gauge!(names::EPOCH, "Epoch of the claim; rises with each claim of the pipeline");
-    describe_gauge!(names::WALK_ROWS, Unit::Count, "Rows read by the current or latest copy or resync");
-    describe_counter!(names::REPAIRED, Unit::Count, "Rows that a resync or a repair corrected");
-    describe_gauge!(names::RETAINED, Unit::Bytes, "WAL that the PostgreSQL server keeps for the slot");
+    describe_gauge!(
+        names::LAG_CHANGES,
+        Unit::Count,
+        "Changes received and not yet written; NaN if unknown"
+    );
+    describe_gauge!(
+        names::STATE,
+        "1 for the state that the pipeline is in, 0 for the others"
+    );
+    describe_gauge!(
+        names::VERIFY_AGE,
+        Unit::Seconds,
+        "Time since the replica was last found equal; NaN if never"
+    );
+    describe_gauge!(
+        names::EPOCH,
+        "Epoch of the claim; rises with each claim of the pipeline"
+    );
+    describe_gauge!(
+        names::WALK_ROWS,
+        Unit::Count,
+        "Rows read by the current or latest copy or resync"
+    );
+    describe_counter!(
+        names::REPAIRED,
+        Unit::Count,
+        "Rows that a resync or a repair corrected"
+    );
+    describe_gauge!(
+        names::RETAINED,
+        Unit::Bytes,
+        "WAL that the PostgreSQL server keeps for the slot"
+    );
     describe_gauge!(
         names::RETAINED_SAFE,
         Unit::Bytes,
         "WAL that can be written before the slot is lost; NaN without a limit"
     );
-    describe_gauge!(names::WAL_STATUS, "1 for the wal_status of the slot, 0 for the others");
-    describe_gauge!(names::JOURNAL_BYTES, Unit::Bytes, "Size of journals on disk");
+    describe_gauge!(
+        names::WAL_STATUS,
+        "1 for the wal_status of the slot, 0 for the others"
+    );
+    describe_gauge!(
+        names::JOURNAL_BYTES,
+        Unit::Bytes,
+        "Size of journals on disk"
+    );
     describe_gauge!(
         names::JOURNAL_SNAPSHOT,
         Unit::Seconds,
@@ -164,16 +243,59 @@ fn describe() {
         Unit::Count,
         "Tables of the source that `tables` includes but that are not replicated"
     );
-    describe_counter!(names::LEFT_OUT, Unit::Count, "Changes and rows left out of the replica");
-    describe_counter!(names::WATCHES_LOST, Unit::Count, "Watches of an etcd source that were lost and renewed");
-    describe_gauge!(names::LEASES_OVERDUE, Unit::Count, "Leases of an etcd source that were not read again in time");
-    describe_gauge!(names::SHARDS_READ, Unit::Count, "Shards of a DynamoDB source that driftless reads");
-    describe_counter!(names::STREAM_REFUSED, Unit::Count, "Requests to a DynamoDB stream that were throttled");
-    describe_counter!(names::REJECTED, Unit::Count, "Forged, malformed or replayed records in a Kafka topic");
-    describe_counter!(names::LISTINGS, Unit::Count, "Successful full listings of objects");
-    describe_gauge!(names::REWRITTEN, Unit::Count, "Objects overwritten at the source, possibly by a forgery");
-    describe_gauge!(names::BACKUP_AGE, Unit::Seconds, "Time since the backup last had every change; NaN if unknown");
-    describe_gauge!(names::BACKUP_FAILING, "1 if shipping the backup fails, or leaves a file out");
-    describe_gauge!(names::DRILL_AGE, Unit::Seconds, "Time since the last drill that passed; NaN if none has");
+    describe_counter!(
+        names::LEFT_OUT,
+        Unit::Count,
+        "Changes and rows left out of the replica"
+    );
+    describe_counter!(
+        names::WATCHES_LOST,
+        Unit::Count,
+        "Watches of an etcd source that were lost and renewed"
+    );
+    describe_gauge!(
+        names::LEASES_OVERDUE,
+        Unit::Count,
+        "Leases of an etcd source that were not read again in time"
+    );
+    describe_gauge!(
+        names::SHARDS_READ,
+        Unit::Count,
+        "Shards of a DynamoDB source that driftless reads"
+    );
+    describe_counter!(
+        names::STREAM_REFUSED,
+        Unit::Count,
+        "Requests to a DynamoDB stream that were throttled"
+    );
+    describe_counter!(
+        names::REJECTED,
+        Unit::Count,
+        "Forged, malformed or replayed records in a Kafka topic"
+    );
+    describe_counter!(
+        names::LISTINGS,
+        Unit::Count,
+        "Successful full listings of objects"
+    );
+    describe_gauge!(
+        names::REWRITTEN,
+        Unit::Count,
+        "Objects overwritten at the source, possibly by a forgery"
+    );
+    describe_gauge!(
+        names::BACKUP_AGE,
+        Unit::Seconds,
+        "Time since the backup last had every change; NaN if unknown"
+    );
+    describe_gauge!(
+        names::BACKUP_FAILING,
+        "1 if shipping the backup fails, or leaves a file out"
+    );
+    describe_gauge!(
+        names::DRILL_AGE,
+        Unit::Seconds,
+        "Time since the last drill that passed; NaN if none has"
+    );
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
 }

@@ -19,12 +19,22 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
     }
     let pseudonyms = key_file.map(pseudonyms).transpose()?;
     if pseudonyms.is_none() {
-        tracing::warn!("the test cluster gets the real names of users; `--pseudonyms KEY_FILE` replaces them");
+        tracing::warn!(
+            "the test cluster gets the real names of users; `--pseudonyms KEY_FILE` replaces them"
+        );
     }
-    for rules in config.pipelines.iter_mut().map(|pipeline| &mut pipeline.rules) {
+    for rules in config
+        .pipelines
+        .iter_mut()
+        .map(|pipeline| &mut pipeline.rules)
+    {
         // Beside the profile, a list that was written for a replica would let its secrets through.
-        if rules.profile.replace(Profile::TestCluster).is_none() && !std::mem::take(&mut rules.include).is_empty() {
-            tracing::warn!("ignoring `include`, because the configuration lacks `profile: test-cluster`");
+        if rules.profile.replace(Profile::TestCluster).is_none()
+            && !std::mem::take(&mut rules.include).is_empty()
+        {
+            tracing::warn!(
+                "ignoring `include`, because the configuration lacks `profile: test-cluster`"
+            );
         }
         rules.pseudonyms.clone_from(&pseudonyms);
     }
@@ -34,11 +44,16 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
 fn pseudonyms(path: &Path) -> Result<Pseudonyms> {
     let attempt = format!("cannot use {} as the key for pseudonyms", path.display());
     if !path.exists() {
-        save(path, &format!("{}{}\n", Uuid::new_v4().simple(), Uuid::new_v4().simple()))?;
+        save(
+            path,
+            &format!("{}{}\n", Uuid::new_v4().simple(), Uuid::new_v4().simple()),
+        )?;
         tracing::info!(file = %path.display(), "created a key for pseudonyms; keep it to get the same ones again");
     }
     let key = std::fs::read(path).map_err(|error| Error::config(attempt.clone()).because(error))?;
     Pseudonyms::new(key.trim_ascii()).ok_or_else(|| {
-        Error::config(format!("{attempt}: it has fewer than 32 bytes; name a new file, and driftless creates a key"))
+        Error::config(format!(
+            "{attempt}: it has fewer than 32 bytes; name a new file, and driftless creates a key"
+        ))
     })
 }

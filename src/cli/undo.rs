@@ -29,17 +29,30 @@ fn load(args: &ArchiveArgs) -> Result<Archive> {
 /// Opens the journals of one source: one, or one for each partition of a topic.
 fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, Log)>> {
     let (config, chosen) = (&archive.config, archive.one_source()?);
-    for back in chosen.iter().take(1).map(|one| direction::back_name(Slice::pipeline(&one.name))) {
+    for back in chosen
+        .iter()
+        .take(1)
+        .map(|one| direction::back_name(Slice::pipeline(&one.name)))
+    {
         if args.target.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
             tracing::warn!("this history lacks the time after a failover; for that, add -p {back}");
         }
     }
-    chosen.into_iter().map(|one| Log::history_of(config, &one).map(|log| (one, log))).collect()
+    chosen
+        .into_iter()
+        .map(|one| Log::history_of(config, &one).map(|log| (one, log)))
+        .collect()
 }
 
 fn with_day_before(window: Window) -> Window {
-    let since = window.until.unwrap_or_else(Timestamp::now).checked_sub(jiff::SignedDuration::from_hours(24));
-    Window { since: since.ok(), ..window }
+    let since = window
+        .until
+        .unwrap_or_else(Timestamp::now)
+        .checked_sub(jiff::SignedDuration::from_hours(24));
+    Window {
+        since: since.ok(),
+        ..window
+    }
 }
 
 fn bound(text: Option<&String>) -> Result<Option<Bound>> {
@@ -59,13 +72,26 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
         diff: options.diff,
         with_secrets: options.with_secrets,
     };
-    let mut print = |entry: Entry<'_>| write(&if printer.json { json_line(&entry) } else { entry_text(&entry) });
+    let mut print = |entry: Entry<'_>| {
+        write(&if printer.json {
+            json_line(&entry)
+        } else {
+            entry_text(&entry)
+        })
+    };
     let mut list = |(pipeline, log): (AnyPipeline, Log)| {
         let summary = history::history(&log, &*pipeline.src, &query, &mut print)?;
-        printer.event("done", &summary, &summary_text(&summary, log.download.is_some()))
+        printer.event(
+            "done",
+            &summary,
+            &summary_text(&summary, log.download.is_some()),
+        )
     };
     let Some(backup) = archive.backup()? else {
-        return journals(&archive, &options.archive)?.into_iter().try_for_each(list).map(|()| Exit::Done);
+        return journals(&archive, &options.archive)?
+            .into_iter()
+            .try_for_each(list)
+            .map(|()| Exit::Done);
     };
     let mut window = window(query.since.as_ref(), query.until.as_ref())?;
     if window.since.is_none() {
@@ -82,8 +108,12 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
             })?;
             let next = download.continues.filter(|next| Some(*next) > window.since);
             list(archive.reader_of(download)?)?;
-            let Some(next) = next else { return Ok(Exit::Done) };
-            tracing::warn!("the backup goes on with a snapshot of {next}; changes before that may be missing");
+            let Some(next) = next else {
+                return Ok(Exit::Done);
+            };
+            tracing::warn!(
+                "the backup goes on with a snapshot of {next}; changes before that may be missing"
+            );
             window.since = Some(next);
         }
     })
@@ -91,26 +121,58 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
 
 fn entry_text(entry: &Entry<'_>) -> String {
     match entry {
-        Entry::Change { time, action, name, diff, .. } => {
+        Entry::Change {
+            time,
+            action,
+            name,
+            diff,
+            ..
+        } => {
             let diff = match diff {
-                Some(Diff::Lines(lines)) => lines.lines().map(|one| line(format!("  {one}"))).collect(),
+                Some(Diff::Lines(lines)) => {
+                    lines.lines().map(|one| line(format!("  {one}"))).collect()
+                }
                 Some(Diff::Omitted(why)) => format!("  ({why})\n"),
                 None => String::new(),
             };
             line(format!("{}  {action}  {name}", when(*time))) + &diff
         }
-        Entry::Gap { from, time, why } => {
-            line(format!("{}  GAP      changes since {} are missing: {why}", when(*time), when(*from)))
-        }
+        Entry::Gap { from, time, why } => line(format!(
+            "{}  GAP      changes since {} are missing: {why}",
+            when(*time),
+            when(*from)
+        )),
     }
 }
 
-fn summary_text(Summary { name, changes, heartbeats, earliest, latest }: &Summary, is_part: bool) -> String {
-    let counted = |count: u64, what: &str| format!("{} {what}{}", number(count), if count == 1 { "" } else { "s" });
-    let hidden =
-        if *heartbeats == 0 { String::new() } else { format!(", {} hidden", counted(*heartbeats, "heartbeat")) };
+fn summary_text(
+    Summary {
+        name,
+        changes,
+        heartbeats,
+        earliest,
+        latest,
+    }: &Summary,
+    is_part: bool,
+) -> String {
+    let counted = |count: u64, what: &str| {
+        format!(
+            "{} {what}{}",
+            number(count),
+            if count == 1 { "" } else { "s" }
+        )
+    };
+    let hidden = if *heartbeats == 0 {
+        String::new()
+    } else {
+        format!(", {} hidden", counted(*heartbeats, "heartbeat"))
+    };
     let (changes, from, to) = (counted(*changes, "change"), when(*earliest), when(*latest));
-    let read = if is_part { "this part of the backup" } else { "the history" };
+    let read = if is_part {
+        "this part of the backup"
+    } else {
+        "the history"
+    };
     format!("{name}: {changes}{hidden}; {read} reaches from {from} to {to}\n")
 }
 
@@ -119,7 +181,11 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     block_on(async {
         let find = |logs: &[_]| find(logs, at.as_ref(), options);
         let Some(backup) = archive.backup()? else {
-            return print_items(&find(&journals(&archive, &options.archive)?)?, options, printer);
+            return print_items(
+                &find(&journals(&archive, &options.archive)?)?,
+                options,
+                printer,
+            );
         };
         let window = window(at.as_ref(), at.as_ref())?;
         let mut found = find(&[archive.reader_of(read::download(&backup, window, false).await?)?])?;
@@ -136,9 +202,14 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
 fn find(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show) -> Result<Shown> {
     let mut all = Shown::default();
     for (pipeline, log) in logs {
-        let shown = history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
+        let shown =
+            history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
         all.items.extend(shown.items);
-        all.deleted = all.deleted.into_iter().chain(shown.deleted).max_by_key(|deleted| deleted.time);
+        all.deleted = all
+            .deleted
+            .into_iter()
+            .chain(shown.deleted)
+            .max_by_key(|deleted| deleted.time);
         all.is_partial |= shown.is_partial;
     }
     Ok(all)
@@ -154,7 +225,10 @@ fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
     for (name, value) in &all.items {
         match options.what.starts_with('/') && !printer.json {
             true => printer.bytes(value, &readable(value))?,
-            false => printer.either(&json!({ "name": name, "value": text(value) }), &readable(value))?,
+            false => printer.either(
+                &json!({ "name": name, "value": text(value) }),
+                &readable(value),
+            )?,
         }
     }
     Ok(Exit::Done)
@@ -163,8 +237,21 @@ fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &Shown, ArchiveArgs { target, from, identity }: &ArchiveArgs) -> String {
-    let Some(Deletion { name, time, last, is_public }) = &shown.deleted else {
+fn absence(
+    shown: &Shown,
+    ArchiveArgs {
+        target,
+        from,
+        identity,
+    }: &ArchiveArgs,
+) -> String {
+    let Some(Deletion {
+        name,
+        time,
+        last,
+        is_public,
+    }) = &shown.deleted
+    else {
         return match shown.is_partial {
             true => format!("cannot show the item: {NO_SNAPSHOT}; `driftless journal ls` lists the snapshots"),
             false => {
@@ -172,20 +259,51 @@ fn absence(shown: &Shown, ArchiveArgs { target, from, identity }: &ArchiveArgs) 
             }
         };
     };
-    let remedy = last.as_ref().map_or("the history lacks its last version".to_owned(), |last| {
-        // A backup has no positions, and no time lies between a write and a delete with the same commit time.
-        let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
-        let last = if is_unnamed { when(*time) } else { last.to_string() };
-        let [config, identity] = [&target.config.given, identity].map(|file| file.as_ref()?.to_str());
-        let given = [("-c", config), ("--from", from.as_deref()), ("--identity", identity)];
-        let mut words = match is_unnamed {
-            true => vec!["driftless", "history", name, "--diff", "--since", &last],
-            false => vec!["driftless", "show", name, "--at", &last],
-        };
-        words.extend(given.into_iter().filter_map(|(option, value)| Some([option, value?])).flatten());
-        words.extend(target.pipelines.iter().flat_map(|pipeline| ["-p", pipeline]));
-        words.extend((!is_public).then_some("--with-secrets"));
-        format!("for its last version, run: {}", words.into_iter().map(shell_word).collect::<Vec<_>>().join(" "))
-    });
-    format!("cannot show {name}: it was deleted at {}; {remedy}", when(*time))
+    let remedy = last
+        .as_ref()
+        .map_or("the history lacks its last version".to_owned(), |last| {
+            // A backup has no positions, and no time lies between a write and a delete with the same commit time.
+            let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
+            let last = if is_unnamed {
+                when(*time)
+            } else {
+                last.to_string()
+            };
+            let [config, identity] =
+                [&target.config.given, identity].map(|file| file.as_ref()?.to_str());
+            let given = [
+                ("-c", config),
+                ("--from", from.as_deref()),
+                ("--identity", identity),
+            ];
+            let mut words = match is_unnamed {
+                true => vec!["driftless", "history", name, "--diff", "--since", &last],
+                false => vec!["driftless", "show", name, "--at", &last],
+            };
+            words.extend(
+                given
+                    .into_iter()
+                    .filter_map(|(option, value)| Some([option, value?]))
+                    .flatten(),
+            );
+            words.extend(
+                target
+                    .pipelines
+                    .iter()
+                    .flat_map(|pipeline| ["-p", pipeline]),
+            );
+            words.extend((!is_public).then_some("--with-secrets"));
+            format!(
+                "for its last version, run: {}",
+                words
+                    .into_iter()
+                    .map(shell_word)
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            )
+        });
+    format!(
+        "cannot show {name}: it was deleted at {}; {remedy}",
+        when(*time)
+    )
 }

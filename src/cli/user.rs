@@ -31,9 +31,16 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -
         return Ok(());
     }
     let owned = owned_by_others(state_dir, folders);
-    let Some((path, owner)) = owned.first() else { return Ok(()) };
+    let Some((path, owner)) = owned.first() else {
+        return Ok(());
+    };
     let (uid, path) = (owner.uid(), path.display());
-    let refused = |why: &str| Error::config(format!("cannot run as {}, who owns {path}: {why}", name(uid)));
+    let refused = |why: &str| {
+        Error::config(format!(
+            "cannot run as {}, who owns {path}: {why}",
+            name(uid)
+        ))
+    };
     if let Some((path, other)) = owned.iter().find(|(_, other)| other.uid() != uid) {
         return Err(refused(&format!(
             "{} owns {}; choose the pipelines of one user with `-p`, or give both to one user with `chown -R`",
@@ -41,7 +48,10 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -
             path.display()
         )));
     }
-    if state_dir.metadata().is_ok_and(|shared| shared.mode() & 0o002 != 0) {
+    if state_dir
+        .metadata()
+        .is_ok_and(|shared| shared.mode() & 0o002 != 0)
+    {
         // Any user could have created the folder, in order to get the journal with its private keys.
         return Err(refused(
             "all users may write to `state_dir`; run `chmod o-w` on it, or run driftless as that user",
@@ -57,10 +67,13 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -
 
 /// Warns if anyone but root and this process's user can change the file `config`, or replace it or a folder above it.
 pub(super) fn warn_of_other_writers(config: &Path) {
-    let (Ok(real), Ok(named)) = (config.canonicalize(), std::path::absolute(config)) else { return };
+    let (Ok(real), Ok(named)) = (config.canonicalize(), std::path::absolute(config)) else {
+        return;
+    };
     let mut paths = real.ancestors().chain(named.ancestors());
     if real.is_file()
-        && let Some((path, (who, remedy))) = paths.find_map(|path| Some((path.display(), other_writer(path)?)))
+        && let Some((path, (who, remedy))) =
+            paths.find_map(|path| Some((path.display(), other_writer(path)?)))
     {
         tracing::warn!(
             "{path} is writable by {who}, who can thus change the configuration and get the cluster's keys; move the \
@@ -73,7 +86,10 @@ pub(super) fn warn_of_other_writers(config: &Path) {
 pub(super) fn warn_if_unreadable(config: &Path) {
     let is_denied = |error: std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
     if config.is_file() && std::fs::File::open(config).is_err_and(is_denied) {
-        let (user, file) = (name(geteuid().as_raw()), shell_word(&config.display().to_string()).to_string());
+        let (user, file) = (
+            name(geteuid().as_raw()),
+            shell_word(&config.display().to_string()).to_string(),
+        );
         let group = rustix::process::getegid().as_raw();
         tracing::warn!(
             "a service of {user} cannot start, because it may not read {file}; run `chgrp {group} {file} && chmod 640 {file}`"
@@ -91,12 +107,18 @@ fn other_writer(path: &Path) -> Option<(String, &'static str)> {
     };
     match found.mode() {
         // Kubernetes mounts a ConfigMap read-only, with mode 0777.
-        _ if statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) => None,
-        _ if ![0, geteuid().as_raw()].contains(&found.uid()) => Some((name(found.uid()), "chown root")),
+        _ if statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) => {
+            None
+        }
+        _ if ![0, geteuid().as_raw()].contains(&found.uid()) => {
+            Some((name(found.uid()), "chown root"))
+        }
         // In a sticky folder, nobody can replace the files of another user.
         mode if found.is_dir() && mode & 0o1000 != 0 => None,
         mode if mode & 0o002 != 0 => Some(("all users".to_owned(), "chmod go-w")),
-        mode if mode & 0o020 != 0 && !is_private_group() => Some(("its group's members".to_owned(), "chmod g-w")),
+        mode if mode & 0o020 != 0 && !is_private_group() => {
+            Some(("its group's members".to_owned(), "chmod g-w"))
+        }
         _ => None,
     }
 }
@@ -112,23 +134,62 @@ pub(super) fn name(uid: u32) -> String {
 fn owned_by_others(state_dir: &Path, folders: &[Local]) -> Vec<(PathBuf, Metadata)> {
     let itself = |path: &Path| Some((path.to_owned(), path.symlink_metadata().ok()?));
     let folders = folders.iter().filter_map(|folder| itself(folder.dir()));
-    let state = state_dir.metadata().ok().map(|found| (state_dir.to_owned(), found));
+    let state = state_dir
+        .metadata()
+        .ok()
+        .map(|found| (state_dir.to_owned(), found));
     // A slash at the end of a path would make the kernel follow a link there.
-    let plain: PathBuf = std::path::absolute(state_dir).as_deref().unwrap_or(state_dir).components().collect();
-    let links = plain.ancestors().filter_map(itself).filter(|(_, found)| found.is_symlink());
+    let plain: PathBuf = std::path::absolute(state_dir)
+        .as_deref()
+        .unwrap_or(state_dir)
+        .components()
+        .collect();
+    let links = plain
+        .ancestors()
+        .filter_map(itself)
+        .filter(|(_, found)| found.is_symlink());
     let is_foreign = |(_, found): &(PathBuf, Metadata)| found.uid() != 0;
-    let owned: Vec<_> = folders.chain(state).chain(links).filter(is_foreign).collect();
-    if owned.is_empty() { Vec::from_iter(plain.ancestors().filter_map(itself).find(is_foreign)) } else { owned }
+    let owned: Vec<_> = folders
+        .chain(state)
+        .chain(links)
+        .filter(is_foreign)
+        .collect();
+    if owned.is_empty() {
+        Vec::from_iter(plain.ancestors().filter_map(itself).find(is_foreign))
+    } else {
+        owned
+    }
 }
 
 /// Returns the primary group and all groups of a file's owner. Like the service, the command also gets the groups that
 /// may read the configuration, because passwords and certificates lie beside it.
 fn groups(owner: &Metadata, config: &Path) -> (Gid, Vec<Gid>) {
     let user = uzers::get_user_by_uid(owner.uid());
-    let without_account = if owner.gid() == 0 { NO_GROUP } else { owner.gid() };
-    let primary = user.as_ref().map_or(without_account, uzers::User::primary_group_id);
-    let own = user.and_then(|user| user.groups()).into_iter().flatten().map(|group| group.gid());
-    let readers = config.ancestors().take(2).filter_map(|path| path.metadata().ok());
-    let readers = readers.filter(|found| found.mode() & 0o040 != 0).map(|found| found.gid());
-    (Gid::from_raw(primary), own.chain(readers).filter(|gid| *gid != 0).map(Gid::from_raw).collect())
+    let without_account = if owner.gid() == 0 {
+        NO_GROUP
+    } else {
+        owner.gid()
+    };
+    let primary = user
+        .as_ref()
+        .map_or(without_account, uzers::User::primary_group_id);
+    let own = user
+        .and_then(|user| user.groups())
+        .into_iter()
+        .flatten()
+        .map(|group| group.gid());
+    let readers = config
+        .ancestors()
+        .take(2)
+        .filter_map(|path| path.metadata().ok());
+    let readers = readers
+        .filter(|found| found.mode() & 0o040 != 0)
+        .map(|found| found.gid());
+    (
+        Gid::from_raw(primary),
+        own.chain(readers)
+            .filter(|gid| *gid != 0)
+            .map(Gid::from_raw)
+            .collect(),
+    )
 }

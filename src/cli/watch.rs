@@ -13,7 +13,13 @@ use crate::ops::view::{State, View, Views};
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 /// The title and the maximum width of each column, in characters. A last column, without a title, explains the state.
-const HEAD: [(&str, usize); 5] = [("PIPELINE", 20), ("STATE", 19), ("LAG", 9), ("CHANGES/S", 9), ("LEFT", 7)];
+const HEAD: [(&str, usize); 5] = [
+    ("PIPELINE", 20),
+    ("STATE", 19),
+    ("LAG", 9),
+    ("CHANGES/S", 9),
+    ("LEFT", 7),
+];
 
 /// Earlier readings of a pipeline, from which the screen computes its rate and time left.
 struct Readings {
@@ -31,7 +37,13 @@ pub(crate) struct Screen {
 
 impl Screen {
     /// Returns the screen for a terminal with `width` columns. `clock` is the time to show.
-    pub(crate) fn draw(&mut self, views: &Views, width: usize, clock: &str, now: Instant) -> String {
+    pub(crate) fn draw(
+        &mut self,
+        views: &Views,
+        width: usize,
+        clock: &str,
+        now: Instant,
+    ) -> String {
         let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
         let mut head = HEAD;
         // Leave room for the reasons.
@@ -40,10 +52,10 @@ impl Screen {
         let cells = head.map(|(name, width)| format!("{name:width$}"));
         out += &format!("{}\n", cells.join(" ").trim_end());
         for view in &views.pipelines {
-            let seen = self
-                .seen
-                .entry(view.name.clone())
-                .or_insert(Readings { last: (now, view.changes), copy: (now, view.ranges_done) });
+            let seen = self.seen.entry(view.name.clone()).or_insert(Readings {
+                last: (now, view.changes),
+                copy: (now, view.ranges_done),
+            });
             let (before, changes) = std::mem::replace(&mut seen.last, (now, view.changes));
             let rate = per_second(view.changes.saturating_sub(changes), now - before);
             if view.state != State::Snapshot || view.ranges_done < seen.copy.1 {
@@ -58,14 +70,25 @@ impl Screen {
 
 fn per_second(changes: u64, span: Duration) -> String {
     let seconds = span.as_secs_f64();
-    if seconds == 0.0 { String::new() } else { number((changes as f64 / seconds).round() as u64) }
+    if seconds == 0.0 {
+        String::new()
+    } else {
+        number((changes as f64 / seconds).round() as u64)
+    }
 }
 
 /// Estimates the time until the first copy is complete; empty if unknown. The speed comes from the ranges that were
 /// finished during the last `span`. `begun` is the number of ranges that were finished before that.
 fn time_left(view: &View, span: Duration, begun: usize) -> String {
-    let left = left(view.ranges_done.saturating_sub(begun), view.ranges.saturating_sub(begun), span);
-    match left.filter(|_| view.state == State::Snapshot).map(|left| left.as_secs_f64()) {
+    let left = left(
+        view.ranges_done.saturating_sub(begun),
+        view.ranges.saturating_sub(begun),
+        span,
+    );
+    match left
+        .filter(|_| view.state == State::Snapshot)
+        .map(|left| left.as_secs_f64())
+    {
         None => String::new(),
         Some(seconds) if seconds < 90.0 => format!("{seconds:.0} s"),
         Some(seconds) => format!("{:.0} min", seconds / 60.0),
@@ -77,8 +100,14 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
     let lag = lag(view);
     let state = view.state.to_string();
     let cells = [view.name.as_str(), &state, &lag, rate, left];
-    let cells = cells.iter().zip(head).map(|(cell, (_, width))| format!("{:width$}", cut(cell, *width)));
-    let text = cells.chain([view.reasons.to_string()]).collect::<Vec<_>>().join(" ");
+    let cells = cells
+        .iter()
+        .zip(head)
+        .map(|(cell, (_, width))| format!("{:width$}", cut(cell, *width)));
+    let text = cells
+        .chain([view.reasons.to_string()])
+        .collect::<Vec<_>>()
+        .join(" ");
     let text = cut(&printable(&text), width);
     format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
 }
@@ -88,14 +117,23 @@ pub(super) fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
-    text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
+    text.chars()
+        .take(width.saturating_sub(1))
+        .chain(['…'])
+        .collect()
 }
 
 /// Returns the ANSI colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
 /// needs an operator.
 fn colour(view: &View) -> u8 {
     match view.state {
-        _ if matches!(view.reasons.first(), Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))) => 31,
+        _ if matches!(
+            view.reasons.first(),
+            Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))
+        ) =>
+        {
+            31
+        }
         State::Promoted => 32,
         State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => 32,
         State::Passive => 0,
@@ -112,7 +150,10 @@ mod tests {
     fn plain(line: &str) -> String {
         let mut parts = line.split('\x1b');
         let first = parts.next().unwrap_or_default().to_owned();
-        first + &parts.filter_map(|part| Some(part.split_once(|c: char| c.is_alphabetic())?.1)).collect::<String>()
+        first
+            + &parts
+                .filter_map(|part| Some(part.split_once(|c: char| c.is_alphabetic())?.1))
+                .collect::<String>()
     }
 
     #[test]
@@ -139,19 +180,49 @@ mod tests {
                     ranges_done,
                     Some(Reason::Failed("why ".repeat(60))),
                 ),
-                view("events", State::SourceSilent, 0, 4, Some(Reason::SourceSilent(20))),
+                view(
+                    "events",
+                    State::SourceSilent,
+                    0,
+                    4,
+                    Some(Reason::SourceSilent(20)),
+                ),
             ],
         };
         let (mut screen, begun) = (Screen::default(), Instant::now());
         screen.draw(&views(100, 1), 80, "12:00:00", begun);
         for width in [80, 200] {
-            let shown = screen.draw(&views(3_100, 3), width, "12:00:02", begun + Duration::from_secs(2));
+            let shown = screen.draw(
+                &views(3_100, 3),
+                width,
+                "12:00:02",
+                begun + Duration::from_secs(2),
+            );
             let lines: Vec<String> = shown.lines().map(plain).collect();
-            assert!(lines.len() == 5 && lines.iter().all(|line| line.chars().count() <= width), "{lines:?}");
-            assert!(lines[3].starts_with("a-very-long-name-of… snapshot") && lines[3].contains(" 1 s "), "{lines:?}");
-            assert!(lines[4].starts_with("events               source_silent "), "{lines:?}");
+            assert!(
+                lines.len() == 5 && lines.iter().all(|line| line.chars().count() <= width),
+                "{lines:?}"
+            );
+            assert!(
+                lines[3].starts_with("a-very-long-name-of… snapshot") && lines[3].contains(" 1 s "),
+                "{lines:?}"
+            );
+            assert!(
+                lines[4].starts_with("events               source_silent "),
+                "{lines:?}"
+            );
         }
-        let shown = screen.draw(&views(6_100, 3), 80, "12:00:04", begun + Duration::from_secs(4));
-        assert!(shown.contains("\x1b[32mcluster              following           0.0 s     1 500\x1b[0m\n"), "{shown}");
+        let shown = screen.draw(
+            &views(6_100, 3),
+            80,
+            "12:00:04",
+            begun + Duration::from_secs(4),
+        );
+        assert!(
+            shown.contains(
+                "\x1b[32mcluster              following           0.0 s     1 500\x1b[0m\n"
+            ),
+            "{shown}"
+        );
     }
 }

@@ -15,16 +15,33 @@ use crate::cli::print::Printer;
 use crate::cli::{progress, signals};
 use crate::{Replicator, VerifyOptions};
 
-pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Printer) -> Result<Exit> {
+pub(super) async fn run(
+    replicator: &Replicator,
+    options: &Follow,
+    printer: Printer,
+) -> Result<Exit> {
     let stopped = signals::listen()?;
-    let Some(replicator) = stopped.run_until_cancelled(replicator.oriented()).await.transpose()? else {
+    let Some(replicator) = stopped
+        .run_until_cancelled(replicator.oriented())
+        .await
+        .transpose()?
+    else {
         return Ok(Exit::Done);
     };
     let (config, work) = (replicator.config(), replicator.open()?);
-    let shown: Vec<StatusHandle> = work.statuses().iter().map(|(shared, _)| shared.clone()).collect();
+    let shown: Vec<StatusHandle> = work
+        .statuses()
+        .iter()
+        .map(|(shared, _)| shared.clone())
+        .collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let dashboard = Arc::new(Dashboard::new(config, work.statuses(), work.sides(), metrics));
+    let dashboard = Arc::new(Dashboard::new(
+        config,
+        work.statuses(),
+        work.sides(),
+        metrics,
+    ));
     // Keep the status server until this function ends: after a stop signal, the last writes may take long.
     let over = CancellationToken::new();
     let _serving = over.clone().drop_guard();
@@ -39,7 +56,9 @@ pub(super) async fn run(replicator: &Replicator, options: &Follow, printer: Prin
         crate::ops::journal::warn_of_unread(config).await;
     }
     let running = Box::pin(work.run(stopped));
-    progress::during(shown, !printer.json, running).await.map(|()| Exit::Done)
+    progress::during(shown, !printer.json, running)
+        .await
+        .map(|()| Exit::Done)
 }
 
 pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<Exit> {
@@ -48,18 +67,31 @@ pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<E
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     replicator.open()?;
     for job in replicator.replicas()? {
-        printer.copied(&progress::during(vec![job.status.clone()], !printer.json, job.copy(&stop)).await?)?;
+        printer.copied(
+            &progress::during(vec![job.status.clone()], !printer.json, job.copy(&stop)).await?,
+        )?;
     }
     Ok(Exit::Done)
 }
 
 /// Runs the command `verify`.
-pub(super) async fn compare(replicator: &Replicator, options: &Verify, printer: Printer) -> Result<Exit> {
+pub(super) async fn compare(
+    replicator: &Replicator,
+    options: &Verify,
+    printer: Printer,
+) -> Result<Exit> {
     let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
-    let options = VerifyOptions { repair: options.repair, contents: options.contents, samples: options.show };
+    let options = VerifyOptions {
+        repair: options.repair,
+        contents: options.contents,
+        samples: options.show,
+    };
     for job in replicator.replicas()? {
         let verified = job.verify(options).await?;
-        verified.samples.iter().try_for_each(|(what, key)| printer.difference(what, key))?;
+        verified
+            .samples
+            .iter()
+            .try_for_each(|(what, key)| printer.difference(what, key))?;
         printer.verified(&verified)?;
         if !verified.equal {
             exit = Exit::Different;

@@ -91,14 +91,21 @@ impl Config {
 
     /// Fails if the pipelines contradict themselves or each other. Notes which of them share a source.
     pub(crate) fn check(&mut self) -> Result<()> {
-        self.sources().try_for_each(|one| one.check().map_err(|mistake| mistake.of(&one)))?;
+        self.sources()
+            .try_for_each(|one| one.check().map_err(|mistake| mistake.of(&one)))?;
         let all = [&self.pipelines[..], &self.unselected].concat();
         sharing::check_journals(&all)?;
         sharing::fill_shares(&mut self.pipelines, &all);
         let names = self.names();
-        if let Some(name) = names.iter().enumerate().find_map(|(i, name)| names[..i].contains(name).then_some(name)) {
+        if let Some(name) = names
+            .iter()
+            .enumerate()
+            .find_map(|(i, name)| names[..i].contains(name).then_some(name))
+        {
             let name = Slice::pipeline(name);
-            return Err(Error::config(format!("two pipelines are called `{name}`; give each a `name` of its own")));
+            return Err(Error::config(format!(
+                "two pipelines are called `{name}`; give each a `name` of its own"
+            )));
         }
         sharing::check_backups(&self.sources().collect::<Vec<_>>())?;
         sharing::check_readers(&self.pipelines)
@@ -106,13 +113,23 @@ impl Config {
 
     /// Returns the pipelines that read rows: first those with a destination.
     pub(crate) fn sources(&self) -> impl Iterator<Item = AnyPipeline> {
-        self.pipelines.iter().map(Pipeline::to_any).chain(self.backup_pipelines.iter().cloned())
+        self.pipelines
+            .iter()
+            .map(Pipeline::to_any)
+            .chain(self.backup_pipelines.iter().cloned())
     }
 
     /// Leaves out the pipelines that have only a backup, for a command that needs a replica.
     pub(crate) fn with_replicas(&self) -> Result<Self> {
-        let config = Self { backup_pipelines: Vec::new(), ..self.clone() };
-        match self.backup_pipelines.first().filter(|_| config.names().is_empty()) {
+        let config = Self {
+            backup_pipelines: Vec::new(),
+            ..self.clone()
+        };
+        match self
+            .backup_pipelines
+            .first()
+            .filter(|_| config.names().is_empty())
+        {
             Some(alone) => Err(Error::config(format!(
                 "cannot use pipeline {}: it has no `dst`; use `driftless restore` or `driftless backup verify`",
                 alone.name
@@ -135,8 +152,10 @@ impl Config {
                 known.join(", ")
             )));
         }
-        let is_chosen = |one: &str| names.is_empty() || names.iter().any(|name| name == Slice::pipeline(one));
-        self.unselected.extend(self.pipelines.extract_if(.., |one| !is_chosen(&one.name)));
+        let is_chosen =
+            |one: &str| names.is_empty() || names.iter().any(|name| name == Slice::pipeline(one));
+        self.unselected
+            .extend(self.pipelines.extract_if(.., |one| !is_chosen(&one.name)));
         self.backup_pipelines.retain(|one| is_chosen(&one.name));
         self.object_pipelines.retain(|one| is_chosen(&one.name));
         Ok(())
@@ -145,7 +164,9 @@ impl Config {
     /// Leaves out the pipelines that fill a topic, because no cluster can run on one. The failover commands call it.
     pub(crate) fn without_captures(&self) -> Result<Self> {
         let mut config = self.with_replicas()?;
-        config.unselected.extend(config.pipelines.extract_if(.., |one| one.dst.is_topic()));
+        config
+            .unselected
+            .extend(config.pipelines.extract_if(.., |one| one.dst.is_topic()));
         match (self.pipelines.first(), config.pipelines.is_empty()) {
             (Some(capture), true) => Err(Error::config(format!(
                 "cannot fail over {}: it fills a topic, and no cluster can run on one; use the pipeline that applies \
@@ -158,25 +179,46 @@ impl Config {
 
     /// Returns the pipelines of each replica: one, or one for each partition of a topic.
     pub(crate) fn replicas(&self) -> Vec<&[Pipeline]> {
-        self.pipelines.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)).collect()
+        self.pipelines
+            .chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name))
+            .collect()
     }
 
     /// Returns this configuration with the permission to take over.
     pub(crate) fn taking_over(&self) -> Self {
-        Self { permissions: Permissions { takeover: true, ..self.permissions }, ..self.clone() }
+        Self {
+            permissions: Permissions {
+                takeover: true,
+                ..self.permissions
+            },
+            ..self.clone()
+        }
     }
 
     /// Returns the names of all pipelines.
     pub fn names(&self) -> Vec<&str> {
-        let objects = self.object_pipelines.iter().map(|pipeline| pipeline.name.as_str());
-        let backups = self.backup_pipelines.iter().map(|pipeline| pipeline.name.as_str());
-        self.pipelines.iter().map(|pipeline| pipeline.name.as_str()).chain(objects).chain(backups).collect()
+        let objects = self
+            .object_pipelines
+            .iter()
+            .map(|pipeline| pipeline.name.as_str());
+        let backups = self
+            .backup_pipelines
+            .iter()
+            .map(|pipeline| pipeline.name.as_str());
+        self.pipelines
+            .iter()
+            .map(|pipeline| pipeline.name.as_str())
+            .chain(objects)
+            .chain(backups)
+            .collect()
     }
 
     /// Returns how many bytes of memory the changes of one pipeline may use.
     pub fn memory_of_one(&self) -> usize {
-        usize::try_from(self.memory / (self.pipelines.len() + self.backup_pipelines.len()).max(1) as u64)
-            .unwrap_or(usize::MAX)
+        usize::try_from(
+            self.memory / (self.pipelines.len() + self.backup_pipelines.len()).max(1) as u64,
+        )
+        .unwrap_or(usize::MAX)
     }
 }
 
@@ -189,12 +231,22 @@ const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
 pub fn load(path: &Path) -> Result<Config> {
-    let text = expand::read_text(path)
-        .map_err(|why| Error::config(format!("cannot read configuration {}: {why}", path.display())))?;
+    let text = expand::read_text(path).map_err(|why| {
+        Error::config(format!(
+            "cannot read configuration {}: {why}",
+            path.display()
+        ))
+    })?;
     let mut config = parse(&path.display().to_string(), &text, &Process)?;
     // A pipe (`-c <(…)`, `-c /dev/stdin`) has no directory to resolve `state_dir` against.
-    if !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|pipe| path.starts_with(pipe)) {
-        let beside = path.parent().unwrap_or(Path::new("")).join(&config.state_dir);
+    if !["/dev/fd", "/dev/stdin", "/proc"]
+        .iter()
+        .any(|pipe| path.starts_with(pipe))
+    {
+        let beside = path
+            .parent()
+            .unwrap_or(Path::new(""))
+            .join(&config.state_dir);
         // Keep a `state_dir` that exists only in the current directory: it may hold a journal.
         if beside.is_dir() || !config.state_dir.is_dir() {
             config.state_dir = beside;
@@ -210,14 +262,32 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Co
 }
 
 /// Like [`parse`], with the backends of `registry`.
-pub fn parse_with(registry: &Registry, file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
+pub fn parse_with(
+    registry: &Registry,
+    file: &str,
+    text: &str,
+    environment: &dyn Environment,
+) -> Result<Config> {
     let timing = timing::read(environment)?;
-    read(registry, &Context { is_generated: false, environment, ..generated(file, timing) }, text)
+    read(
+        registry,
+        &Context {
+            is_generated: false,
+            environment,
+            ..generated(file, timing)
+        },
+        text,
+    )
 }
 
 /// Checks a configuration that driftless has generated. `what` names it in errors.
 pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
-    read(&Registry::default(), &generated(what, Timing::default()), text).map(drop)
+    read(
+        &Registry::default(),
+        &generated(what, Timing::default()),
+        text,
+    )
+    .map(drop)
 }
 
 fn generated(file: &str, timing: Timing) -> Context<'_> {
@@ -233,23 +303,36 @@ fn generated(file: &str, timing: Timing) -> Context<'_> {
 
 /// Returns the configuration of a command that has no file.
 pub(crate) fn empty() -> Result<Config> {
-    Ok(Config { timing: timing::read(&Process)?, ..Config::new([]) })
+    Ok(Config {
+        timing: timing::read(&Process)?,
+        ..Config::new([])
+    })
 }
 
 /// Returns `pipeline` with the destination that the URI `to` names, or else with its own.
 pub(crate) fn aimed(pipeline: AnyPipeline, to: Option<&str>, timing: Timing) -> Result<Pipeline> {
     let dst = match (to, pipeline.dst.clone()) {
-        (None, None) => return Err(Error::config("cannot find a destination; add one, such as `--to sqlite:///DIR`")),
+        (None, None) => {
+            return Err(Error::config(
+                "cannot find a destination; add one, such as `--to sqlite:///DIR`",
+            ));
+        }
         (None, Some(own)) => own,
         (Some(uri), _) => {
             let tree = driftless_teleport::init::side_of(uri, pipeline.src.dataset())
                 .map_err(|error| error.during("read `--to`"))?;
             let context = generated("the destination of `--to`", timing);
-            side::read(&Section::new(&context, "", &tree)?, Side::Sink, &Registry::default())?
+            side::read(
+                &Section::new(&context, "", &tree)?,
+                Side::Sink,
+                &Registry::default(),
+            )?
         }
     };
     let aimed = pipeline.with_dst(dst);
-    aimed.check().map_err(|mistake| mistake.of(&aimed.to_any()))?;
+    aimed
+        .check()
+        .map_err(|mistake| mistake.of(&aimed.to_any()))?;
     Ok(aimed)
 }
 
@@ -257,7 +340,10 @@ fn read(registry: &Registry, context: &Context<'_>, text: &str) -> Result<Config
     let Context { file, timing, .. } = *context;
     let tree = tree::parse(file, text)?;
     let top = Section::new(context, "", &tree)?;
-    let mut collector = Collector { registry: registry.clone(), ..Collector::default() };
+    let mut collector = Collector {
+        registry: registry.clone(),
+        ..Collector::default()
+    };
     collector.read(&top)?;
     match top.own("pipelines") {
         None => collector.add(&top)?,
@@ -265,12 +351,18 @@ fn read(registry: &Registry, context: &Context<'_>, text: &str) -> Result<Config
     }
     let standby = standby::read(&top)?;
     top.finish()?;
-    let (usual, mut object_pipelines) = (Config::new(collector.pipelines), collector.object_pipelines);
+    let (usual, mut object_pipelines) =
+        (Config::new(collector.pipelines), collector.object_pipelines);
     objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
     let memory = collector.memory.unwrap_or(usual.memory);
-    let share = MAX_OBJECT_MEMORY
-        .min(memory / (usual.pipelines.len() + collector.backup_pipelines.len() + object_pipelines.len()) as u64);
-    object_pipelines.iter_mut().for_each(|pipeline| pipeline.memory = share);
+    let share = MAX_OBJECT_MEMORY.min(
+        memory
+            / (usual.pipelines.len() + collector.backup_pipelines.len() + object_pipelines.len())
+                as u64,
+    );
+    object_pipelines
+        .iter_mut()
+        .for_each(|pipeline| pipeline.memory = share);
     let mut config = Config {
         memory: memory - share * object_pipelines.len() as u64,
         object_pipelines,
@@ -283,19 +375,37 @@ fn read(registry: &Registry, context: &Context<'_>, text: &str) -> Result<Config
         timing,
         ..usual
     };
-    config.check().map_err(|error| error.during(format!("read {file}")))?;
+    config
+        .check()
+        .map_err(|error| error.during(format!("read {file}")))?;
     Ok(config)
 }
 
-fn read_pipeline_list(top: &Section<'_>, list: &tree::Node, collector: &mut Collector) -> Result<()> {
+fn read_pipeline_list(
+    top: &Section<'_>,
+    list: &tree::Node,
+    collector: &mut Collector,
+) -> Result<()> {
     let Value::List(nodes) = &list.value else {
-        return Err(top.wrong("pipelines", format!("must be a list of pipelines, found {}", list.value.name())));
+        return Err(top.wrong(
+            "pipelines",
+            format!("must be a list of pipelines, found {}", list.value.name()),
+        ));
     };
     if nodes.is_empty() {
-        return Err(top.wrong("pipelines", "is empty; each pipeline has at least `src` and `dst`"));
+        return Err(top.wrong(
+            "pipelines",
+            "is empty; each pipeline has at least `src` and `dst`",
+        ));
     }
-    if let Some(key) = ["name", "src", "dst", "backup"].into_iter().find(|key| top.has(key)) {
-        return Err(top.wrong(key, "cannot be set beside `pipelines`; move it into a pipeline of that list"));
+    if let Some(key) = ["name", "src", "dst", "backup"]
+        .into_iter()
+        .find(|key| top.has(key))
+    {
+        return Err(top.wrong(
+            key,
+            "cannot be set beside `pipelines`; move it into a pipeline of that list",
+        ));
     }
     for node in nodes {
         let section = Section::new(top.context, "pipelines", node)?.or_else(top);
@@ -336,17 +446,30 @@ impl Collector {
 
     fn read(&mut self, section: &Section<'_>) -> Result<()> {
         let state_dir = section.text("state_dir")?.map(PathBuf::from);
-        if state_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+        if state_dir
+            .as_ref()
+            .is_some_and(|dir| dir.as_os_str().is_empty())
+        {
             return Err(section.wrong("state_dir", "is empty; it must be a directory"));
         }
         merge_key(section, "state_dir", &mut self.state_dir, state_dir)?;
-        merge_key(section, "memory", &mut self.memory, section.size("memory", MIN_MEMORY)?)?;
+        merge_key(
+            section,
+            "memory",
+            &mut self.memory,
+            section.size("memory", MIN_MEMORY)?,
+        )?;
         merge_key(section, "listen", &mut self.listen, listen(section)?)
     }
 }
 
 /// Stores the `value` of a process-wide key in `merged`. Fails if an earlier section has set another value.
-fn merge_key<T: PartialEq>(section: &Section<'_>, key: &str, merged: &mut Option<T>, value: Option<T>) -> Result<()> {
+fn merge_key<T: PartialEq>(
+    section: &Section<'_>,
+    key: &str,
+    merged: &mut Option<T>,
+    value: Option<T>,
+) -> Result<()> {
     let Some(value) = value else { return Ok(()) };
     if merged.as_ref().is_some_and(|earlier| *earlier != value) {
         let what = "differs between pipelines, but applies to the whole process; set it once at the top of the file";
@@ -360,8 +483,14 @@ fn listen(section: &Section<'_>) -> Result<Option<Option<SocketAddr>>> {
     if section.is("listen", false) {
         return Ok(Some(None));
     }
-    let Some(text) = section.text("listen")? else { return Ok(None) };
+    let Some(text) = section.text("listen")? else {
+        return Ok(None);
+    };
     let address = text.replace("localhost:", "127.0.0.1:");
-    let expected = "must be an address and a port such as 127.0.0.1:9464, or false to serve nothing";
-    address.parse().map(|address| Some(Some(address))).map_err(|_| section.wrong("listen", expected))
+    let expected =
+        "must be an address and a port such as 127.0.0.1:9464, or false to serve nothing";
+    address
+        .parse()
+        .map(|address| Some(Some(address)))
+        .map_err(|_| section.wrong("listen", expected))
 }

@@ -40,13 +40,20 @@ pub(super) fn has_object_side(section: &Section<'_>) -> Result<bool> {
 }
 
 fn holds_objects(section: &Section<'_>, side: &'static str) -> Result<bool> {
-    Ok(section.section(side)?.map_or(Ok(None), |keys| keys.text("type"))?.as_deref() == Some(TYPE))
+    Ok(section
+        .section(side)?
+        .map_or(Ok(None), |keys| keys.text("type"))?
+        .as_deref()
+        == Some(TYPE))
 }
 
 fn side(section: &Section<'_>, side: &'static str) -> Result<Settings> {
     match section.section(side)? {
         Some(keys) if holds_objects(section, side)? => Settings::read(keys),
-        _ => Err(section.wrong(side, "must have `type: objects` and a `uri`, like the other side")),
+        _ => Err(section.wrong(
+            side,
+            "must have `type: objects` and a `uri`, like the other side",
+        )),
     }
 }
 
@@ -77,16 +84,26 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
         is_reversed: false,
         memory: 0,
         // A large recording, or a listing, may take minutes.
-        lag_budget: section.duration("lag_budget")?.unwrap_or(Duration::from_secs(300)),
+        lag_budget: section
+            .duration("lag_budget")?
+            .unwrap_or(Duration::from_secs(300)),
         src,
         dst,
     })
 }
 
 /// Fails unless each `announced_by` names a pipeline with `layout: audit`.
-pub(super) fn check_announced_by(file: &str, objects: &[ObjectPipeline], others: &[Pipeline]) -> Result<()> {
+pub(super) fn check_announced_by(
+    file: &str,
+    objects: &[ObjectPipeline],
+    others: &[Pipeline],
+) -> Result<()> {
     let announces = |name: &String| others.iter().any(|one| one.name == *name && one.is_audit());
-    match objects.iter().find(|one| one.announced_by.as_ref().is_some_and(|name| !announces(name))) {
+    match objects.iter().find(|one| {
+        one.announced_by
+            .as_ref()
+            .is_some_and(|name| !announces(name))
+    }) {
         None => Ok(()),
         Some(one) => Err(Error::config(format!(
             "cannot read {file}: `announced_by` of `{}` must name a pipeline of this file with `layout: audit`",

@@ -117,11 +117,18 @@ const MAX_PARALLEL: i64 = 1024;
 
 /// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
 pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<AnyPipeline> {
-    let (src, backup) = (side::read(section, Side::Source, registry)?, backup::read(section)?);
+    let (src, backup) = (
+        side::read(section, Side::Source, registry)?,
+        backup::read(section)?,
+    );
     let has_dst = backup.is_none() || section.own("dst").is_some();
-    let dst = has_dst.then(|| side::read(section, Side::Sink, registry)).transpose()?;
+    let dst = has_dst
+        .then(|| side::read(section, Side::Sink, registry))
+        .transpose()?;
     let name = read_name(section, || default_name(&*src, dst.as_deref()))?;
-    dst.iter().try_for_each(|dst| check_sides(&*src, &**dst)).map_err(|mistake| mistake.at(section))?;
+    dst.iter()
+        .try_for_each(|dst| check_sides(&*src, &**dst))
+        .map_err(|mistake| mistake.at(section))?;
     let usual = Pipeline::with_defaults(&name, src, dst);
     let mut pipeline = Pipeline {
         backup,
@@ -134,16 +141,25 @@ pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<AnyPipe
         force: section.boolean("force")?.unwrap_or(usual.force),
         prune: section.boolean("prune")?.unwrap_or(usual.prune),
         snapshot: section
-            .choice("snapshot", &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)])?
+            .choice(
+                "snapshot",
+                &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)],
+            )?
             .unwrap_or(usual.snapshot),
-        max_retained: section.size("max_retained", 64 << 20)?.unwrap_or(usual.max_retained),
+        max_retained: section
+            .size("max_retained", 64 << 20)?
+            .unwrap_or(usual.max_retained),
         manage: manage(section, usual.manage)?,
         lag_budget: section.duration("lag_budget")?.unwrap_or(usual.lag_budget),
         ..usual
     };
     // Others write to a test cluster, and to a destination that is shared.
     let is_alone = pipeline.rules.profile.is_none() && (!pipeline.force || pipeline.prune);
-    pipeline.verify_every = interval(section, "verify_every", usual.verify_every.filter(|_| is_alone))?;
+    pipeline.verify_every = interval(
+        section,
+        "verify_every",
+        usual.verify_every.filter(|_| is_alone),
+    )?;
     pipeline.check().map_err(|mistake| mistake.at(section))?;
     Ok(pipeline)
 }
@@ -188,7 +204,11 @@ pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
         })
     };
     let slices: Vec<_> = pipeline.src.slices().into_iter().filter_map(one).collect();
-    if slices.is_empty() { vec![pipeline] } else { slices }
+    if slices.is_empty() {
+        vec![pipeline]
+    } else {
+        slices
+    }
 }
 
 /// Reads the key `name`.
@@ -203,7 +223,10 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
 
 fn check_name(key: &'static str, name: &str) -> Result<(), Mistake> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.len() <= MAX_NAME && name.chars().all(is_plain) {
+    if name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.len() <= MAX_NAME
+        && name.chars().all(is_plain)
+    {
         return Ok(());
     }
     let what = format!(
@@ -216,12 +239,18 @@ fn check_name(key: &'static str, name: &str) -> Result<(), Mistake> {
 /// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
 pub(super) fn read_parallel(section: &Section<'_>, default: usize) -> Result<usize> {
     let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?;
-    Ok(parallel.map_or(default, |parallel| usize::try_from(parallel).unwrap_or(1).max(1)))
+    Ok(parallel.map_or(default, |parallel| {
+        usize::try_from(parallel).unwrap_or(1).max(1)
+    }))
 }
 
 fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
     let audit = if src.is_audit() { "audit-" } else { "" };
-    format!("{audit}{}-to-{}", src.backend(), dst.map_or("backup", |dst| dst.backend().0))
+    format!(
+        "{audit}{}-to-{}",
+        src.backend(),
+        dst.map_or("backup", |dst| dst.backend().0)
+    )
 }
 
 impl Pipeline {
@@ -275,7 +304,8 @@ impl<D: Destination> Pipeline<D> {
     pub fn with_defaults(name: &str, src: Arc<dyn Settings>, dst: D) -> Self {
         // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
         let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
-        let is_standby = src.layout() == Layout::Cluster && !dst.settings().is_some_and(Settings::is_topic);
+        let is_standby =
+            src.layout() == Layout::Cluster && !dst.settings().is_some_and(Settings::is_topic);
         let journal = Journal {
             enabled: Enabled::Auto,
             max_bytes: 50 << 30,
@@ -301,7 +331,11 @@ impl<D: Destination> Pipeline<D> {
             snapshot: Snapshot::Copy,
             journal,
             max_retained: 20 << 30,
-            manage: Manage { slot: true, publication: true, stream: false },
+            manage: Manage {
+                slot: true,
+                publication: true,
+                stream: false,
+            },
             lanes: Lanes::Auto,
             rules: Rules::default(),
         }
@@ -310,31 +344,52 @@ impl<D: Destination> Pipeline<D> {
     /// Fails if the pipeline's settings contradict each other.
     pub(super) fn check(&self) -> Result<(), Mistake> {
         for (key, name) in [("name", &self.name), ("reader", &self.reader)] {
-            check_name(key, if self.src.slice().is_some() { Slice::pipeline(name) } else { name })?;
+            check_name(
+                key,
+                if self.src.slice().is_some() {
+                    Slice::pipeline(name)
+                } else {
+                    name
+                },
+            )?;
         }
-        self.dst.settings().into_iter().try_for_each(|dst| check_sides(&*self.src, dst))?;
-        let (fills_topic, has_backup) = (self.dst.settings().is_some_and(Settings::is_topic), self.backup.is_some());
+        self.dst
+            .settings()
+            .into_iter()
+            .try_for_each(|dst| check_sides(&*self.src, dst))?;
+        let (fills_topic, has_backup) = (
+            self.dst.settings().is_some_and(Settings::is_topic),
+            self.backup.is_some(),
+        );
         match (self.lanes, one_lane(&*self.src, &self.journal)) {
             (Lanes::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
             (Lanes::Fixed(2..), Some(why)) => wrong("lanes", why),
-            (Lanes::Fixed(2..), None) if fills_topic => {
-                wrong("lanes", "must be 1 for a topic, because one producer fills all its partitions")
-            }
-            _ if self.src.is_topic() && !self.rules.rename.is_empty() => {
-                wrong("rename", "would move keys to other partitions; rename them in the capture")
-            }
+            (Lanes::Fixed(2..), None) if fills_topic => wrong(
+                "lanes",
+                "must be 1 for a topic, because one producer fills all its partitions",
+            ),
+            _ if self.src.is_topic() && !self.rules.rename.is_empty() => wrong(
+                "rename",
+                "would move keys to other partitions; rename them in the capture",
+            ),
             _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
             }
             _ if self.brake.is_some() && fills_topic => {
                 wrong("brake", "belongs to the pipeline that applies the topic")
             }
-            _ if self.brake.is_some() && self.is_audit() => {
-                wrong("brake", "does not work for audit events, of which the replica may keep more than the source")
+            _ if self.brake.is_some() && self.is_audit() => wrong(
+                "brake",
+                "does not work for audit events, of which the replica may keep more than the source",
+            ),
+            _ if has_backup && self.src.is_topic() => {
+                wrong("backup", "belongs to the pipeline that fills the topic")
             }
-            _ if has_backup && self.src.is_topic() => wrong("backup", "belongs to the pipeline that fills the topic"),
             _ if has_backup && (!self.is_journaled() || self.journal.snapshot_every.is_none()) => {
-                wrong("backup", "needs the journal; set `enabled: true` and `snapshot_every: 24h` in `journal`")
+                wrong(
+                    "backup",
+                    "needs the journal; set `enabled: true` and `snapshot_every: 24h` in `journal`",
+                )
             }
             _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
             _ => Ok(()),
@@ -348,8 +403,13 @@ impl<D: Destination> Pipeline<D> {
 
     /// Whether the cluster is meant to fail over to the destination. Of a topic's partitions, the first stands for all.
     pub(crate) fn is_standby(&self) -> bool {
-        let has_replica = self.dst.settings().is_some_and(|dst| dst.layout() == Layout::Cluster && !dst.is_topic());
-        has_replica && self.rules.profile.is_none() && self.src.slice().is_none_or(|slice| slice.index == 0)
+        let has_replica = self
+            .dst
+            .settings()
+            .is_some_and(|dst| dst.layout() == Layout::Cluster && !dst.is_topic());
+        has_replica
+            && self.rules.profile.is_none()
+            && self.src.slice().is_none_or(|slice| slice.index == 0)
     }
 
     /// Whether the pipeline reads its source through a journal.
@@ -362,10 +422,15 @@ impl<D: Destination> Pipeline<D> {
                 // positions that they had before.
                 let lanes = matches!(self.lanes, Lanes::Fixed(2..));
                 // A reader keeps its journal when the pipeline that it was named after is removed.
-                let is_shared = self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
+                let is_shared =
+                    self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
                 // `promote --at` needs a cluster's history.
                 let is_cluster = self.src.layout() == Layout::Cluster && !self.src.is_topic();
-                self.src.traits().forgets || lanes || is_shared || is_cluster || self.backup.is_some()
+                self.src.traits().forgets
+                    || lanes
+                    || is_shared
+                    || is_cluster
+                    || self.backup.is_some()
             }
         }
     }
@@ -382,10 +447,17 @@ fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
         return wrong("layout", "must be the same in `src` and `dst`");
     }
     if src.is_topic() && dst.is_topic() {
-        return wrong("dst", "cannot be a topic if `src` is one; use the original source as `src`");
+        return wrong(
+            "dst",
+            "cannot be a topic if `src` is one; use the original source as `src`",
+        );
     }
     let has_topic = src.is_topic() || dst.is_topic();
-    if src.layout() == Layout::Raw && !src.is_audit() && !has_topic && src.backend() != dst.backend() {
+    if src.layout() == Layout::Raw
+        && !src.is_audit()
+        && !has_topic
+        && src.backend() != dst.backend()
+    {
         let what = format!(
             "`src` and `dst` are of different types ({} and {}), but `layout: raw` copies only between two of the same \
              type; leave `layout` out to copy Teleport's items",
@@ -402,11 +474,21 @@ fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
 }
 
 fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
-    let Some(keys) = section.section("journal")? else { return Ok(journal) };
+    let Some(keys) = section.section("journal")? else {
+        return Ok(journal);
+    };
     let (on, off) = (Enabled::On, Enabled::Off);
-    let words = [("auto", Enabled::Auto), ("true", on), ("false", off), ("on", on), ("off", off)];
+    let words = [
+        ("auto", Enabled::Auto),
+        ("true", on),
+        ("false", off),
+        ("on", on),
+        ("off", off),
+    ];
     journal.enabled = keys.choice("enabled", &words)?.unwrap_or(Enabled::Auto);
-    journal.max_bytes = keys.size("max_bytes", 64 << 20)?.unwrap_or(journal.max_bytes);
+    journal.max_bytes = keys
+        .size("max_bytes", 64 << 20)?
+        .unwrap_or(journal.max_bytes);
     journal.retain = keys.duration("retain")?.unwrap_or(journal.retain);
     journal.snapshot_every = interval(&keys, "snapshot_every", journal.snapshot_every)?;
     // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
@@ -418,26 +500,41 @@ fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
 }
 
 /// Reads a duration, or `never`.
-fn interval(section: &Section<'_>, key: &'static str, usual: Option<Duration>) -> Result<Option<Duration>> {
+fn interval(
+    section: &Section<'_>,
+    key: &'static str,
+    usual: Option<Duration>,
+) -> Result<Option<Duration>> {
     if section.is(key, "never") || section.is(key, 0) {
         return Ok(None);
     }
-    Ok(section.duration(key)?.or(usual).filter(|every| !every.is_zero()))
+    Ok(section
+        .duration(key)?
+        .or(usual)
+        .filter(|every| !every.is_zero()))
 }
 
 fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Threshold>> {
-    let Some(keys) = section.section("brake")? else { return Ok(usual) };
+    let Some(keys) = section.section("brake")? else {
+        return Ok(usual);
+    };
     let Threshold { percent, min_items } = Threshold::default();
     let threshold = Threshold {
-        percent: keys.number("percent", 0, 100)?.map_or(percent, |percent| percent as u8),
-        min_items: keys.number("min_items", 1, 1 << 40)?.map_or(min_items, i64::unsigned_abs),
+        percent: keys
+            .number("percent", 0, 100)?
+            .map_or(percent, |percent| percent as u8),
+        min_items: keys
+            .number("min_items", 1, 1 << 40)?
+            .map_or(min_items, i64::unsigned_abs),
     };
     let is_enabled = keys.boolean("enabled")?.unwrap_or(usual.is_some());
     keys.finish().map(|()| is_enabled.then_some(threshold))
 }
 
 fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {
-    let Some(keys) = section.section("manage")? else { return Ok(manage) };
+    let Some(keys) = section.section("manage")? else {
+        return Ok(manage);
+    };
     manage.slot = keys.boolean("slot")?.unwrap_or(manage.slot);
     manage.publication = keys.boolean("publication")?.unwrap_or(manage.publication);
     manage.stream = keys.boolean("stream")?.unwrap_or(manage.stream);
@@ -448,7 +545,9 @@ fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {
 /// Returns the reason why a pipeline cannot have more than one lane, or `None` if it can.
 fn one_lane(src: &dyn Settings, journal: &Journal) -> Option<&'static str> {
     match journal.enabled {
-        Enabled::Off => Some("must be 1, because `journal` says `enabled: false`; more lanes need the journal"),
+        Enabled::Off => {
+            Some("must be 1, because `journal` says `enabled: false`; more lanes need the journal")
+        }
         _ => src.traits().one_lane,
     }
 }
@@ -459,6 +558,9 @@ fn lanes(section: &Section<'_>) -> Result<Lanes> {
     }
     // LIMIT: each lane is a connection and a thread. More than 64 would mostly wait for locks in the sink.
     let lanes = section.number("lanes", 1, 64);
-    let lanes = lanes.map_err(|_| section.wrong("lanes", "must be `auto` or a whole number from 1 to 64"))?;
-    Ok(lanes.and_then(|n| u16::try_from(n).ok()).map_or(Lanes::Auto, Lanes::Fixed))
+    let lanes = lanes
+        .map_err(|_| section.wrong("lanes", "must be `auto` or a whole number from 1 to 64"))?;
+    Ok(lanes
+        .and_then(|n| u16::try_from(n).ok())
+        .map_or(Lanes::Auto, Lanes::Fixed))
 }

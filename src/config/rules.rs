@@ -15,7 +15,10 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
         && let Some(key) = keys.into_iter().find(|key| section.has_value(key))
     {
         if src.is_audit() {
-            return Err(section.wrong(key, "works only with Teleport's keys; `layout: audit` copies every event"));
+            return Err(section.wrong(
+                key,
+                "works only with Teleport's keys; `layout: audit` copies every event",
+            ));
         }
         let what = "works only with Teleport's keys, not with `layout: raw`; choose what to copy with `tables` \
                     (etcd: `prefix`, dynamodb: `table_name`)";
@@ -25,13 +28,21 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
         include: section.texts("include")?.unwrap_or_default(),
         exclude: section.texts("exclude")?.unwrap_or_default(),
         drop: classes(section)?,
-        profile: section.choice("profile", &Profile::ALL.map(|profile| (profile.name(), profile)))?,
+        profile: section.choice(
+            "profile",
+            &Profile::ALL.map(|profile| (profile.name(), profile)),
+        )?,
         ..Rules::default()
     };
-    rules.check().map_err(|(key, what)| section.wrong(key, what))?;
+    rules
+        .check()
+        .map_err(|(key, what)| section.wrong(key, what))?;
     for entry in section.sections("rename")?.unwrap_or_default() {
         let from = entry.required("from", "the prefix at the source")?;
-        rules.rename.push(Rename { from, to: entry.required("to", "the prefix at the destination")? });
+        rules.rename.push(Rename {
+            from,
+            to: entry.required("to", "the prefix at the destination")?,
+        });
         check_newest_rule(&entry, &rules)?;
         entry.finish()?;
     }
@@ -45,16 +56,24 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
 
 /// Fails if the rule that was just read from `entry` contradicts an earlier rule. The error names the line of `entry`.
 fn check_newest_rule(entry: &Section<'_>, rules: &Rules) -> Result<()> {
-    rules.check().map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
+    rules
+        .check()
+        .map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
 }
 
 fn classes(section: &Section<'_>) -> Result<Vec<Class>> {
     let named = section.texts("drop")?.unwrap_or_default();
     let class = |name: &String| {
-        Class::ALL.into_iter().find(|class| class.name() == name).ok_or_else(|| {
-            let known = Class::ALL.map(Class::name).join(", ");
-            section.wrong("drop", format!("names an unknown class; known classes are {known}"))
-        })
+        Class::ALL
+            .into_iter()
+            .find(|class| class.name() == name)
+            .ok_or_else(|| {
+                let known = Class::ALL.map(Class::name).join(", ");
+                section.wrong(
+                    "drop",
+                    format!("names an unknown class; known classes are {known}"),
+                )
+            })
     };
     named.iter().map(class).collect()
 }
@@ -65,7 +84,13 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
         None => None,
         // In a list, each entry is one field name, even with dots. In a single text, dots separate the names.
         Some(names) if entry.is_list("field") => Some(names),
-        Some(names) => Some(names.iter().flat_map(|name| name.split('.')).map(str::to_owned).collect::<Vec<_>>()),
+        Some(names) => Some(
+            names
+                .iter()
+                .flat_map(|name| name.split('.'))
+                .map(str::to_owned)
+                .collect::<Vec<_>>(),
+        ),
     };
     let removed = entry.boolean("remove")?.unwrap_or(false);
     if entry.is_list("value")
@@ -73,21 +98,41 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
         && let Some(path) = path
     {
         let json = serde_json::Value::from(entry.texts("value")?.unwrap_or_default()).to_string();
-        return Ok(Replace { prefix, with: Substitute::Field { path, json: Some(json) } });
+        return Ok(Replace {
+            prefix,
+            with: Substitute::Field {
+                path,
+                json: Some(json),
+            },
+        });
     }
     let with = match (path, entry.scalar("value")?, removed) {
-        (_, Some(_), true) => return Err(entry.wrong("remove", "cannot be combined with `value`; use one of the two")),
+        (_, Some(_), true) => {
+            return Err(entry.wrong(
+                "remove",
+                "cannot be combined with `value`; use one of the two",
+            ));
+        }
         (_, None, false) => {
-            return Err(entry.context.error(entry.line, "`replace` needs a `value`, or `remove: true`"));
+            return Err(entry
+                .context
+                .error(entry.line, "`replace` needs a `value`, or `remove: true`"));
         }
         (None, None, true) => {
             let what = "needs a `field`; to leave out whole items, name their prefix in `exclude`";
             return Err(entry.wrong("remove", what));
         }
         (Some(path), None, true) => Substitute::Field { path, json: None },
-        (Some(path), Some(value), false) => Substitute::Field { path, json: Some(value.json()) },
-        (None, Some(Scalar::Text(text)), false) if !text.is_empty() => Substitute::Value(text.into_bytes()),
-        (None, Some(_), false) => return Err(entry.wrong("value", "must be text and not empty; put it in quotes")),
+        (Some(path), Some(value), false) => Substitute::Field {
+            path,
+            json: Some(value.json()),
+        },
+        (None, Some(Scalar::Text(text)), false) if !text.is_empty() => {
+            Substitute::Value(text.into_bytes())
+        }
+        (None, Some(_), false) => {
+            return Err(entry.wrong("value", "must be text and not empty; put it in quotes"));
+        }
     };
     Ok(Replace { prefix, with })
 }

@@ -16,7 +16,8 @@ fn samples() -> Vec<Value> {
     let file = json!({"type": "sqlite", "path": "/a"});
     let s3 = |uri| json!({"uri": uri, "access_key": "a", "secret_key": "planted-b"});
     let (mut backup, mut bucket) = (s3("s3://backup?region=r"), s3("s3://recordings?region=r"));
-    (backup["recipients"], bucket["type"]) = (json!(Keyring::generate().1.reveal()), json!("objects"));
+    (backup["recipients"], bucket["type"]) =
+        (json!(Keyring::generate().1.reveal()), json!("objects"));
     let topic = json!({"type": "kafka", "brokers": "a:1", "topic": "t", "sasl_mechanism": "OAUTHBEARER",
         "username": "a", "password": "planted-b", "token_url": "https://a"});
     vec![
@@ -44,9 +45,14 @@ impl Requests {
             let context = generated("a sample", Timing::default());
             read(&Registry::default(), &context, &sample.to_string()).unwrap();
             for (section, key, expected) in context.requests.take() {
-                let section = sample[&section]["type"].as_str().unwrap_or(&section).to_owned();
+                let section = sample[&section]["type"]
+                    .as_str()
+                    .unwrap_or(&section)
+                    .to_owned();
                 let known = all.0.entry(section).or_default().entry(key).or_default();
-                known.extend(Some(expected).filter(|one| *one != Expected::Any && !known.contains(one)));
+                known.extend(
+                    Some(expected).filter(|one| *one != Expected::Any && !known.contains(one)),
+                );
             }
         }
         all
@@ -55,7 +61,10 @@ impl Requests {
     fn section(&self, name: &str) -> Value {
         let described = documented();
         let property = |(key, expected): (&&str, &Vec<Expected>)| {
-            let all: Vec<_> = expected.iter().flat_map(|one| self.alternatives(key, one)).collect();
+            let all: Vec<_> = expected
+                .iter()
+                .flat_map(|one| self.alternatives(key, one))
+                .collect();
             let mut schema = match &all[..] {
                 [] => json!({}),
                 [only] => only.clone(),
@@ -86,35 +95,70 @@ impl Requests {
                     true => format!("[{}{}]", c.to_lowercase(), c.to_uppercase()),
                     false => c.to_string(),
                 };
-                vec![json!({"enum": words}), scalar("boolean", &words.join("|").chars().map(cases).collect::<String>())]
+                vec![
+                    json!({"enum": words}),
+                    scalar(
+                        "boolean",
+                        &words.join("|").chars().map(cases).collect::<String>(),
+                    ),
+                ]
             }
-            Expected::Texts => vec![json!({"type": ["array", "string", "null"], "items": {"type": "string"}})],
-            Expected::Section if ["src", "dst"].contains(&key) => vec![json!({"$ref": "#/definitions/backend"})],
+            Expected::Texts => {
+                vec![json!({"type": ["array", "string", "null"], "items": {"type": "string"}})]
+            }
+            Expected::Section if ["src", "dst"].contains(&key) => {
+                vec![json!({"$ref": "#/definitions/backend"})]
+            }
             Expected::Section => vec![self.section(key)],
-            Expected::Sections => vec![json!({"type": "array", "items": self.section(key)}), self.section(key)],
+            Expected::Sections => vec![
+                json!({"type": "array", "items": self.section(key)}),
+                self.section(key),
+            ],
         }
     }
 
     fn schema(&self) -> Value {
         let registry = Registry::default();
-        let with_aliases = |name| [&[name][..], registry.find(name).map_or(&[][..], |one| one.aliases)].concat();
-        let types: Vec<_> = registry.names().into_iter().chain(["objects"]).map(with_aliases).collect();
+        let with_aliases = |name| {
+            [
+                &[name][..],
+                registry.find(name).map_or(&[][..], |one| one.aliases),
+            ]
+            .concat()
+        };
+        let types: Vec<_> = registry
+            .names()
+            .into_iter()
+            .chain(["objects"])
+            .map(with_aliases)
+            .collect();
         let case = |names: &Vec<&str>| {
             json!({"if": {"required": ["type"], "properties": {"type": {"enum": names}}},
                 "then": self.section(names[0])})
         };
-        let kind = json!({"anyOf": [{"enum": types.concat()}, {"type": "string", "pattern": r"\$\{"}]});
+        let kind =
+            json!({"anyOf": [{"enum": types.concat()}, {"type": "string", "pattern": r"\$\{"}]});
         let mut top = self.section("");
-        let inherited = self.0[""].keys().filter(|key| !["pipelines", "standby", "on_promote"].contains(key));
-        let mut definitions: Value = inherited.clone().map(|key| (*key, top["properties"][key].take())).collect();
-        let pipeline: Value =
-            inherited.clone().map(|key| (*key, json!({"$ref": format!("#/definitions/{key}")}))).collect();
+        let inherited = self.0[""]
+            .keys()
+            .filter(|key| !["pipelines", "standby", "on_promote"].contains(key));
+        let mut definitions: Value = inherited
+            .clone()
+            .map(|key| (*key, top["properties"][key].take()))
+            .collect();
+        let pipeline: Value = inherited
+            .clone()
+            .map(|key| (*key, json!({"$ref": format!("#/definitions/{key}")})))
+            .collect();
         inherited.for_each(|key| top["properties"][key] = pipeline[key].clone());
         top["properties"]["pipelines"] = json!({"type": ["array", "null"],
             "items": {"type": "object", "additionalProperties": false, "properties": pipeline}});
         definitions["backend"] = json!({"type": ["object", "null"], "required": ["type"], "properties": {"type": kind},
             "allOf": types.iter().map(case).collect::<Value>()});
-        (top["$schema"], top["definitions"]) = (json!("http://json-schema.org/draft-07/schema#"), definitions);
+        (top["$schema"], top["definitions"]) = (
+            json!("http://json-schema.org/draft-07/schema#"),
+            definitions,
+        );
         top
     }
 }
@@ -135,10 +179,19 @@ fn documented() -> BTreeMap<(&'static str, &'static str), String> {
                 });
             }
             ["", keys, meaning, default, ""] => {
-                let text =
-                    if default.is_empty() { meaning.to_owned() } else { format!("{meaning} (default: {default})") };
-                for key in keys.split('`').skip(1).step_by(2).filter_map(|key| Some((section?, key))) {
-                    all.entry(key).or_insert(without_links(text.replace("default: required", "required")));
+                let text = if default.is_empty() {
+                    meaning.to_owned()
+                } else {
+                    format!("{meaning} (default: {default})")
+                };
+                for key in keys
+                    .split('`')
+                    .skip(1)
+                    .step_by(2)
+                    .filter_map(|key| Some((section?, key)))
+                {
+                    all.entry(key)
+                        .or_insert(without_links(text.replace("default: required", "required")));
                 }
             }
             _ => section = None,
@@ -158,10 +211,20 @@ fn without_links(mut text: String) -> String {
 #[test]
 fn the_samples_reach_every_documented_key() {
     let (requests, documented) = (Requests::record(), documented());
-    assert!(documented.len() > 100, "the reference's tables are no longer found");
+    assert!(
+        documented.len() > 100,
+        "the reference's tables are no longer found"
+    );
     for (section, key) in documented.into_keys() {
-        let section = if section == "src" { "postgresql" } else { section };
-        assert!(requests.0[section].contains_key(key), "no sample reads `{key}` in `{section}`");
+        let section = if section == "src" {
+            "postgresql"
+        } else {
+            section
+        };
+        assert!(
+            requests.0[section].contains_key(key),
+            "no sample reads `{key}` in `{section}`"
+        );
     }
 }
 
@@ -171,9 +234,15 @@ fn the_schema_is_up_to_date() {
     if std::env::var_os("DRIFTLESS_WRITE_SCHEMA").is_some() {
         return std::fs::write(FILE, &schema).unwrap();
     }
-    assert!(std::fs::read_to_string(FILE).unwrap() == schema, "run `make schema`");
+    assert!(
+        std::fs::read_to_string(FILE).unwrap() == schema,
+        "run `make schema`"
+    );
     let chart = include_str!("../../packaging/chart/values.schema.json");
     let [own, chart] = [&schema, chart].map(|text| text.parse::<Value>().unwrap());
     let has = |(key, value): (&String, &Value)| chart["definitions"][key] == *value;
-    assert!(own["definitions"].as_object().unwrap().iter().all(has), "run `make schema`");
+    assert!(
+        own["definitions"].as_object().unwrap().iter().all(has),
+        "run `make schema`"
+    );
 }

@@ -7,15 +7,20 @@ use crate::config::pipeline::{AnyPipeline, Pipeline};
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
 pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
     for pipeline in pipelines {
-        pipeline.shares =
-            all.iter().filter(|other| other.src.equals(&*pipeline.src)).map(|other| other.name.clone()).collect();
+        pipeline.shares = all
+            .iter()
+            .filter(|other| other.src.equals(&*pipeline.src))
+            .map(|other| other.name.clone())
+            .collect();
     }
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.
 pub(super) fn check_journals(pipelines: &[Pipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
-        let conflicts = |earlier: &&Pipeline| earlier.src.equals(&*later.src) && earlier.journal != later.journal;
+        let conflicts = |earlier: &&Pipeline| {
+            earlier.src.equals(&*later.src) && earlier.journal != later.journal
+        };
         if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
             return Err(Error::config(format!(
                 "pipelines `{}` and `{}` read the same source and share its journal, but their \
@@ -33,7 +38,9 @@ pub(super) fn check_readers(pipelines: &[Pipeline]) -> Result<()> {
         for earlier in &pipelines[..i] {
             let (first, second) = (&earlier.name, &later.name);
             let must_share = later.is_journaled() && later.shares.contains(first);
-            let meet = earlier.reader == later.reader || earlier.reader == *second || later.reader == *first;
+            let meet = earlier.reader == later.reader
+                || earlier.reader == *second
+                || later.reader == *first;
             let what = if must_share && earlier.reader != later.reader {
                 format!(
                     "read the same source, so they share its slot and its journal; name these with one `reader` in \
@@ -41,11 +48,14 @@ pub(super) fn check_readers(pipelines: &[Pipeline]) -> Result<()> {
                     earlier.reader, later.reader
                 )
             } else if !must_share && meet {
-                "use one name for their readers, but share no source and journal; change `reader`".to_owned()
+                "use one name for their readers, but share no source and journal; change `reader`"
+                    .to_owned()
             } else {
                 continue;
             };
-            return Err(Error::config(format!("pipelines `{first}` and `{second}` {what}")));
+            return Err(Error::config(format!(
+                "pipelines `{first}` and `{second}` {what}"
+            )));
         }
     }
     Ok(())
@@ -56,14 +66,20 @@ pub(super) fn check_backups(pipelines: &[AnyPipeline]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         for earlier in &pipelines[..i] {
             let backups = earlier.backup.as_ref().zip(later.backup.as_ref());
-            let what = if backups.is_some_and(|(one, other)| one.location.overlaps(&other.location)) {
+            let what = if backups.is_some_and(|(one, other)| one.location.overlaps(&other.location))
+            {
                 "have the same `uri` in `backup`; give each its own"
-            } else if later.dst.is_none() && (earlier.src.equals(&*later.src) || earlier.reader == later.reader) {
+            } else if later.dst.is_none()
+                && (earlier.src.equals(&*later.src) || earlier.reader == later.reader)
+            {
                 "have the same source or reader, and the second has no `dst`; move its `backup` into the first"
             } else {
                 continue;
             };
-            return Err(Error::config(format!("pipelines `{}` and `{}` {what}", earlier.name, later.name)));
+            return Err(Error::config(format!(
+                "pipelines `{}` and `{}` {what}",
+                earlier.name, later.name
+            )));
         }
     }
     Ok(())

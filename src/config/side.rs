@@ -29,12 +29,18 @@ impl Destination for Option<Arc<dyn Settings>> {
 }
 
 /// Reads one side of a pipeline.
-pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> Result<Arc<dyn Settings>> {
+pub(super) fn read(
+    pipeline: &Section<'_>,
+    side: Side,
+    registry: &Registry,
+) -> Result<Arc<dyn Settings>> {
     let (name, what) = match side {
         Side::Source => ("src", "the backend that the changes come from"),
         Side::Sink => ("dst", "the backend that the changes go to"),
     };
-    let node = pipeline.own(name).ok_or_else(|| pipeline.missing(name, what))?;
+    let node = pipeline
+        .own(name)
+        .ok_or_else(|| pipeline.missing(name, what))?;
     let keys = Section::new(pipeline.context, name, node)?;
     let kind = keys.required("type", &types(registry))?;
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
@@ -54,7 +60,11 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
         ));
     }
     if let Some(backend) = registry.find(&kind) {
-        let words = [("teleport", Dataset::Cluster), ("raw", Dataset::Raw), ("audit", Dataset::Audit)];
+        let words = [
+            ("teleport", Dataset::Cluster),
+            ("raw", Dataset::Raw),
+            ("audit", Dataset::Audit),
+        ];
         let dataset = keys.choice("layout", &words)?.unwrap_or_default();
         if dataset == Dataset::Audit && backend.events.is_none() {
             let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
@@ -62,8 +72,15 @@ pub(super) fn read(pipeline: &Section<'_>, side: Side, registry: &Registry) -> R
         }
         return (backend.read)(keys, side, dataset);
     }
-    let lacking = if HAS_ALL_BACKENDS { "" } else { "; this build of driftless lacks some backends" };
-    let what = format!("is not a type of backend that driftless knows; it must be {}{lacking}", types(registry));
+    let lacking = if HAS_ALL_BACKENDS {
+        ""
+    } else {
+        "; this build of driftless lacks some backends"
+    };
+    let what = format!(
+        "is not a type of backend that driftless knows; it must be {}{lacking}",
+        types(registry)
+    );
     Err(keys.wrong("type", what))
 }
 

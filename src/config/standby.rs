@@ -23,20 +23,30 @@ pub struct StandbyConfig {
 }
 
 pub(super) fn read(top: &Section<'_>) -> Result<StandbyConfig> {
-    let mut standby = StandbyConfig { on_promote: top.secret("on_promote")?, ..StandbyConfig::default() };
-    let Some(keys) = top.section("standby")? else { return Ok(standby) };
+    let mut standby = StandbyConfig {
+        on_promote: top.secret("on_promote")?,
+        ..StandbyConfig::default()
+    };
+    let Some(keys) = top.section("standby")? else {
+        return Ok(standby);
+    };
     standby.operator_role = keys.text("operator_role")?;
     standby.servers.host_ids = keys.texts("host_ids")?.unwrap_or_default();
-    standby.servers.version = keys.number("version", 1, 999)?.map(|major| major.to_string());
-    standby.file = keys.text("config")?.map(|file| Path::new(top.context.file).with_file_name("").join(file));
+    standby.servers.version = keys
+        .number("version", 1, 999)?
+        .map(|major| major.to_string());
+    standby.file = keys
+        .text("config")?
+        .map(|file| Path::new(top.context.file).with_file_name("").join(file));
     if let Some(file) = &standby.file {
         let shown = file.display().to_string();
         standby.unreadable = match top.context.environment.file(file) {
-            Ok(text) => standby
-                .servers
-                .read(&shown, &text)
-                .err()
-                .map(|error| Finding::error(format!("the standby would not start: {error}"), "correct that file")),
+            Ok(text) => standby.servers.read(&shown, &text).err().map(|error| {
+                Finding::error(
+                    format!("the standby would not start: {error}"),
+                    "correct that file",
+                )
+            }),
             Err(why) => Some(Finding::warning(
                 format!("the standby is not checked: cannot read {shown}: {why}"),
                 "correct `config` in `standby`",

@@ -14,14 +14,30 @@ const LONGEST: Duration = Duration::from_secs(86_400);
 /// # Errors
 /// Config, for an unknown name or a bad duration.
 pub(super) fn read(environment: &dyn Environment) -> Result<Timing> {
-    let (mut timing, text) = (Timing::default(), environment.variable(VARIABLE).unwrap_or_default());
-    let wrong = |what: String| Error::config(format!("cannot read {VARIABLE}: {what}; correct or unset the variable"));
-    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+    let (mut timing, text) = (
+        Timing::default(),
+        environment.variable(VARIABLE).unwrap_or_default(),
+    );
+    let wrong = |what: String| {
+        Error::config(format!(
+            "cannot read {VARIABLE}: {what}; correct or unset the variable"
+        ))
+    };
+    for entry in text
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+    {
         let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
-        let field = timing.fields().into_iter().find(|(known, _)| *known == name);
-        let (_, field) = field.ok_or_else(|| wrong(format!("no period or limit is called `{name}`")))?;
+        let field = timing
+            .fields()
+            .into_iter()
+            .find(|(known, _)| *known == name);
+        let (_, field) =
+            field.ok_or_else(|| wrong(format!("no period or limit is called `{name}`")))?;
         let value = units::duration(value).filter(|value| !value.is_zero() && *value <= LONGEST);
-        *field = value.ok_or_else(|| wrong(format!("`{name}` must be a duration from 1ms to 1d")))?;
+        *field =
+            value.ok_or_else(|| wrong(format!("`{name}` must be a duration from 1ms to 1d")))?;
     }
     Ok(timing)
 }
@@ -48,16 +64,28 @@ mod tests {
     fn later_overrides_win_and_the_rest_keeps_its_default() {
         let mut expected = Timing::default();
         assert_eq!(read(&Set("")).unwrap(), expected);
-        (expected.periods.tick, expected.limits.answer) = (Duration::from_millis(100), Duration::from_secs(120));
-        assert_eq!(read(&Set("answer=1s,tick=100ms, answer=2m,")).unwrap(), expected);
+        (expected.periods.tick, expected.limits.answer) =
+            (Duration::from_millis(100), Duration::from_secs(120));
+        assert_eq!(
+            read(&Set("answer=1s,tick=100ms, answer=2m,")).unwrap(),
+            expected
+        );
     }
 
     #[test]
     fn unknown_name_or_bad_duration_is_a_config_error() {
         let bad = "`tick` must be a duration";
-        for (text, what) in [("tock=1s", "is called `tock`"), ("tick=1", bad), ("tick", bad), ("tick=0s", bad)] {
+        for (text, what) in [
+            ("tock=1s", "is called `tock`"),
+            ("tick=1", bad),
+            ("tick", bad),
+            ("tick=0s", bad),
+        ] {
             let error = read(&Set(text)).unwrap_err();
-            assert!(error.fault() == Fault::Config && error.to_string().contains(what), "{error}");
+            assert!(
+                error.fault() == Fault::Config && error.to_string().contains(what),
+                "{error}"
+            );
         }
     }
 }

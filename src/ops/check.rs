@@ -22,11 +22,21 @@ use crate::ops::{backup, hold, owner, pair, shared, standby, work};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
-    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
     match ObjectRoute::open(config, pipeline) {
         Ok(route) => {
-            let found = waiting(format!("the listings of {}", pipeline.name), objects::check::check(&route)).await;
-            found.into_iter().for_each(|(side, finding)| findings.add_all(side, vec![finding]));
+            let found = waiting(
+                format!("the listings of {}", pipeline.name),
+                objects::check::check(&route),
+            )
+            .await;
+            found
+                .into_iter()
+                .for_each(|(side, finding)| findings.add_all(side, vec![finding]));
         }
         Err(error) => findings.error("", &error),
     }
@@ -35,11 +45,19 @@ pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) ->
 
 /// Returns the findings about a pipeline that copies rows.
 pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
-    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
     match Route::open(config, pipeline) {
         Ok(route) => {
             let what = format!("`src` and `dst` of {} to answer", pipeline.name);
-            waiting(what, Box::pin(findings.check_route(config, route, pipeline))).await;
+            waiting(
+                what,
+                Box::pin(findings.check_route(config, route, pipeline)),
+            )
+            .await;
         }
         Err(error) => findings.report_open_errors(&error, config, pipeline),
     }
@@ -48,7 +66,11 @@ pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<
 
 /// Returns the findings about a pipeline without a destination.
 pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec<CheckResult> {
-    let mut findings = Findings { name: pipeline.name.clone(), list: Vec::new(), failed: Vec::new() };
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
     match config.open_source(pipeline) {
         Ok(source) => findings.check_source(&source, pipeline.src.layout()).await,
         Err(error) => findings.error("src", &error),
@@ -58,12 +80,21 @@ pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec
 
 /// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
 pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
-    let general = |finding: &CheckResult| finding.what.replace(&finding.name, Slice::pipeline(&finding.name));
+    let general = |finding: &CheckResult| {
+        finding
+            .what
+            .replace(&finding.name, Slice::pipeline(&finding.name))
+    };
     let mut all: Vec<CheckResult> = Vec::new();
     for finding in siblings.into_iter().flatten() {
         let what = general(&finding);
-        match all.iter_mut().find(|known| known.name != finding.name && general(known) == what) {
-            Some(known) => (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what),
+        match all
+            .iter_mut()
+            .find(|known| known.name != finding.name && general(known) == what)
+        {
+            Some(known) => {
+                (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what)
+            }
             None => all.push(finding),
         }
     }
@@ -79,7 +110,11 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
     for config in configs {
         for pipeline in &config.pipelines {
             let route = Route::open(config, pipeline)?;
-            let servers = route.sink.server_policy.clone().filter(|_| route.is_cluster() || pipeline.is_audit());
+            let servers = route
+                .sink
+                .server_policy
+                .clone()
+                .filter(|_| route.is_cluster() || pipeline.is_audit());
             all.push([route.source.policy, route.sink.policy, servers]);
         }
         for pipeline in &config.backup_pipelines {
@@ -88,7 +123,11 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
         #[cfg(feature = "buckets")]
         for backup in config.sources().filter_map(|pipeline| pipeline.backup) {
             use driftless_objects::bucket::iam;
-            all.push([None, iam::policy(&backup.location, iam::User::Shipper), None]);
+            all.push([
+                None,
+                iam::policy(&backup.location, iam::User::Shipper),
+                None,
+            ]);
         }
         #[cfg(feature = "buckets")]
         all.extend(config.object_pipelines.iter().map(objects::check::policies));
@@ -97,15 +136,23 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
     let merged = |(role, sides): (&'static str, std::ops::Range<usize>)| {
         let mut statements = Vec::new();
         let documents = all.iter().flat_map(|one| &one[sides.clone()]).flatten();
-        for statement in documents.filter_map(|policy| policy["Statement"].as_array()).flatten() {
+        for statement in documents
+            .filter_map(|policy| policy["Statement"].as_array())
+            .flatten()
+        {
             if !statements.contains(&statement) {
                 statements.push(statement);
             }
         }
-        (!statements.is_empty())
-            .then(|| Policy { role, policy: serde_json::json!({"Version": "2012-10-17", "Statement": statements}) })
+        (!statements.is_empty()).then(|| Policy {
+            role,
+            policy: serde_json::json!({"Version": "2012-10-17", "Statement": statements}),
+        })
     };
-    Ok([("driftless", 0..2), ("auth_servers", 2..3)].into_iter().filter_map(merged).collect())
+    Ok([("driftless", 0..2), ("auth_servers", 2..3)]
+        .into_iter()
+        .filter_map(merged)
+        .collect())
 }
 
 /// Collects the findings of one pipeline.
@@ -118,7 +165,11 @@ struct Findings {
 
 impl Findings {
     /// Checks the journal and the backup, and returns all findings.
-    async fn with_history(mut self, config: &Config, pipeline: &Pipeline<impl Destination>) -> Vec<CheckResult> {
+    async fn with_history(
+        mut self,
+        config: &Config,
+        pipeline: &Pipeline<impl Destination>,
+    ) -> Vec<CheckResult> {
         self.add_all("journal", shared::findings(config, pipeline));
         if let Some(backup) = &pipeline.backup {
             self.add_all("backup", Box::pin(backup::findings(backup)).await);
@@ -127,10 +178,21 @@ impl Findings {
     }
 
     fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
-        let (name, side, what, advice) = (self.name.clone(), side.to_owned(), what.into(), advice.to_owned());
+        let (name, side, what, advice) = (
+            self.name.clone(),
+            side.to_owned(),
+            what.into(),
+            advice.to_owned(),
+        );
         // A check of the destination may also ask the source, and find the same error again.
         if severity != Level::Error || !self.list.iter().any(|known| known.what == what) {
-            self.list.push(CheckResult { name, side, severity, what, advice });
+            self.list.push(CheckResult {
+                name,
+                side,
+                severity,
+                what,
+                advice,
+            });
         }
     }
 
@@ -143,7 +205,10 @@ impl Findings {
     /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
     fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
         let before = self.list.len();
-        for (side, failed) in [("src", config.open_source(pipeline).err()), ("dst", config.open_sink(pipeline).err())] {
+        for (side, failed) in [
+            ("src", config.open_source(pipeline).err()),
+            ("dst", config.open_sink(pipeline).err()),
+        ] {
             if let Some(error) = failed {
                 self.error(side, &error);
             }
@@ -157,7 +222,8 @@ impl Findings {
         if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
-        self.check_source(&route.source, pipeline.src.layout()).await;
+        self.check_source(&route.source, pipeline.src.layout())
+            .await;
         self.check_side("dst", &*route.sink.inspector).await;
         if !self.has_no_errors("dst") {
             return;
@@ -174,7 +240,8 @@ impl Findings {
             return self.error("", &error);
         }
         let record = inspect(&route).await;
-        self.check_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref)).await;
+        self.check_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref))
+            .await;
         let record = match record {
             Ok(record) => record,
             Err(error) => return self.error("dst", &error),
@@ -197,13 +264,22 @@ impl Findings {
             self.check_unseen("src", &*route.source.inspector).await;
             self.check_unseen("dst", &*route.sink.inspector).await;
             // Keys and foreign keys are not missing while they wait for the rows.
-            if record.as_ref().is_none_or(|record| is_copied_once(record) || was_consistent(&record.frontier())) {
+            if record
+                .as_ref()
+                .is_none_or(|record| is_copied_once(record) || was_consistent(&record.frontier()))
+            {
                 self.check_schema(&route).await;
             }
         }
         if self.has_answered("src") {
-            self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none()).await;
-            if let Some(price) = route.sink.capacity.as_ref().and_then(|capacity| capacity.unit_price) {
+            self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none())
+                .await;
+            if let Some(price) = route
+                .sink
+                .capacity
+                .as_ref()
+                .and_then(|capacity| capacity.unit_price)
+            {
                 self.add_all("dst", vec![Box::pin(monthly(&route, price)).await]);
             }
         }
@@ -217,12 +293,12 @@ impl Findings {
                 // A statement that is pasted twice fails.
                 all.retain(|one| {
                     one.advice.is_empty()
-                        || !self
-                            .list
-                            .iter()
-                            .any(|known| known.severity == Level::Error && known.advice.ends_with(&one.advice))
+                        || !self.list.iter().any(|known| {
+                            known.severity == Level::Error && known.advice.ends_with(&one.advice)
+                        })
                 });
-                all.iter().for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice));
+                all.iter()
+                    .for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice));
             }
         }
     }
@@ -231,7 +307,9 @@ impl Findings {
     async fn check_unseen(&mut self, name: &str, side: &dyn Inspect) {
         match side.unseen(false).await {
             Err(error) => self.error(name, &error),
-            Ok(all) => all.iter().for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
+            Ok(all) => all
+                .iter()
+                .for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
         }
     }
 
@@ -239,8 +317,13 @@ impl Findings {
     async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
         let pipeline = work::observer(route, config);
         let found = refusals::refusals(&pipeline, record).await;
-        let is_reported = |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
-        let source: Vec<Finding> = found.source.into_iter().filter(|finding| !is_reported(finding)).collect();
+        let is_reported =
+            |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
+        let source: Vec<Finding> = found
+            .source
+            .into_iter()
+            .filter(|finding| !is_reported(finding))
+            .collect();
         if self.has_answered("src") {
             self.add_all("src", source);
         }
@@ -250,9 +333,12 @@ impl Findings {
     /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
     /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
     async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
-        let needs_scan =
-            route.pipeline.src.backend() != route.pipeline.dst.backend() && route.is_cluster() && !is_billed;
-        let Some(capacity @ Capacity { limit, .. }) = route.sink.capacity.as_ref().filter(|_| needs_scan) else {
+        let needs_scan = route.pipeline.src.backend() != route.pipeline.dst.backend()
+            && route.is_cluster()
+            && !is_billed;
+        let Some(capacity @ Capacity { limit, .. }) =
+            route.sink.capacity.as_ref().filter(|_| needs_scan)
+        else {
             return;
         };
 
@@ -266,10 +352,18 @@ impl Findings {
                 "{} items are larger than the destination takes ({limit}), so the replica leaves them out: {named}",
                 cost.too_large
             );
-            self.add("dst", Level::Warning, what, "make them smaller at the source, or name them in `exclude`");
+            self.add(
+                "dst",
+                Level::Warning,
+                what,
+                "make them smaller at the source, or name them in `exclude`",
+            );
         }
         if let Some(units) = cost.units.filter(|_| is_first) {
-            let what = format!("an initial snapshot writes {} items and takes {units} write units", cost.items);
+            let what = format!(
+                "an initial snapshot writes {} items and takes {units} write units",
+                cost.items
+            );
             self.add("dst", Level::Note, what, "");
         }
     }
@@ -281,7 +375,10 @@ impl Findings {
 
     /// Returns whether a side has no errors so far. After an error, further checks would only repeat it.
     fn has_no_errors(&self, side: &str) -> bool {
-        !self.list.iter().any(|finding| finding.side == side && finding.severity == Level::Error)
+        !self
+            .list
+            .iter()
+            .any(|finding| finding.side == side && finding.severity == Level::Error)
     }
 
     /// Adds the findings that the backend itself reports about a side.
@@ -313,7 +410,12 @@ impl Findings {
             && source.topic.is_none()
             && matches!(any_row(&*source.store, |_| Ok(true)).await, Ok(false))
         {
-            self.add("src", Level::Warning, "it has no item to copy", "compare `src` with `storage:` in teleport.yaml");
+            self.add(
+                "src",
+                Level::Warning,
+                "it has no item to copy",
+                "compare `src` with `storage:` in teleport.yaml",
+            );
         }
     }
 
@@ -331,12 +433,20 @@ impl Findings {
     async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &Pipeline) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
-        if pipeline.force || pipeline.snapshot != Snapshot::Diff || !matches!(holds_data(sink).await, Ok(true)) {
+        if pipeline.force
+            || pipeline.snapshot != Snapshot::Diff
+            || !matches!(holds_data(sink).await, Ok(true))
+        {
             return;
         }
-        let extra = if pipeline.is_audit() { "keeps" } else { "removes" };
-        let what =
-            format!("holds data: `run` overwrites what differs from the source, and {extra} what the source lacks");
+        let extra = if pipeline.is_audit() {
+            "keeps"
+        } else {
+            "removes"
+        };
+        let what = format!(
+            "holds data: `run` overwrites what differs from the source, and {extra} what the source lacks"
+        );
         self.add("dst", Level::Note, format!("{} {what}", sink.place), "");
     }
 
@@ -344,7 +454,9 @@ impl Findings {
         if let Ok(Some(hold)) = hold::pending(route).await {
             self.add("dst", Level::Error, hold.to_string(), "");
         }
-        if route.pipeline.lanes != crate::config::Lanes::Auto && record.scope.lanes != route.scope.lanes {
+        if route.pipeline.lanes != crate::config::Lanes::Auto
+            && record.scope.lanes != route.scope.lanes
+        {
             let what = format!(
                 "the pipeline has {} lanes, and `lanes` is now {}; `run` resyncs the replica",
                 record.scope.lanes, route.scope.lanes
@@ -361,7 +473,12 @@ impl Findings {
             && let Some(owner) = self.live_owner(route, record).await
         {
             let what = format!("another process runs the pipeline, on {}", owner.host());
-            self.add("dst", Level::Warning, what, "`run` would stand by; `run --takeover` takes over at once");
+            self.add(
+                "dst",
+                Level::Warning,
+                what,
+                "`run` would stand by; `run --takeover` takes over at once",
+            );
         }
     }
 

@@ -12,19 +12,26 @@ use crate::ops::route::Route;
 const SEEN: &str = "clock";
 /// Name of the file that exists while a repair is due.
 const DUE: &str = "clock-repair";
-const WAS_AHEAD: &str = "this machine's clock was set back, so the replica may lack items that only seemed expired";
+const WAS_AHEAD: &str =
+    "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
 pub(super) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
-    let mut seen = route.local.read(SEEN).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let mut seen = route
+        .local
+        .read(SEEN)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
     let (mut saved, mut is_due) = (0, route.local.read(DUE).is_some());
     loop {
         let now = wall_clock();
         if is_due || went_back(seen, now) {
             tracing::warn!(pipeline = %route.id, "{WAS_AHEAD}; driftless compares both sides");
             route.local.write(DUE, "");
-            route.local.save_differences(&route.sides(), Some(WAS_AHEAD));
+            route
+                .local
+                .save_differences(&route.sides(), Some(WAS_AHEAD));
             // A resync or repair that is under way has begun with the wrong time, and must not count.
             while !status.update(|status| status.is_known_consistent()) {
                 tick().await;

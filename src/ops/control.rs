@@ -61,7 +61,9 @@ impl Request {
 
 /// Turns the result of a request into its answer.
 pub(crate) fn answer(result: Result<Value>) -> Answer {
-    result.map(Json).map_err(|error| (StatusCode::CONFLICT, error.to_string()))
+    result
+        .map(Json)
+        .map_err(|error| (StatusCode::CONFLICT, error.to_string()))
 }
 
 /// Returns the routes that every pipeline has. [`Request::Stop`] cancels `halt`.
@@ -71,7 +73,10 @@ pub(crate) fn router(status: StatusHandle, halt: CancellationToken) -> Router {
         Json(())
     };
     Router::new()
-        .route(Request::Status.path(), get(move || async move { Json(View::from(&status.get())) }))
+        .route(
+            Request::Status.path(),
+            get(move || async move { Json(View::from(&status.get())) }),
+        )
         .route(Request::Stop.path(), post(stop))
 }
 
@@ -97,7 +102,9 @@ impl Server {
         let path = local.file(SOCKET);
         let failed = |error| unusable("listen on", &path, error);
         match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(failed(error));
+            }
             _ => {}
         }
         let reached = SocketPath::new(local).map_err(failed)?;
@@ -128,14 +135,24 @@ impl Server {
 /// # Errors
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
 /// request failed. Corrupt, if the process runs another version of driftless.
-pub(crate) async fn ask(local: &Local, request: Request, timeout: Duration) -> Result<Option<Value>> {
-    let late = |_| Error::transient(format!("no answer within {} s", timeout.as_secs())).during(attempt(local));
-    tokio::time::timeout(timeout, exchange(local, request)).await.map_err(late)?
+pub(crate) async fn ask(
+    local: &Local,
+    request: Request,
+    timeout: Duration,
+) -> Result<Option<Value>> {
+    let late = |_| {
+        Error::transient(format!("no answer within {} s", timeout.as_secs())).during(attempt(local))
+    };
+    tokio::time::timeout(timeout, exchange(local, request))
+        .await
+        .map_err(late)?
 }
 
 /// Returns whether a process of this machine runs the pipeline. Asks it nothing.
 pub(crate) async fn is_listening(local: &Local) -> bool {
-    let Ok(reached) = SocketPath::new(local) else { return false };
+    let Ok(reached) = SocketPath::new(local) else {
+        return false;
+    };
     UnixStream::connect(&reached.path).await.is_ok()
 }
 
@@ -156,19 +173,33 @@ pub(crate) enum Process {
 pub(crate) async fn status(local: &Local, timeout: Duration) -> Result<Process> {
     match tokio::time::timeout(timeout, exchange(local, Request::Status)).await {
         Err(_) => Ok(Process::Unresponsive),
-        Ok(Ok(Some(view))) => serde_json::from_value(view).map(Process::Answers).map_err(|_| other_version(local)),
+        Ok(Ok(Some(view))) => serde_json::from_value(view)
+            .map(Process::Answers)
+            .map_err(|_| other_version(local)),
         Ok(Err(error)) if !error.fault().is_transient() => Err(error),
         Ok(Ok(None) | Err(_)) => Ok(Process::Absent),
     }
 }
 
 async fn exchange(local: &Local, request: Request) -> Result<Option<Value>> {
-    let Ok(reached) = SocketPath::new(local) else { return Ok(None) };
-    let Ok(stream) = UnixStream::connect(&reached.path).await else { return Ok(None) };
-    let closed = || Error::transient("the process closed the connection without an answer").during(attempt(local));
-    let (mut client, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|_| closed())?;
-    let method = if matches!(request, Request::Status | Request::Head) { Method::GET } else { Method::POST };
+    let Ok(reached) = SocketPath::new(local) else {
+        return Ok(None);
+    };
+    let Ok(stream) = UnixStream::connect(&reached.path).await else {
+        return Ok(None);
+    };
+    let closed = || {
+        Error::transient("the process closed the connection without an answer")
+            .during(attempt(local))
+    };
+    let (mut client, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|_| closed())?;
+    let method = if matches!(request, Request::Status | Request::Head) {
+        Method::GET
+    } else {
+        Method::POST
+    };
     let sent = hyper::Request::builder()
         .method(method)
         .uri(request.path())
@@ -178,11 +209,21 @@ async fn exchange(local: &Local, request: Request) -> Result<Option<Value>> {
         let (head, body) = client
             .send_request(sent)
             .await
-            .map_err(|error| if error.is_parse() { other_version(local) } else { closed() })?
+            .map_err(|error| {
+                if error.is_parse() {
+                    other_version(local)
+                } else {
+                    closed()
+                }
+            })?
             .into_parts();
-        let body = axum::body::to_bytes(Body::new(body), MAX_ANSWER).await.map_err(|_| closed())?;
+        let body = axum::body::to_bytes(Body::new(body), MAX_ANSWER)
+            .await
+            .map_err(|_| closed())?;
         match head.status {
-            StatusCode::OK => serde_json::from_slice(&body).map(Some).map_err(|_| other_version(local)),
+            StatusCode::OK => serde_json::from_slice(&body)
+                .map(Some)
+                .map_err(|_| other_version(local)),
             StatusCode::CONFLICT => Err(Error::rejected(String::from_utf8_lossy(&body))),
             _ => Err(other_version(local)),
         }
@@ -195,7 +236,8 @@ fn attempt(local: &Local) -> String {
 }
 
 fn other_version(local: &Local) -> Error {
-    Error::corrupt("the process runs another version of driftless; restart it").during(attempt(local))
+    Error::corrupt("the process runs another version of driftless; restart it")
+        .during(attempt(local))
 }
 
 /// A path to the socket that fits into the kernel's limit. If the socket's own path is too long, `path` leads through
@@ -212,8 +254,13 @@ impl SocketPath {
             return Ok(Self { path, _dir: None });
         }
         let dir = std::fs::File::open(local.dir())?;
-        let path = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(SOCKET);
-        Ok(Self { path, _dir: Some(dir) })
+        let path = Path::new("/proc/self/fd")
+            .join(dir.as_raw_fd().to_string())
+            .join(SOCKET);
+        Ok(Self {
+            path,
+            _dir: Some(dir),
+        })
     }
 }
 
@@ -225,23 +272,48 @@ mod tests {
 
     async fn exchange(dir: &Path) {
         let local = Local::new(dir, "stream");
-        assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None, "no process runs");
+        assert_eq!(
+            ask(&local, Request::Status, TIMEOUT).await.unwrap(),
+            None,
+            "no process runs"
+        );
         local.make().unwrap();
         std::fs::write(local.file(SOCKET), "left over").unwrap();
         let server = Server::bind(&local).unwrap();
-        assert_eq!(local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         let halt = CancellationToken::new();
         let away = post(|| async { answer(Err(Error::transient("the source is away"))) });
-        let router = router(StatusHandle::new("stream"), halt.clone()).route(Request::Repair.path(), away);
+        let router =
+            router(StatusHandle::new("stream"), halt.clone()).route(Request::Repair.path(), away);
         let client = async {
-            assert!(matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream"));
-            assert_eq!(ask(&local, Request::Repair, TIMEOUT).await.unwrap_err().to_string(), "the source is away");
-            assert!(ask(&local, Request::Head, TIMEOUT).await.unwrap_err().to_string().contains("another version"));
+            assert!(
+                matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream")
+            );
+            assert_eq!(
+                ask(&local, Request::Repair, TIMEOUT)
+                    .await
+                    .unwrap_err()
+                    .to_string(),
+                "the source is away"
+            );
+            assert!(
+                ask(&local, Request::Head, TIMEOUT)
+                    .await
+                    .unwrap_err()
+                    .to_string()
+                    .contains("another version")
+            );
             ask(&local, Request::Stop, TIMEOUT).await.unwrap();
             assert!(halt.is_cancelled());
         };
         server.during(router, client).await;
-        assert!(!local.file(SOCKET).try_exists().unwrap(), "the server removes its socket");
+        assert!(
+            !local.file(SOCKET).try_exists().unwrap(),
+            "the server removes its socket"
+        );
         assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None);
     }
 

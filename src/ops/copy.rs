@@ -23,7 +23,10 @@ use crate::ops::{hold, owner, pair, pins, work};
 /// # Errors
 /// The error that ended the copy.
 pub(super) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_once::Copied>> {
-    (work.source_store, work.sink_store) = (Arc::clone(&route.source.store), Arc::clone(&route.sink.store));
+    (work.source_store, work.sink_store) = (
+        Arc::clone(&route.source.store),
+        Arc::clone(&route.sink.store),
+    );
     work.run_once().await
 }
 
@@ -56,11 +59,20 @@ pub(crate) async fn copy(
     }
     let owner = ownership.owner().clone();
     let demotion = promotion::demotion(&route);
-    let work = Work { demotion, ..work::pipeline(&route, config, owner, status, stop.clone()) };
-    let Some(copied) = once(work, &route).await? else { return Ok(None) };
+    let work = Work {
+        demotion,
+        ..work::pipeline(&route, config, owner, status, stop.clone())
+    };
+    let Some(copied) = once(work, &route).await? else {
+        return Ok(None);
+    };
     let aligned = Box::pin(schema::align(&route, None, Alignment::Replica));
-    let Some(differences) = stop.run_until_cancelled(aligned).await else { return Ok(None) };
-    differences?.iter().for_each(|finding| schema::log(&route, finding));
+    let Some(differences) = stop.run_until_cancelled(aligned).await else {
+        return Ok(None);
+    };
+    differences?
+        .iter()
+        .for_each(|finding| schema::log(&route, finding));
     hold::edit(&route, |_| None).await?;
     if config.permissions.replace_copy {
         pins::forget(&route.local);

@@ -35,7 +35,11 @@ pub(crate) struct Cost {
 ///
 /// # Errors
 /// When the source cannot be read.
-pub(crate) async fn cost(store: &dyn Store, converter: &dyn Converter, sink: &Capacity) -> Result<Cost> {
+pub(crate) async fn cost(
+    store: &dyn Store,
+    converter: &dyn Converter,
+    sink: &Capacity,
+) -> Result<Cost> {
     let (mut cost, mut body) = (Cost::default(), Vec::new());
     let now = wall_clock();
     let count = |row: Row<'_>| {
@@ -67,21 +71,31 @@ const HEARTBEAT_EVERY: [f64; 2] = [300.0, 60.0];
 /// Estimates the monthly cost of a destination at which one write unit a second has this `price`.
 pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
     // A transaction takes two units for each KiB. A lane writes its record even if it is idle.
-    let idle = 2.0 * price * f64::from(route.scope.lanes) / route.timing.periods.idle_commit.as_secs_f64();
+    let idle =
+        2.0 * price * f64::from(route.scope.lanes) / route.timing.periods.idle_commit.as_secs_f64();
     let each = 2.0 * price;
     let mut what = format!(
         "at on-demand prices, the replica costs about ${idle:.0} a month, and ${each:.0} to ${:.0} more for each change \
          a second of up to 1 KiB",
         2.0 * each
     );
-    if route.is_cluster() && route.source.topic.is_none() && !route.pipeline.rules.drop.contains(&Class::Presence) {
+    if route.is_cluster()
+        && route.source.topic.is_none()
+        && !route.pipeline.rules.drop.contains(&Class::Presence)
+    {
         match tokio::time::timeout(route.timing.limits.answer, heartbeats(route)).await {
             Ok(Ok((0, _))) => {}
             Ok(Ok((items, kibs))) => {
-                let [least, most] = HEARTBEAT_EVERY.map(|every| (kibs as f64 / every * each).ceil());
-                what += &format!("; {items} heartbeats add ${least} to ${most}, which `drop: [presence]` saves");
+                let [least, most] =
+                    HEARTBEAT_EVERY.map(|every| (kibs as f64 / every * each).ceil());
+                what += &format!(
+                    "; {items} heartbeats add ${least} to ${most}, which `drop: [presence]` saves"
+                );
             }
-            _ => what += "; the heartbeats, which are most of the changes, could not be counted in time",
+            _ => {
+                what +=
+                    "; the heartbeats, which are most of the changes, could not be counted in time"
+            }
         }
     }
     Finding::info(what)
@@ -90,19 +104,35 @@ pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
 /// Counts the source's heartbeats, and their started KiB.
 async fn heartbeats(route: &Route) -> Result<(usize, usize)> {
     let store = &*route.source.store;
-    let Some(whole) = store.ranges(1).await?.pop() else { return Ok((0, 0)) };
+    let Some(whole) = store.ranges(1).await?.pop() else {
+        return Ok((0, 0));
+    };
     let part = |prefix: &str| whole.part(prefix.as_bytes(), format!("{prefix}\x7f").as_bytes());
-    let parts: Vec<_> = classes::prefixes(Class::Presence).filter_map(part).collect();
+    let parts: Vec<_> = classes::prefixes(Class::Presence)
+        .filter_map(part)
+        .collect();
     let count = |name: String| async move {
         let (range, mut found) = (store.range(&name).await?, (0, 0));
         let mut pages = Pages::new(store, &range, 1 << 20);
         while let Some(page) = pages.next().await? {
-            for row in page.rows().filter(|row| matches!(route.converter.expires(*row, false), Ok(true))) {
-                found = (found.0 + 1, found.1 + (row.key.len() + row.body.len()).div_ceil(1 << 10));
+            for row in page
+                .rows()
+                .filter(|row| matches!(route.converter.expires(*row, false), Ok(true)))
+            {
+                found = (
+                    found.0 + 1,
+                    found.1 + (row.key.len() + row.body.len()).div_ceil(1 << 10),
+                );
             }
         }
         Ok(found)
     };
-    let add = |all: (usize, usize), one: (usize, usize)| async move { Ok((all.0 + one.0, all.1 + one.1)) };
-    stream::iter(parts).map(count).buffer_unordered(8).try_fold((0, 0), add).await
+    let add = |all: (usize, usize), one: (usize, usize)| async move {
+        Ok((all.0 + one.0, all.1 + one.1))
+    };
+    stream::iter(parts)
+        .map(count)
+        .buffer_unordered(8)
+        .try_fold((0, 0), add)
+        .await
 }

@@ -35,18 +35,36 @@ pub(crate) type Directions = BTreeMap<String, bool>;
 
 /// Returns the name of a pipeline's reverse.
 pub(crate) fn back_name(name: &str) -> String {
-    name.strip_suffix(BACK).map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned)
+    name.strip_suffix(BACK)
+        .map_or_else(|| format!("{name:.MAX_NAME$}{BACK}"), str::to_owned)
 }
 
 /// Fails if the replica of a pipeline must not be copied back over its source.
 pub(super) fn refuse_one_way(one: &Pipeline) -> Result<()> {
     let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
-    let Rules { include, exclude, drop, profile, rename, replace, pseudonyms: _ } = &one.rules;
-    let one_way = [("profile", profile.is_some()), ("rename", !rename.is_empty()), ("replace", !replace.is_empty())];
+    let Rules {
+        include,
+        exclude,
+        drop,
+        profile,
+        rename,
+        replace,
+        pseudonyms: _,
+    } = &one.rules;
+    let one_way = [
+        ("profile", profile.is_some()),
+        ("rename", !rename.is_empty()),
+        ("replace", !replace.is_empty()),
+    ];
     if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
-        return refused(format!("`{key}` changes the replica, so it must not be copied back over the original"));
+        return refused(format!(
+            "`{key}` changes the replica, so it must not be copied back over the original"
+        ));
     }
-    if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
+    if !include.is_empty()
+        || !exclude.is_empty()
+        || drop.iter().any(|class| *class != Class::Presence)
+    {
         return refused(
             "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \
                  delete them from the old backend; to accept that, remove these keys from the file and try again"
@@ -61,8 +79,11 @@ pub(super) fn origin<'c>(config: &'c Config, pipeline: &'c Pipeline) -> Result<&
     if !pipeline.src.is_topic() {
         return Ok(pipeline);
     }
-    let capture =
-        config.pipelines.iter().chain(&config.unselected).find(|other| other.dst.same_store(&*pipeline.src).is_some());
+    let capture = config
+        .pipelines
+        .iter()
+        .chain(&config.unselected)
+        .find(|other| other.dst.same_store(&*pipeline.src).is_some());
     capture.ok_or_else(|| {
         Error::config(format!(
             "cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the capture \
@@ -74,10 +95,26 @@ pub(super) fn origin<'c>(config: &'c Config, pipeline: &'c Pipeline) -> Result<&
 
 /// Returns the pipeline that copies the replica of `pipeline` back. It leaves out a topic, which may be lost too.
 pub(super) fn reversed(config: &Config, pipeline: &Pipeline) -> Result<Pipeline> {
-    let (origin, name) = (origin(config, pipeline)?, back_name(Slice::pipeline(&pipeline.name)));
-    [origin, pipeline].into_iter().try_for_each(refuse_one_way)?;
-    let src = pipeline.dst.as_source(&*origin.src).unwrap_or_else(|| Arc::clone(&pipeline.dst));
-    let Pipeline { backup, parallel, journal, max_retained, manage, lag_budget, .. } = origin.clone();
+    let (origin, name) = (
+        origin(config, pipeline)?,
+        back_name(Slice::pipeline(&pipeline.name)),
+    );
+    [origin, pipeline]
+        .into_iter()
+        .try_for_each(refuse_one_way)?;
+    let src = pipeline
+        .dst
+        .as_source(&*origin.src)
+        .unwrap_or_else(|| Arc::clone(&pipeline.dst));
+    let Pipeline {
+        backup,
+        parallel,
+        journal,
+        max_retained,
+        manage,
+        lag_budget,
+        ..
+    } = origin.clone();
     Ok(Pipeline {
         shares: vec![name.clone()],
         is_reversed: true,
@@ -94,7 +131,13 @@ pub(super) fn reversed(config: &Config, pipeline: &Pipeline) -> Result<Pipeline>
 
 /// Returns the pipeline that copies the objects of `pipeline` back.
 pub(super) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
-    let ObjectPipeline { name, src, dst, announced_by, .. } = pipeline.clone();
+    let ObjectPipeline {
+        name,
+        src,
+        dst,
+        announced_by,
+        ..
+    } = pipeline.clone();
     ObjectPipeline {
         name: back_name(&name),
         is_reversed: !pipeline.is_reversed,
@@ -107,7 +150,10 @@ pub(super) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
 
 /// Returns the pipelines of `config` as they run in these `directions`.
 pub(crate) fn apply(config: &Config, directions: &Directions) -> Result<Config> {
-    let mut turned = Config { pipelines: Vec::new(), ..config.clone() };
+    let mut turned = Config {
+        pipelines: Vec::new(),
+        ..config.clone()
+    };
     for slices in config.replicas() {
         match directions.get(Slice::pipeline(&slices[0].name)) {
             None => turned.pipelines.extend_from_slice(slices),
@@ -122,7 +168,11 @@ pub(crate) fn apply(config: &Config, directions: &Directions) -> Result<Config> 
     }
     // A bucket holds no record, so objects go where the rows go.
     if directions.values().any(|is_reversed| *is_reversed) {
-        turned.object_pipelines = config.object_pipelines.iter().map(reversed_objects).collect();
+        turned.object_pipelines = config
+            .object_pipelines
+            .iter()
+            .map(reversed_objects)
+            .collect();
     }
     Ok(turned)
 }
@@ -139,10 +189,22 @@ pub(crate) fn all_reversed(config: &Config) -> Directions {
 
 /// Returns the pipelines of `config`, and the reverse of each that has had a failback.
 pub(crate) async fn both(config: &Config) -> Result<Config> {
-    let back = apply(config, &read(config, false).await.into_keys().map(|name| (name, true)).collect())?;
+    let back = apply(
+        config,
+        &read(config, false)
+            .await
+            .into_keys()
+            .map(|name| (name, true))
+            .collect(),
+    )?;
     let mut both = config.clone();
-    both.pipelines.extend(back.pipelines.into_iter().filter(|one| one.is_reversed));
-    both.object_pipelines.extend(back.object_pipelines.into_iter().filter(|one| !config.names().contains(&&*one.name)));
+    both.pipelines
+        .extend(back.pipelines.into_iter().filter(|one| one.is_reversed));
+    both.object_pipelines.extend(
+        back.object_pipelines
+            .into_iter()
+            .filter(|one| !config.names().contains(&&*one.name)),
+    );
     Ok(both)
 }
 
@@ -152,13 +214,27 @@ fn folder(config: &Config, name: &str) -> Local {
 
 /// Returns the folder of the pipeline that runs against `route`.
 pub(super) fn opposite_folder(route: &Route) -> Local {
-    Local::new(&route.local.dir().with_file_name(""), &back_name(Slice::pipeline(&route.pipeline.name)))
+    Local::new(
+        &route.local.dir().with_file_name(""),
+        &back_name(Slice::pipeline(&route.pipeline.name)),
+    )
 }
 
 /// Returns the directions that this machine has last seen.
 pub(crate) fn remembered(config: &Config) -> Directions {
-    let names = config.pipelines.iter().chain(&config.unselected).map(|one| Slice::pipeline(&one.name));
-    names.filter_map(|name| Some((name.to_owned(), folder(config, name).read(REMEMBERED)?.parse().ok()?))).collect()
+    let names = config
+        .pipelines
+        .iter()
+        .chain(&config.unselected)
+        .map(|one| Slice::pipeline(&one.name));
+    names
+        .filter_map(|name| {
+            Some((
+                name.to_owned(),
+                folder(config, name).read(REMEMBERED)?.parse().ok()?,
+            ))
+        })
+        .collect()
 }
 
 /// Notes the direction of the pipeline `name` on this machine.
@@ -173,12 +249,27 @@ pub(super) fn remember(config: &Config, name: &str, is_reversed: bool) {
 /// was live.
 pub(crate) async fn read(config: &Config, is_thorough: bool) -> Directions {
     let mut directions = remembered(config);
-    let firsts: Vec<_> = config.replicas().into_iter().map(|slices| &slices[0]).collect();
+    let firsts: Vec<_> = config
+        .replicas()
+        .into_iter()
+        .map(|slices| &slices[0])
+        .collect();
     let known = |one: &Pipeline| directions.get(Slice::pipeline(&one.name)).copied();
-    let answers = join_all(firsts.iter().map(|one| Box::pin(ask(config, one, known(one), is_thorough)))).await;
-    for (name, answer) in firsts.iter().map(|one| Slice::pipeline(&one.name)).zip(answers) {
+    let answers = join_all(
+        firsts
+            .iter()
+            .map(|one| Box::pin(ask(config, one, known(one), is_thorough))),
+    )
+    .await;
+    for (name, answer) in firsts
+        .iter()
+        .map(|one| Slice::pipeline(&one.name))
+        .zip(answers)
+    {
         match answer {
-            Ok(Some(is_reversed)) if directions.insert(name.to_owned(), is_reversed) != Some(is_reversed) => {
+            Ok(Some(is_reversed))
+                if directions.insert(name.to_owned(), is_reversed) != Some(is_reversed) =>
+            {
                 remember(config, name, is_reversed)
             }
             Ok(None) => drop(directions.remove(name)),
@@ -191,22 +282,49 @@ pub(crate) async fn read(config: &Config, is_thorough: bool) -> Directions {
 
 /// Returns whether a pipeline is reversed; `None` if it has had no failback. Asks the replica first, as far as that is
 /// `known`: in a disaster, only that side answers.
-async fn ask(config: &Config, pipeline: &Pipeline, known: Option<bool>, is_thorough: bool) -> Result<Option<bool>> {
-    let (back, name, limits) = (reversed(config, pipeline)?, Slice::pipeline(&pipeline.name), config.timing.limits);
-    let [near, far] = if known == Some(true) { [&back, pipeline] } else { [pipeline, &back] };
+async fn ask(
+    config: &Config,
+    pipeline: &Pipeline,
+    known: Option<bool>,
+    is_thorough: bool,
+) -> Result<Option<bool>> {
+    let (back, name, limits) = (
+        reversed(config, pipeline)?,
+        Slice::pipeline(&pipeline.name),
+        config.timing.limits,
+    );
+    let [near, far] = if known == Some(true) {
+        [&back, pipeline]
+    } else {
+        [pipeline, &back]
+    };
     if pipeline.dst.is_topic() || control::is_listening(&folder(config, &near.name)).await {
         return Ok(known);
     }
-    let limit = if is_thorough { limits.answer } else { limits.status };
-    let (sink, of) = (config.open_sink(near)?, |record: &ControlRecord, one: &Pipeline| {
-        record.turns.get(name).map(|turn: &Turn| turn.is_source != one.is_reversed)
-    });
+    let limit = if is_thorough {
+        limits.answer
+    } else {
+        limits.status
+    };
+    let (sink, of) = (
+        config.open_sink(near)?,
+        |record: &ControlRecord, one: &Pipeline| {
+            record
+                .turns
+                .get(name)
+                .map(|turn: &Turn| turn.is_source != one.is_reversed)
+        },
+    );
     let first = control_record(&sink, limit).await;
     if let Ok(record) = &first {
         let is_plain = known.is_none()
             && (!is_thorough
                 || record.promotion.is_some()
-                || sink.sink.inspect(&PipelineId::new(near.name.as_str())).await?.is_some());
+                || sink
+                    .sink
+                    .inspect(&PipelineId::new(near.name.as_str()))
+                    .await?
+                    .is_some());
         if is_plain || of(record, near).is_some() {
             return Ok(of(record, near));
         }
@@ -218,7 +336,9 @@ async fn ask(config: &Config, pipeline: &Pipeline, known: Option<bool>, is_thoro
 }
 
 pub(super) async fn control_record(side: &SinkEndpoint, limit: Duration) -> Result<ControlRecord> {
-    let Some(control) = &side.control else { return Ok(ControlRecord::default()) };
+    let Some(control) = &side.control else {
+        return Ok(ControlRecord::default());
+    };
     tokio::time::timeout(limit, ControlRecord::read(&**control))
         .await
         .map_err(|_| Error::transient(format!("{} does not answer", side.place)))?
@@ -229,19 +349,32 @@ pub(super) async fn control_record(side: &SinkEndpoint, limit: Duration) -> Resu
 /// # Errors
 /// Transient, if one does not answer.
 pub(super) async fn record(config: &Config, pipeline: &Pipeline, is_reversed: bool) -> Result<()> {
-    let (name, limit) = (Slice::pipeline(&pipeline.name), config.timing.limits.progress);
-    let mut sides = [config.open_sink(pipeline)?, config.open_sink(&reversed(config, pipeline)?)?];
+    let (name, limit) = (
+        Slice::pipeline(&pipeline.name),
+        config.timing.limits.progress,
+    );
+    let mut sides = [
+        config.open_sink(pipeline)?,
+        config.open_sink(&reversed(config, pipeline)?)?,
+    ];
     // Write the live side last: other machines ask it first, so that write turns the pipeline.
     if is_reversed {
         sides.reverse();
     }
-    let number = control_record(&sides[1], limit).await?.turns.get(name).map_or(0, |turn| turn.number) + 1;
+    let number = control_record(&sides[1], limit)
+        .await?
+        .turns
+        .get(name)
+        .map_or(0, |turn| turn.number)
+        + 1;
     for (side, is_source) in sides.iter().zip([false, true]) {
         let none = || Error::config(format!("{} cannot record a failback", side.place));
         let control = side.control.as_deref().ok_or_else(none)?;
         let write = || async {
             let mut record = control_record(side, limit).await?;
-            record.turns.insert(name.to_owned(), Turn { number, is_source });
+            record
+                .turns
+                .insert(name.to_owned(), Turn { number, is_source });
             record.write(control).await
         };
         // The pipeline writes the record once, too, at about this time.

@@ -94,10 +94,16 @@ pub(crate) async fn drill(
 ) -> Result<Rehearsal> {
     let (begun, pipeline) = (Instant::now(), &slices[0]);
     let state = Local::new(&config.state_dir, &pipeline.name);
-    let refused = |why: String| Error::config(format!("cannot rehearse the failover of {}: {why}", pipeline.name));
+    let refused = |why: String| {
+        Error::config(format!(
+            "cannot rehearse the failover of {}: {why}",
+            pipeline.name
+        ))
+    };
     if pipeline.dst.layout() != Layout::Cluster {
         return Err(refused(
-            "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster".to_owned(),
+            "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster"
+                .to_owned(),
         ));
     }
     let version = isolated(program.teleport).arg("version").output();
@@ -108,8 +114,14 @@ pub(crate) async fn drill(
             error.kind()
         ))
     })?;
-    let Receipt { pipeline: name, contents, refusals, standby_errors, warnings, .. } =
-        promote::examine(config, slices).await?;
+    let Receipt {
+        pipeline: name,
+        contents,
+        refusals,
+        standby_errors,
+        warnings,
+        ..
+    } = promote::examine(config, slices).await?;
     let mut rehearsal = Rehearsal {
         pipeline: name,
         passed: false,
@@ -134,7 +146,9 @@ pub(crate) async fn drill(
     };
     if rehearsal.problems.is_empty() {
         let Some(scratch) = Scratch::new(&state, "drill")? else {
-            return Err(refused("another `drill` of this pipeline is running; wait until it ends".to_owned()));
+            return Err(refused(
+                "another `drill` of this pipeline is running; wait until it ends".to_owned(),
+            ));
         };
         let config = scratch.copy(pipeline, stop.clone()).await?;
         tokio::select! {
@@ -160,12 +174,20 @@ fn stopped() -> Error {
 impl Scratch {
     /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
     async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
-        let config = |one| Config { state_dir: self.dir.join("state"), ..Config::new([one]) };
+        let config = |one| Config {
+            state_dir: self.dir.join("state"),
+            ..Config::new([one])
+        };
         let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), self.backend()?);
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
         fill.rules.drop = vec![Class::Presence, Class::Integrations];
         let filling = config(fill);
-        let copying = copy(&filling, &filling.pipelines[0], StatusHandle::new(&pipeline.name), stop);
+        let copying = copy(
+            &filling,
+            &filling.pipelines[0],
+            StatusHandle::new(&pipeline.name),
+            stop,
+        );
         // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
         let copied = copying.with_subscriber(NoSubscriber::default()).await?;
         copied.ok_or_else(stopped)?;
@@ -173,12 +195,19 @@ impl Scratch {
     }
 
     /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
-    async fn rehearse(&self, config: &Config, program: Program<'_>, rehearsal: &mut Rehearsal) -> Result<()> {
+    async fn rehearse(
+        &self,
+        config: &Config,
+        program: Program<'_>,
+        rehearsal: &mut Rehearsal,
+    ) -> Result<()> {
         let route = Route::open(config, &config.pipelines[0])?;
         let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
-        let guard = route.guard().ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
+        let guard = route
+            .guard()
+            .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
         for is_restart in [false, true] {
             let (begun, before) = (Instant::now(), guard.sink_servers().await?);
             let mut server = Server::start(program, &self.dir, &copy.cluster)?;
@@ -188,13 +217,19 @@ impl Scratch {
                 problem = self.sign(program).await.err();
             }
             if let Some(problem) = problem {
-                rehearsal.problems.push(if is_restart { format!("at its second start, {problem}") } else { problem });
+                rehearsal.problems.push(if is_restart {
+                    format!("at its second start, {problem}")
+                } else {
+                    problem
+                });
                 return Ok(());
             }
         }
         let running = cluster::read(&**store, &*bodies).await?;
         rehearsal.problems.extend(differences(&copy, &running));
-        rehearsal.warnings.extend(created_authorities(&copy, &running));
+        rehearsal
+            .warnings
+            .extend(created_authorities(&copy, &running));
         Ok(())
     }
 
@@ -204,19 +239,30 @@ impl Scratch {
         const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\n\
             spec: {allow: {logins: [driftless-drill]}}\n---\n\
             kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
-        let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| self.dir.join(name));
+        let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| {
+            self.dir.join(name)
+        });
         fs::write(file("user.yaml"), USER)
             .map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))?;
         // The certificates are real ones, so they name nothing that exists, and expire at once.
         for (words, name) in [
             ("create -f", "user.yaml"),
-            ("auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --out", "host"),
+            (
+                "auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --out",
+                "host",
+            ),
             ("auth sign --user=driftless-drill --ttl=1m --out", "user"),
         ] {
             let mut command = tokio::process::Command::from(isolated(&tctl));
             // A profile of `tsh` in the home folder would lead `tctl` to the real cluster.
-            command.env("HOME", &self.dir).arg("-c").arg(file("teleport.yaml")).args(words.split(' ')).arg(file(name));
-            let why = match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await {
+            command
+                .env("HOME", &self.dir)
+                .arg("-c")
+                .arg(file("teleport.yaml"))
+                .args(words.split(' '))
+                .arg(file(name));
+            let why = match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await
+            {
                 Ok(Ok(output)) if output.status.success() && file(name).exists() => continue,
                 Ok(Ok(output)) => last_error(&output.stderr),
                 Ok(Err(error)) => format!("{} does not start: {}", tctl.display(), error.kind()),
@@ -236,37 +282,74 @@ struct Server {
 
 impl Server {
     fn start(program: Program<'_>, dir: &Path, cluster: &str) -> Result<Self> {
-        let failed = |error: io::Error| Error::transient("cannot start an auth server for the drill").because(error);
-        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).map_err(failed)?;
+        let failed = |error: io::Error| {
+            Error::transient("cannot start an auth server for the drill").because(error)
+        };
+        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .and_then(|free| free.local_addr())
+            .map_err(failed)?;
         let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
-        fs::write(&file, settings(dir, &port.to_string(), cluster, program.license)).map_err(failed)?;
+        fs::write(
+            &file,
+            settings(dir, &port.to_string(), cluster, program.license),
+        )
+        .map_err(failed)?;
         let output = File::create(&log).map_err(failed)?;
         let mut command = isolated("sh");
-        command.args(["-c", START, "sh"]).arg(program.teleport).args(["start", "-c"]).arg(&file);
+        command
+            .args(["-c", START, "sh"])
+            .arg(program.teleport)
+            .args(["start", "-c"])
+            .arg(&file);
 
         // Use a separate process group. Otherwise a closing terminal sends SIGHUP, and Teleport restarts itself.
         command.process_group(0);
-        command.stdin(Stdio::piped()).stdout(output.try_clone().map_err(failed)?).stderr(output);
-        Ok(Self { process: command.spawn().map_err(failed)?, log })
+        command
+            .stdin(Stdio::piped())
+            .stdout(output.try_clone().map_err(failed)?)
+            .stderr(output);
+        Ok(Self {
+            process: command.spawn().map_err(failed)?,
+            log,
+        })
     }
 
     /// Waits until the server has written a heartbeat that is newer than those `before`. Returns the problem if it does
     /// not.
-    async fn until_ready(&mut self, guard: &ClusterGuard, before: &BTreeMap<String, Micros>) -> Result<Option<String>> {
-        let (begun, logged) = (Instant::now(), || last_error(&fs::read(&self.log).unwrap_or_default()));
+    async fn until_ready(
+        &mut self,
+        guard: &ClusterGuard,
+        before: &BTreeMap<String, Micros>,
+    ) -> Result<Option<String>> {
+        let (begun, logged) = (Instant::now(), || {
+            last_error(&fs::read(&self.log).unwrap_or_default())
+        });
         while begun.elapsed() < TIMEOUT {
             match guard.sink_servers().await {
-                Ok(servers) if servers.iter().any(|(name, until)| before.get(name) < Some(until)) => return Ok(None),
+                Ok(servers)
+                    if servers
+                        .iter()
+                        .any(|(name, until)| before.get(name) < Some(until)) =>
+                {
+                    return Ok(None);
+                }
                 Err(error) if !error.fault().is_transient() => return Err(error),
                 // The server may have locked its database.
                 _ => {}
             }
             if let Ok(Some(status)) = self.process.try_wait() {
-                return Ok(Some(format!("the auth server ended with {status}: {}", logged())));
+                return Ok(Some(format!(
+                    "the auth server ended with {status}: {}",
+                    logged()
+                )));
             }
             tokio::time::sleep(POLL).await;
         }
-        Ok(Some(format!("the auth server was not ready after {} s: {}", TIMEOUT.as_secs(), logged())))
+        Ok(Some(format!(
+            "the auth server was not ready after {} s: {}",
+            TIMEOUT.as_secs(),
+            logged()
+        )))
     }
 }
 
@@ -286,7 +369,9 @@ impl Drop for Server {
 /// Returns the `teleport.yaml` of an auth server that uses the backend in `dir`.
 fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) -> String {
     let path = |name| serde_json::Value::from(dir.join(name).display().to_string());
-    let license = license.map(|file| format!("  license_file: {:?}\n", file.display().to_string())).unwrap_or_default();
+    let license = license
+        .map(|file| format!("  license_file: {:?}\n", file.display().to_string()))
+        .unwrap_or_default();
     let cluster = serde_json::Value::from(cluster);
     format!(
         "version: v3\n\
@@ -311,7 +396,10 @@ fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) ->
 fn unusable(contents: &Contents) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {
-        format!("a drill cannot use the private keys of {}: they are in a key management service", kinds.join(", "))
+        format!(
+            "a drill cannot use the private keys of {}: they are in a key management service",
+            kinds.join(", ")
+        )
     })
 }
 
@@ -331,22 +419,41 @@ fn other_pins(state: &Local, contents: &Contents) -> Option<String> {
 fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
     let mut all = Vec::new();
     if copy.cluster != running.cluster {
-        all.push(format!("the auth server runs the cluster {}, not {}", running.cluster, copy.cluster));
+        all.push(format!(
+            "the auth server runs the cluster {}, not {}",
+            running.cluster, copy.cluster
+        ));
     }
     all.extend(
-        running.replaced_since(copy).iter().map(|kind| format!("the auth server has changed the {kind} authority")),
+        running
+            .replaced_since(copy)
+            .iter()
+            .map(|kind| format!("the auth server has changed the {kind} authority")),
     );
-    let users = |contents: &Contents| contents.classes.get(Class::Users.name()).copied().unwrap_or_default();
+    let users = |contents: &Contents| {
+        contents
+            .classes
+            .get(Class::Users.name())
+            .copied()
+            .unwrap_or_default()
+    };
     // Users of a single sign-on expire, so a few may be missing.
     if users(running) < users(copy) / 2 {
-        all.push(format!("the auth server has {} users, and the replica has {}", users(running), users(copy)));
+        all.push(format!(
+            "the auth server has {} users, and the replica has {}",
+            users(running),
+            users(copy)
+        ));
     }
     all
 }
 
 /// Returns a warning if the server has created types of authorities that the copy lacked.
 fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
-    let new = running.authorities.iter().filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
+    let new = running
+        .authorities
+        .iter()
+        .filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
     let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
     (!kinds.is_empty()).then(|| {
         format!(
@@ -361,12 +468,21 @@ fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
 fn last_error(log: &[u8]) -> String {
     let log = String::from_utf8_lossy(log);
     let log = log.trim_end();
-    let begin = log.rfind("ERROR").or_else(|| log.rfind('\n')).unwrap_or_default();
+    let begin = log
+        .rfind("ERROR")
+        .or_else(|| log.rfind('\n'))
+        .unwrap_or_default();
     // Leave out line ends and colours.
-    let words = log[begin..].split_whitespace().collect::<Vec<_>>().join(" ");
-    let plain = words.split('\x1b').enumerate().map(|(index, part)| match part.split_once('m') {
-        Some((_, rest)) if index > 0 => rest,
-        _ => part,
-    });
+    let words = log[begin..]
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
+    let plain = words
+        .split('\x1b')
+        .enumerate()
+        .map(|(index, part)| match part.split_once('m') {
+            Some((_, rest)) if index > 0 => rest,
+            _ => part,
+        });
     plain.flat_map(str::chars).take(SHOWN).collect()
 }

@@ -21,9 +21,15 @@ use crate::ops::unchosen_readers;
 /// the same slot, or there are several slots and `named` is false.
 pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
     let pipelines: Vec<_> = config.sources().collect();
-    let slots: BTreeSet<&str> = pipelines.iter().map(|pipeline| pipeline.reader.as_str()).collect();
+    let slots: BTreeSet<&str> = pipelines
+        .iter()
+        .map(|pipeline| pipeline.reader.as_str())
+        .collect();
     if slots.len() > 1 && !named {
-        let names: Vec<_> = pipelines.iter().map(|pipeline| pipeline.name.as_str()).collect();
+        let names: Vec<_> = pipelines
+            .iter()
+            .map(|pipeline| pipeline.name.as_str())
+            .collect();
         return Err(Error::config(format!(
             "cannot drop a slot: the configuration has several pipelines: {}; choose one with `-p`",
             names.join(", ")
@@ -34,20 +40,42 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
         refuse_shared(config, pipeline)?;
         let name = &pipeline.name;
         let local = Local::new(&config.state_dir, name);
-        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(Some(_))) {
-            let what = format!("cannot drop the slot of {name}: a process runs this pipeline; stop it first");
+        if matches!(
+            control::ask(&local, Request::Status, config.timing.limits.status).await,
+            Ok(Some(_))
+        ) {
+            let what = format!(
+                "cannot drop the slot of {name}: a process runs this pipeline; stop it first"
+            );
             return Err(Error::config(what));
         }
     }
     for slot in slots {
-        let Some(pipeline) = pipelines.iter().find(|pipeline| pipeline.reader.as_str() == slot) else {
+        let Some(pipeline) = pipelines
+            .iter()
+            .find(|pipeline| pipeline.reader.as_str() == slot)
+        else {
             continue;
         };
         // Open the source only: a destination that no longer exists is a good reason to drop a slot.
-        let none = "cannot drop the slot: only a PostgreSQL source has one, so there is nothing to remove";
-        let slot = config.open_source(pipeline)?.slot.ok_or_else(|| Error::config(none))?;
-        for Finding { level, what, advice } in slot.remove().await? {
-            done.push(Dropped { name: pipeline.name.clone(), what, advice, stays: level == Level::Error });
+        let none =
+            "cannot drop the slot: only a PostgreSQL source has one, so there is nothing to remove";
+        let slot = config
+            .open_source(pipeline)?
+            .slot
+            .ok_or_else(|| Error::config(none))?;
+        for Finding {
+            level,
+            what,
+            advice,
+        } in slot.remove().await?
+        {
+            done.push(Dropped {
+                name: pipeline.name.clone(),
+                what,
+                advice,
+                stays: level == Level::Error,
+            });
         }
     }
     Ok(done)
@@ -59,7 +87,11 @@ fn refuse_shared(config: &Config, pipeline: &AnyPipeline) -> Result<()> {
     if others.is_empty() {
         return Ok(());
     }
-    let all: Vec<String> = pipeline.shares.iter().map(|name| format!("-p {name}")).collect();
+    let all: Vec<String> = pipeline
+        .shares
+        .iter()
+        .map(|name| format!("-p {name}"))
+        .collect();
     Err(Error::config(format!(
         "cannot drop the slot of {}: other pipelines also use it: {}; to drop the slot anyway, name all its pipelines: \
          `{}`; to stop only this pipeline, remove it from the configuration",

@@ -59,7 +59,10 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     let mut directions = direction::read(config, true).await;
     let (before, mut turning) = (direction::apply(config, &directions)?, Vec::new());
     for (written, current) in config.replicas().into_iter().zip(before.replicas()) {
-        let (name, route) = (Slice::pipeline(&written[0].name), Route::open(&before, &current[0])?);
+        let (name, route) = (
+            Slice::pipeline(&written[0].name),
+            Route::open(&before, &current[0])?,
+        );
         let back = Route::open(config, &direction::reversed(config, &written[0])?)?;
         let promoted = match promotion::read(&route).await? {
             Some(_) => route,
@@ -68,7 +71,11 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
                 continue;
             }
             // `promote --to src` has gone back without a failback.
-            None if status::inspect(&route).await?.is_none() && promotion::read(&back).await?.is_some() => back,
+            None if status::inspect(&route).await?.is_none()
+                && promotion::read(&back).await?.is_some() =>
+            {
+                back
+            }
             None => {
                 return Err(Error::config(format!(
                     "cannot fail back {name}: its destination is still a replica, and `failback` comes after \
@@ -82,25 +89,46 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     }
     let after = direction::apply(config, &directions)?;
 
-    let routes = after.pipelines.iter().map(|one| Route::open(&after, one)).collect::<Result<Vec<_>>>()?;
-    let mut running = Config { pipelines: Vec::new(), object_pipelines: Vec::new(), ..after.taking_over() };
+    let routes = after
+        .pipelines
+        .iter()
+        .map(|one| Route::open(&after, one))
+        .collect::<Result<Vec<_>>>()?;
+    let mut running = Config {
+        pipelines: Vec::new(),
+        object_pipelines: Vec::new(),
+        ..after.taking_over()
+    };
     for route in &routes {
         refuse_stale_topic(route).await?;
-        Box::pin(refuse_harm(&after, route)).await.map_err(with_rights)?;
+        Box::pin(refuse_harm(&after, route))
+            .await
+            .map_err(with_rights)?;
         if route.source.topic.is_some() || !status::is_running(route).await? {
             running.pipelines.push(route.pipeline.clone());
         }
     }
     if !turning.is_empty() {
-        let object_pipelines = after.object_pipelines.iter().map(direction::reversed_objects).collect();
-        copy_objects(&Config { object_pipelines, ..after.clone() }).await;
+        let object_pipelines = after
+            .object_pipelines
+            .iter()
+            .map(direction::reversed_objects)
+            .collect();
+        copy_objects(&Config {
+            object_pipelines,
+            ..after.clone()
+        })
+        .await;
     }
     let is_alone = running.pipelines.len() == routes.len();
     let pipelines = Pipelines::open(&Arc::new(running), &[])?;
     let statuses = pipelines.statuses();
     // The records may be those of an earlier run, so the pipelines of this process must agree.
     let all = |is_so: fn(&Status) -> bool| {
-        statuses.iter().map(|(status, _)| status.get()).all(|status| status.phase == Phase::Passive || is_so(&status))
+        statuses
+            .iter()
+            .map(|(status, _)| status.get())
+            .all(|status| status.phase == Phase::Passive || is_so(&status))
     };
     let work = async {
         until(&routes, |frontier| {
@@ -114,20 +142,35 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
                 tracing::warn!("{warning}");
             }
         }
-        let complete = until(&routes, |frontier| all(|status| status.consistent) && was_consistent(frontier));
+        let complete = until(&routes, |frontier| {
+            all(|status| status.consistent) && was_consistent(frontier)
+        });
         waiting("the old backend to become a complete replica", complete).await;
         Ok(())
     };
-    pipelines.run_during(Box::pin(work)).await.map_err(with_rights)?;
+    pipelines
+        .run_during(Box::pin(work))
+        .await
+        .map_err(with_rights)?;
     if is_alone {
         copy_objects(&after).await;
     }
-    try_join_all(after.replicas().into_iter().map(|slices| report(&after, slices))).await
+    try_join_all(
+        after
+            .replicas()
+            .into_iter()
+            .map(|slices| report(&after, slices)),
+    )
+    .await
 }
 
 fn with_rights(error: Error) -> Error {
     const HINT: &str = "a failback needs the rights of the other direction (for AWS: `driftless failback --print-iam`)";
-    if error.fault() == Fault::Refused { error.about(HINT) } else { error }
+    if error.fault() == Fault::Refused {
+        error.about(HINT)
+    } else {
+        error
+    }
 }
 
 /// Fails unless the source of `pipeline` answers. A folder that is not mounted must not become the replica.
@@ -148,10 +191,17 @@ async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
 /// Fails if a promotion has moved the cluster away from the source of `route`, and the destination has lost its record
 /// of that.
 async fn refuse_demoted(route: &Route) -> Result<()> {
-    let Some(source) = &route.source_as_sink else { return Ok(()) };
-    let Some(there) = source.promotion().await? else { return Ok(()) };
-    let left =
-        if there.is_live() { promotion::remembered(&route.local).filter(|at| *at > there.at) } else { Some(there.at) };
+    let Some(source) = &route.source_as_sink else {
+        return Ok(());
+    };
+    let Some(there) = source.promotion().await? else {
+        return Ok(());
+    };
+    let left = if there.is_live() {
+        promotion::remembered(&route.local).filter(|at| *at > there.at)
+    } else {
+        Some(there.at)
+    };
     let Some(left) = left else { return Ok(()) };
     let (from, to) = (&route.source.place, &route.sink.place);
     Err(Error::config(format!(
@@ -169,7 +219,9 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
     if !any_row(&*route.sink.store, |_| Ok(true)).await? {
         return Ok(());
     }
-    let Some((state, detail)) = source::harm(config, route).await? else { return Ok(()) };
+    let Some((state, detail)) = source::harm(config, route).await? else {
+        return Ok(());
+    };
     let why = if state == Source::OtherCluster && is_as_promoted(config, route).await? {
         if config.permissions.replace_copy {
             return Ok(());
@@ -189,17 +241,27 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
 /// Returns whether the backend that `route` reads has the cluster that was promoted there, with its authorities.
 async fn is_as_promoted(config: &Config, route: &Route) -> Result<bool> {
     let live = Route::open(config, direction::origin(config, &route.pipeline)?)?;
-    let (true, Some(store), Some(side)) = (live.is_cluster(), &live.whole_source, &live.source_as_sink) else {
+    let (true, Some(store), Some(side)) =
+        (live.is_cluster(), &live.whole_source, &live.source_as_sink)
+    else {
         return Ok(false);
     };
-    let (contents, promotion) = tokio::try_join!(read_authorities(&**store, &*live.codecs()?[0]), side.promotion())?;
+    let (contents, promotion) = tokio::try_join!(
+        read_authorities(&**store, &*live.codecs()?[0]),
+        side.promotion()
+    )?;
     let promoted = promotion.and_then(|promotion| promotion.cluster);
-    Ok(contents.refusals().is_empty() && contents.id.is_some_and(|id| Some(id.to_string()) == promoted))
+    Ok(contents.refusals().is_empty()
+        && contents
+            .id
+            .is_some_and(|id| Some(id.to_string()) == promoted))
 }
 
 /// Fails if `route` applies a topic that is far behind the live backend.
 async fn refuse_stale_topic(route: &Route) -> Result<()> {
-    let Some(topic) = &route.source.topic else { return Ok(()) };
+    let Some(topic) = &route.source.topic else {
+        return Ok(());
+    };
     status::head(route).await?;
     if topic.complete().is_none() || topic.delay(wall_clock()) > route.pipeline.lag_budget {
         let name = Slice::pipeline(&route.pipeline.name);
@@ -214,7 +276,8 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
 async fn until(routes: &[Route], is_reached: impl Fn(&Checkpoint) -> bool) {
     for route in routes {
         // The pipeline creates a missing destination, and says why one does not answer.
-        while !matches!(status::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier())) {
+        while !matches!(status::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
+        {
             tokio::time::sleep(route.timing.periods.tick).await;
         }
     }
@@ -225,15 +288,25 @@ async fn copy_objects(config: &Config) {
     for pipeline in &config.object_pipelines {
         let copied = async { once::copy(&ObjectRoute::open(config, pipeline)?).await };
         match Box::pin(copied).await {
-            Ok(copied) => tracing::info!("copied {} objects from {} to {}", copied.written, pipeline.src, pipeline.dst),
-            Err(error) => tracing::warn!(%error, "objects of {} are missing in {}", pipeline.src, pipeline.dst),
+            Ok(copied) => tracing::info!(
+                "copied {} objects from {} to {}",
+                copied.written,
+                pipeline.src,
+                pipeline.dst
+            ),
+            Err(error) => {
+                tracing::warn!(%error, "objects of {} are missing in {}", pipeline.src, pipeline.dst)
+            }
         }
     }
 }
 
 async fn report(config: &Config, slices: &[Pipeline]) -> Result<FailedBack> {
     let route = Route::open(config, &slices[0])?;
-    let folders: Vec<_> = slices.iter().map(|one| Local::new(&config.state_dir, &one.name)).collect();
+    let folders: Vec<_> = slices
+        .iter()
+        .map(|one| Local::new(&config.state_dir, &one.name))
+        .collect();
     let since = route.sink.promotion().await?.map(|promotion| promotion.at);
     Ok(FailedBack {
         pipeline: Slice::pipeline(&slices[0].name).to_owned(),

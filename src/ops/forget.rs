@@ -35,21 +35,40 @@ struct LocalFolder<'c> {
 /// Config, while a process runs one of the pipelines.
 pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let runs = |name| Error::config(format!("cannot forget {name}: a process runs this pipeline; stop it first"));
+    let runs = |name| {
+        Error::config(format!(
+            "cannot forget {name}: a process runs this pipeline; stop it first"
+        ))
+    };
     for pipeline in &config.pipelines {
         let route = Route::open(config, pipeline)?;
         route.refuse_other_sides()?;
         if status::is_running(&route).await? {
             return Err(runs(&pipeline.name));
         }
-        if let (Ok(log), Ok(Some(_))) = (shared::Log::of(config, pipeline), hold::pending(&route).await) {
+        if let (Ok(log), Ok(Some(_))) = (
+            shared::Log::of(config, pipeline),
+            hold::pending(&route).await,
+        ) {
             return Err(held(&pipeline.name, &log, "`promote` or `resume`"));
         }
-        routes.push((owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?, route));
+        routes.push((
+            owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?,
+            route,
+        ));
     }
-    let alone = config.backup_pipelines.iter().map(|pipeline| &pipeline.name);
-    for name in config.object_pipelines.iter().map(|pipeline| &pipeline.name).chain(alone) {
-        owned.push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
+    let alone = config
+        .backup_pipelines
+        .iter()
+        .map(|pipeline| &pipeline.name);
+    for name in config
+        .object_pipelines
+        .iter()
+        .map(|pipeline| &pipeline.name)
+        .chain(alone)
+    {
+        owned
+            .push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
     }
     let sources: Vec<_> = config.sources().collect();
     for pipeline in &sources {
@@ -59,8 +78,15 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
             return Err(held(&pipeline.name, &log, "`restore` and then `resume`"));
         }
     }
-    let readers = sources.iter().map(|pipeline| (&*pipeline.reader, &*pipeline.name));
-    for (name, pipeline) in config.names().into_iter().map(|name| (name, name)).chain(readers) {
+    let readers = sources
+        .iter()
+        .map(|pipeline| (&*pipeline.reader, &*pipeline.name));
+    for (name, pipeline) in config
+        .names()
+        .into_iter()
+        .map(|name| (name, name))
+        .chain(readers)
+    {
         if !folders.contains_key(name) {
             folders.insert(name, lock(config, name, pipeline)?);
         }
@@ -84,17 +110,41 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
             pipeline.dst.is_topic().then(|| topics.to_owned()),
             slot,
         ];
-        done.extend(notes.into_iter().flatten().map(|what| (pipeline.name.clone(), what)));
+        done.extend(
+            notes
+                .into_iter()
+                .flatten()
+                .map(|what| (pipeline.name.clone(), what)),
+        );
     }
-    for pipeline in config.backup_pipelines.iter().filter(|one| folders[&*one.reader].others.is_empty()) {
+    for pipeline in config
+        .backup_pipelines
+        .iter()
+        .filter(|one| folders[&*one.reader].others.is_empty())
+    {
         if let Some(slot) = config.open_source(pipeline)?.slot {
-            done.extend(slot.remove().await?.into_iter().map(|found| (pipeline.name.clone(), found.what)));
+            done.extend(
+                slot.remove()
+                    .await?
+                    .into_iter()
+                    .map(|found| (pipeline.name.clone(), found.what)),
+            );
         }
     }
-    for (name, LocalFolder { pipeline, local, others, .. }) in &folders {
+    for (
+        name,
+        LocalFolder {
+            pipeline,
+            local,
+            others,
+            ..
+        },
+    ) in &folders
+    {
         let journal = local.file(shared::FOLDER);
         if !others.is_empty() && journal.is_dir() {
-            cursors(config).try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
+            cursors(config)
+                .try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
         }
         if (others.is_empty() || name == pipeline) && local.dir().is_dir() {
             done.push(((*pipeline).to_owned(), clear(local, !others.is_empty())?));
@@ -114,33 +164,57 @@ fn held(name: &str, log: &shared::Log, commands: &str) -> Error {
 /// Finds out who else needs the folder `name`. If nobody does, locks its journal.
 fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolder<'c>> {
     let local = Local::new(&config.state_dir, name);
-    let staying = config.unselected.iter().filter(|other| other.reader == name || other.name == name);
+    let staying = config
+        .unselected
+        .iter()
+        .filter(|other| other.reader == name || other.name == name);
     let mut others: BTreeSet<_> = staying.map(|other| other.name.clone()).collect();
     let journal = local.file(shared::FOLDER);
     if journal.is_dir() {
         // The journal also knows the pipelines of other files.
-        others.extend(Cursor::all(&Folder::at(&journal))?.into_iter().map(|cursor| cursor.name));
+        others.extend(
+            Cursor::all(&Folder::at(&journal))?
+                .into_iter()
+                .map(|cursor| cursor.name),
+        );
         others.retain(|other| cursors(config).all(|own| own != *other));
     }
-    let is_written =
-        |_| Error::config(format!("cannot forget {pipeline}: a process writes its journal; stop it first"));
-    let _journal = if others.is_empty() { local.lock_journal().map_err(is_written)? } else { None };
-    Ok(LocalFolder { pipeline, local, others: others.into_iter().collect(), _journal })
+    let is_written = |_| {
+        Error::config(format!(
+            "cannot forget {pipeline}: a process writes its journal; stop it first"
+        ))
+    };
+    let _journal = if others.is_empty() {
+        local.lock_journal().map_err(is_written)?
+    } else {
+        None
+    };
+    Ok(LocalFolder {
+        pipeline,
+        local,
+        others: others.into_iter().collect(),
+        _journal,
+    })
 }
 
 /// Returns the names under which the chosen pipelines read journals. An unfinished restore or replay goes with them.
 fn cursors(config: &Config) -> impl Iterator<Item = String> {
-    config
-        .names()
-        .into_iter()
-        .flat_map(|name| [name.to_owned(), past::name(name, "restore"), past::name(name, "replay")])
+    config.names().into_iter().flat_map(|name| {
+        [
+            name.to_owned(),
+            past::name(name, "restore"),
+            past::name(name, "replay"),
+        ]
+    })
 }
 
 /// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
 /// a sentence about what was removed.
 fn clear(local: &Local, keeps_journal: bool) -> Result<String> {
     let folder = local.dir();
-    let failed = |error: io::Error| Error::config(format!("cannot remove {}", folder.display())).because(error);
+    let failed = |error: io::Error| {
+        Error::config(format!("cannot remove {}", folder.display())).because(error)
+    };
     let (mut kept, has_journal) = ("", local.file(shared::FOLDER).exists());
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -158,10 +232,16 @@ fn clear(local: &Local, keeps_journal: bool) -> Result<String> {
     if has_journal && keeps_journal {
         return Ok(format!("removed its own files from {}", folder.display()));
     }
-    let journal = if has_journal { ", with its journal" } else { "" };
+    let journal = if has_journal {
+        ", with its journal"
+    } else {
+        ""
+    };
     let removed = format!("removed its folder {}{journal}", folder.display());
     if !kept.is_empty() {
-        return Ok(format!("{removed}, except {kept}: it may be the only copy of items that driftless has replaced"));
+        return Ok(format!(
+            "{removed}, except {kept}: it may be the only copy of items that driftless has replaced"
+        ));
     }
     fs::remove_dir(folder).map_err(failed)?;
     Ok(removed)

@@ -30,8 +30,17 @@ pub(super) struct Member<'a> {
 
 impl<'a> Member<'a> {
     /// Joins the group.
-    pub(super) fn join(topic: &'a dyn TopicReader, status: &'a StatusHandle, stop: CancellationToken) -> Result<Self> {
-        Ok(Self { topic, assignment: topic.join()?, status, stop })
+    pub(super) fn join(
+        topic: &'a dyn TopicReader,
+        status: &'a StatusHandle,
+        stop: CancellationToken,
+    ) -> Result<Self> {
+        Ok(Self {
+            topic,
+            assignment: topic.join()?,
+            status,
+            stop,
+        })
     }
 
     /// Waits until the slice is assigned to this process. Returns false if the process stops or has left the group.
@@ -64,12 +73,16 @@ impl<'a> Member<'a> {
         halt: &CancellationToken,
         stream: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let is_lost = |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
+        let is_lost =
+            |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
         let revoked = async { drop(self.assignment.wait_for(is_lost).await) };
         let (ended, _) = halt_on(revoked, halt, stream).await;
         match ended {
             Err(error) if error.fault() == Fault::Fenced => {
-                tracing::info!(pipeline = self.status.get().name, "another process has taken over this partition");
+                tracing::info!(
+                    pipeline = self.status.get().name,
+                    "another process has taken over this partition"
+                );
                 self.show(Phase::Passive, Reason::AssignedElsewhere);
                 drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
@@ -85,7 +98,8 @@ impl<'a> Member<'a> {
         if *self.assignment.borrow() == Assignment::Ours && !self.stop.is_cancelled() {
             tracing::warn!(
                 pipeline = self.status.get().name,
-                fix = "set the same `group` in `src` of all processes that write to this destination",
+                fix =
+                    "set the same `group` in `src` of all processes that write to this destination",
                 "a process of another consumer group applies this partition, too"
             );
         }
@@ -108,9 +122,24 @@ impl<'a> Member<'a> {
     fn show(&self, phase: Phase, reason: Reason) {
         self.status.forget_lag();
         let status = self.status.update(|status| {
-            let Status { changes, gaps, repaired, left_out, .. } = *status;
+            let Status {
+                changes,
+                gaps,
+                repaired,
+                left_out,
+                ..
+            } = *status;
             let (name, reason) = (status.name.clone(), Some(reason));
-            *status = Status { name, phase, reason, changes, gaps, repaired, left_out, ..Status::default() };
+            *status = Status {
+                name,
+                phase,
+                reason,
+                changes,
+                gaps,
+                repaired,
+                left_out,
+                ..Status::default()
+            };
             status.clone()
         });
         report::status(&report::Gauges::new(&status.name), &status);

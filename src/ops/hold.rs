@@ -37,38 +37,86 @@ pub struct Held {
 }
 
 /// Changes the hold of a pipeline; see [`ControlRecord::edit_hold`].
-pub(crate) async fn edit(route: &Route, edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync) -> Result<Option<Hold>> {
-    let Some(control) = &route.sink.control else { return Ok(None) };
+pub(crate) async fn edit(
+    route: &Route,
+    edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
+) -> Result<Option<Hold>> {
+    let Some(control) = &route.sink.control else {
+        return Ok(None);
+    };
     ControlRecord::edit_hold(&**control, route.id.as_str(), edit).await
 }
 
 /// Returns the hold of a pipeline, if it waits for a decision.
 pub(crate) async fn pending(route: &Route) -> Result<Option<Hold>> {
-    Ok(edit(route, |known| known).await?.filter(|hold| hold.accepted.is_none()))
+    Ok(edit(route, |known| known)
+        .await?
+        .filter(|hold| hold.accepted.is_none()))
 }
 
 /// Lets the pipeline apply its held changes, if it has any.
 pub(crate) async fn accept(route: &Route, what: Acceptance) -> Result<()> {
-    edit(route, |known| known.map(|hold| Hold { accepted: Some(what), ..hold })).await.map(drop)
+    edit(route, |known| {
+        known.map(|hold| Hold {
+            accepted: Some(what),
+            ..hold
+        })
+    })
+    .await
+    .map(drop)
 }
 
 /// Fails if a running pipeline is held. For commands that would otherwise wait for it forever.
 pub(crate) fn refuse_held(status: &Status) -> Result<()> {
-    let held = status.hold.iter().filter(|_| status.phase == Phase::Held).map(|hold| Fact::Held(hold.to_string()));
-    admit(&format!("update the replica of {}", status.name), held, Permissions::default())
+    let held = status
+        .hold
+        .iter()
+        .filter(|_| status.phase == Phase::Held)
+        .map(|hold| Fact::Held(hold.to_string()));
+    admit(
+        &format!("update the replica of {}", status.name),
+        held,
+        Permissions::default(),
+    )
 }
 
 /// Finds out what waits behind `hold`. If the source may be asked and answers, it shows what the changes leave;
 /// otherwise the journal does.
-pub(crate) async fn review(config: &Config, route: &Route, hold: Hold, asks_source: bool) -> Result<Held> {
+pub(crate) async fn review(
+    config: &Config,
+    route: &Route,
+    hold: Hold,
+    asks_source: bool,
+) -> Result<Held> {
     let replica = vitals(route, &*route.whole_sink, 1).await?;
-    let loss = if let Damage::Source(loss) = &hold.damage { Some(loss.clone()) } else { None };
-    let mut held = Held { hold, writes: BTreeMap::new(), deletes: BTreeMap::new(), loss };
+    let loss = if let Damage::Source(loss) = &hold.damage {
+        Some(loss.clone())
+    } else {
+        None
+    };
+    let mut held = Held {
+        hold,
+        writes: BTreeMap::new(),
+        deletes: BTreeMap::new(),
+        loss,
+    };
     if let (Ok(log), None) = (Log::of(config, &route.pipeline), held.hold.gap_in) {
-        let from = route.sink.sink.inspect(&route.id).await?.map(|record| record.frontier().tail()).unwrap_or_default();
-        let (start, codec) = (from.clone(), route.codecs.clone().map(|[of_source, _]| of_source));
+        let from = route
+            .sink
+            .sink
+            .inspect(&route.id)
+            .await?
+            .map(|record| record.frontier().tail())
+            .unwrap_or_default();
+        let (start, codec) = (
+            from.clone(),
+            route.codecs.clone().map(|[of_source, _]| of_source),
+        );
         let count = move |(held, vitals): &mut (Held, Vitals), batch: &Batch| {
-            for row in batch.rows_after(from.get(&batch.partition)).filter(|row| !row.table.is_pseudo()) {
+            for row in batch
+                .rows_after(from.get(&batch.partition))
+                .filter(|row| !row.table.is_pseudo())
+            {
                 held.count(row, codec.is_some());
                 codec.iter().for_each(|codec| vitals.apply(row, &**codec));
             }
@@ -82,7 +130,10 @@ pub(crate) async fn review(config: &Config, route: &Route, hold: Hold, asks_sour
         }
     }
     if asks_source && route.source.topic.is_none() {
-        let asked = tokio::time::timeout(route.timing.limits.facts, Box::pin(source_loss(config, route, &replica)));
+        let asked = tokio::time::timeout(
+            route.timing.limits.facts,
+            Box::pin(source_loss(config, route, &replica)),
+        );
         if let Ok(Ok(loss)) = asked.await {
             held.loss = loss;
         }
@@ -105,7 +156,11 @@ async fn source_loss(config: &Config, route: &Route, replica: &Vitals) -> Result
 /// has, and then there are none.
 async fn vitals(route: &Route, store: &dyn Store, side: usize) -> Result<Vitals> {
     let is_copied = route.is_cluster() && route.pipeline.rules.profile.is_none();
-    if is_copied { cluster::read_vitals(store, &*route.codecs()?[side]).await } else { Ok(Vitals::default()) }
+    if is_copied {
+        cluster::read_vitals(store, &*route.codecs()?[side]).await
+    } else {
+        Ok(Vitals::default())
+    }
 }
 
 impl Held {
@@ -121,10 +176,17 @@ impl Held {
             None if row.op == Op::Clear => "whole table",
             None => "other",
         };
-        let counts = if matches!(row.op, Op::Put | Op::Patch) { &mut self.writes } else { &mut self.deletes };
+        let counts = if matches!(row.op, Op::Put | Op::Patch) {
+            &mut self.writes
+        } else {
+            &mut self.deletes
+        };
         *counts.entry(class.to_owned()).or_default() += 1;
         // The damage was found without the stream, so it may have begun with the first change.
-        self.hold.before = self.hold.before.or(commit_time(row.at).and(commit_time(row.at - 1)));
+        self.hold.before = self
+            .hold
+            .before
+            .or(commit_time(row.at).and(commit_time(row.at - 1)));
     }
 }
 
@@ -133,7 +195,9 @@ pub(crate) async fn resume(config: &Config) -> Result<Vec<(String, Held)>> {
     let mut all = Vec::new();
     for pipeline in &config.pipelines {
         let route = Route::open(config, pipeline)?;
-        let Some(hold) = edit(&route, |known| known).await? else { continue };
+        let Some(hold) = edit(&route, |known| known).await? else {
+            continue;
+        };
         let held = Box::pin(review(config, &route, hold, true)).await?;
         let refusal = |loss| {
             Fact::Held(format!(
@@ -142,14 +206,29 @@ pub(crate) async fn resume(config: &Config) -> Result<Vec<(String, Held)>> {
                 held.hold.way_back()
             ))
         };
-        admit(&format!("resume {}", route.id), held.loss.as_ref().map(refusal), config.permissions)?;
+        admit(
+            &format!("resume {}", route.id),
+            held.loss.as_ref().map(refusal),
+            config.permissions,
+        )?;
         all.push((route, held));
     }
     for (route, held) in &all {
         if held.loss.is_some() {
             pins::forget(&route.local);
         }
-        accept(route, if held.loss.is_some() { Acceptance::Replacement } else { Acceptance::Changes }).await?;
+        accept(
+            route,
+            if held.loss.is_some() {
+                Acceptance::Replacement
+            } else {
+                Acceptance::Changes
+            },
+        )
+        .await?;
     }
-    Ok(all.into_iter().map(|(route, held)| (route.pipeline.name, held)).collect())
+    Ok(all
+        .into_iter()
+        .map(|(route, held)| (route.pipeline.name, held))
+        .collect())
 }

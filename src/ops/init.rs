@@ -15,9 +15,15 @@ use crate::config;
 ///
 /// # Errors
 /// Those of [`configuration`]. Config, if the file exists.
-pub(crate) fn init(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
+pub(crate) fn init(
+    request: &Request<'_>,
+    may_enable_streams: impl FnOnce() -> Result<bool>,
+) -> Result<Written> {
     let written = configuration(request, may_enable_streams)?;
-    config::check_generated(&format!("a configuration for {}", request.input.1.display()), &written.text)?;
+    config::check_generated(
+        &format!("a configuration for {}", request.input.1.display()),
+        &written.text,
+    )?;
     if let Some(file) = request.output {
         save(file, &written.text)?;
         if let Some((standby, text)) = &written.standby {
@@ -39,15 +45,23 @@ pub(crate) fn protection(uri: &str) -> Option<(String, [String; 2])> {
 /// Creates the file with mode 0600. Fails if the file exists.
 pub(crate) fn save(path: &Path, text: &str) -> Result<std::fs::File> {
     let failed = format!("cannot write {}", path.display());
-    let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
+    let created = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path);
     let mut file = created.map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => Error::config(format!("{failed}: the file exists; remove it, or name another one")),
+        ErrorKind::AlreadyExists => Error::config(format!(
+            "{failed}: the file exists; remove it, or name another one"
+        )),
         _ => Error::config(&failed).because(error),
     })?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(|error| {
-        // Half a file may be a valid configuration that lacks a pipeline.
-        drop(std::fs::remove_file(path));
-        Error::transient(failed).because(error)
-    })?;
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())
+        .map_err(|error| {
+            // Half a file may be a valid configuration that lacks a pipeline.
+            drop(std::fs::remove_file(path));
+            Error::transient(failed).because(error)
+        })?;
     Ok(file)
 }

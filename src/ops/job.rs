@@ -50,9 +50,19 @@ impl<'c> Kind<'c> {
 
 impl<'c> Job<'c> {
     pub(crate) fn all(config: &'c Config) -> Vec<Self> {
-        let kinds = config.pipelines.iter().map(Kind::Rows).chain(config.object_pipelines.iter().map(Kind::Objects));
+        let kinds = config
+            .pipelines
+            .iter()
+            .map(Kind::Rows)
+            .chain(config.object_pipelines.iter().map(Kind::Objects));
         let kinds = kinds.chain(config.backup_pipelines.iter().map(Kind::Backup));
-        kinds.map(|kind| Self { config, kind, status: StatusHandle::new(kind.name()) }).collect()
+        kinds
+            .map(|kind| Self {
+                config,
+                kind,
+                status: StatusHandle::new(kind.name()),
+            })
+            .collect()
     }
 
     /// Returns the pipeline's name.
@@ -77,11 +87,18 @@ impl<'c> Job<'c> {
         let copied = match self.kind {
             Kind::Backup(_) => return Err(self.no_replica()),
             Kind::Rows(pipeline) => {
-                Box::pin(copy::copy(self.config, pipeline, self.status.clone(), stop.clone())).await?
+                Box::pin(copy::copy(
+                    self.config,
+                    pipeline,
+                    self.status.clone(),
+                    stop.clone(),
+                ))
+                .await?
             }
-            Kind::Objects(pipeline) => {
-                stop.run_until_cancelled(Box::pin(once::copy(&self.open(pipeline)?))).await.transpose()?
-            }
+            Kind::Objects(pipeline) => stop
+                .run_until_cancelled(Box::pin(once::copy(&self.open(pipeline)?)))
+                .await
+                .transpose()?,
         };
         let what = "stopped before the copy was complete; run `clone` again to continue";
         copied.ok_or_else(|| Error::transient(format!("cannot copy {}: {what}", self.name())))
@@ -97,17 +114,28 @@ impl<'c> Job<'c> {
     /// # Errors
     /// If a side cannot be read, or the copy cannot be repaired. Differences are not an error.
     pub async fn verify(&self, options: VerifyOptions) -> Result<Verified> {
-        let VerifyOptions { repair, contents, samples } = options;
+        let VerifyOptions {
+            repair,
+            contents,
+            samples,
+        } = options;
         let mut verified = match self.kind {
             Kind::Backup(_) => return Err(self.no_replica()),
             Kind::Rows(pipeline) => {
-                of_pipeline(self.name().into(), Box::pin(verify::verify(self.config, pipeline, repair, samples)))
-                    .await?
+                of_pipeline(
+                    self.name().into(),
+                    Box::pin(verify::verify(self.config, pipeline, repair, samples)),
+                )
+                .await?
             }
-            Kind::Objects(pipeline) => Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?,
+            Kind::Objects(pipeline) => {
+                Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?
+            }
         };
         if verified.equal {
-            drop(std::fs::remove_file(Local::new(&self.config.state_dir, self.name()).file(watch::FOUND)));
+            drop(std::fs::remove_file(
+                Local::new(&self.config.state_dir, self.name()).file(watch::FOUND),
+            ));
         }
         verified.samples.truncate(samples);
         Ok(verified)
@@ -126,7 +154,10 @@ impl<'c> Job<'c> {
     }
 
     fn no_replica(&self) -> Error {
-        Error::config(format!("cannot use pipeline {}: it has no `dst`", self.name()))
+        Error::config(format!(
+            "cannot use pipeline {}: it has no `dst`",
+            self.name()
+        ))
     }
 
     fn open(&self, pipeline: &ObjectPipeline) -> Result<ObjectRoute> {

@@ -12,7 +12,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Micros, PartitionId, Position};
 use driftless_core::yaml::units;
 use driftless_journal::past::Bound as Resolved;
-use driftless_journal::{self, Cursor, Disk, Keys, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside};
+use driftless_journal::{
+    self, Cursor, Disk, Keys, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
+};
 use serde::Serialize;
 
 use crate::config::Config;
@@ -42,10 +44,16 @@ impl Listing {
     /// `<pipeline>-replay` and `<pipeline>-restore`.
     pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
         let follows = |name: &str| {
-            let mut rest = self.pipelines.iter().filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
+            let mut rest = self
+                .pipelines
+                .iter()
+                .filter_map(|pipeline| name.strip_prefix(pipeline.as_str()));
             rest.any(|rest| matches!(rest, "" | "-replay" | "-restore"))
         };
-        self.readers.iter().map(|(reader, _)| reader).filter(move |reader| !follows(&reader.name))
+        self.readers
+            .iter()
+            .map(|(reader, _)| reader)
+            .filter(move |reader| !follows(&reader.name))
     }
 }
 
@@ -93,8 +101,12 @@ impl Bound {
         Ok(match self {
             Self::End => Resolved::End,
             Self::Time(time) => Resolved::Time(*time),
-            Self::Position(Some(partition), position) => Resolved::Position(partition.clone(), position.clone()),
-            Self::Position(None, position) => Resolved::Position(only_partition(disk, keys)?, position.clone()),
+            Self::Position(Some(partition), position) => {
+                Resolved::Position(partition.clone(), position.clone())
+            }
+            Self::Position(None, position) => {
+                Resolved::Position(only_partition(disk, keys)?, position.clone())
+            }
         })
     }
 }
@@ -128,9 +140,15 @@ impl std::str::FromStr for Bound {
         // `status` writes a space between partition and position.
         let partition = partition.trim_end();
         let position = position.parse().map_err(|_| {
-            Error::config(format!("cannot read {text:?}: it is neither {} nor a position such as @42", units::MOMENT))
+            Error::config(format!(
+                "cannot read {text:?}: it is neither {} nor a position such as @42",
+                units::MOMENT
+            ))
         })?;
-        Ok(Self::Position((!partition.is_empty()).then(|| PartitionId::new(partition)), position))
+        Ok(Self::Position(
+            (!partition.is_empty()).then(|| PartitionId::new(partition)),
+            position,
+        ))
     }
 }
 
@@ -143,7 +161,10 @@ pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
     let any = config.sources().any(|pipeline| pipeline.is_journaled());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for pipeline in config.sources().filter(|pipeline| named || !any || pipeline.is_journaled()) {
+    for pipeline in config
+        .sources()
+        .filter(|pipeline| named || !any || pipeline.is_journaled())
+    {
         let log = Log::of(config, &pipeline)?;
         if seen.insert(log.name.clone()) {
             found.push(log);
@@ -169,12 +190,28 @@ pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
 /// them.
 pub(crate) async fn warn_of_unread(config: &Config) {
     // The journal of the other direction has the history from before the last failback.
-    let is_history = |log: &Log| config.pipelines.iter().any(|one| direction::back_name(&one.name) == log.name);
-    for log in unread(config).into_iter().filter(|log| !is_history(log)).collect::<Vec<_>>() {
+    let is_history = |log: &Log| {
+        config
+            .pipelines
+            .iter()
+            .any(|one| direction::back_name(&one.name) == log.name)
+    };
+    for log in unread(config)
+        .into_iter()
+        .filter(|log| !is_history(log))
+        .collect::<Vec<_>>()
+    {
         let local = Local::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
-        if matches!(control::ask(&local, Request::Status, config.timing.limits.status).await, Ok(None)) {
-            tracing::warn!(journal = log.name, "{}", advice(&log.folder.display().to_string()));
+        if matches!(
+            control::ask(&local, Request::Status, config.timing.limits.status).await,
+            Ok(None)
+        ) {
+            tracing::warn!(
+                journal = log.name,
+                "{}",
+                advice(&log.folder.display().to_string())
+            );
         }
     }
 }
@@ -195,8 +232,16 @@ pub(crate) fn advice(folder: &str) -> String {
 /// Config, if the folder cannot be read.
 pub(crate) fn ls(log: &Log) -> Result<Listing> {
     let segments = segments(&log.disk)?;
-    let kept = |cursor: &Cursor| segments.iter().filter(|s| s.last >= cursor.sequence).map(|s| s.bytes).sum();
-    let readers = Cursor::all(&*log.disk)?.into_iter().map(|cursor| (kept(&cursor), cursor));
+    let kept = |cursor: &Cursor| {
+        segments
+            .iter()
+            .filter(|s| s.last >= cursor.sequence)
+            .map(|s| s.bytes)
+            .sum()
+    };
+    let readers = Cursor::all(&*log.disk)?
+        .into_iter()
+        .map(|cursor| (kept(&cursor), cursor));
     Ok(Listing {
         name: log.name.clone(),
         pipelines: log.pipelines.clone(),
@@ -231,10 +276,15 @@ pub(crate) fn verify(log: &Log) -> Result<Checked> {
 /// Returns the only partition of a journal. Fails if the journal has several, or none yet.
 fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
     let reached = driftless_journal::reached(disk, keys)?;
-    let mut all = reached.iter().map(|(partition, _)| partition).filter(|partition| !partition.is_engine());
+    let mut all = reached
+        .iter()
+        .map(|(partition, _)| partition)
+        .filter(|partition| !partition.is_engine());
     match (all.next(), all.next()) {
         (Some(partition), None) => Ok(partition.clone()),
-        (None, _) => Err(Error::config("cannot find the position: the journal is still empty")),
+        (None, _) => Err(Error::config(
+            "cannot find the position: the journal is still empty",
+        )),
         _ => Err(Error::config(format!(
             "cannot find the position: the journal has several partitions, so write `partition@…`; the journal ends at \
              {reached}"
@@ -256,23 +306,46 @@ mod tests {
             pipelines: vec!["state".into(), "audit".into()],
             folder: "/f".into(),
             segments: Vec::new(),
-            readers: ["state", "audit-replay", "state-restore", "state-2", "old"].map(reader).into(),
+            readers: ["state", "audit-replay", "state-restore", "state-2", "old"]
+                .map(reader)
+                .into(),
             snapshots: Ok(Vec::new()),
         };
-        let left: Vec<&str> = listing.orphaned_readers().map(|reader| reader.name.as_str()).collect();
+        let left: Vec<&str> = listing
+            .orphaned_readers()
+            .map(|reader| reader.name.as_str())
+            .collect();
         assert_eq!(left, ["state-2", "old"]);
     }
 
     #[test]
     fn bound_is_a_time_or_a_position() {
         let at = |text: &str| text.parse::<Bound>();
-        assert_eq!(at("2026-04-01T12:10:30Z").unwrap(), Bound::Time(1_775_045_430_000_000));
-        assert_eq!(at("2026-04-01T14:10:30.5+02:00").unwrap(), Bound::Time(1_775_045_430_500_000));
-        assert_eq!(at("2026-04-01").unwrap(), at("2026-04-01T00:00:00Z").unwrap());
-        assert_eq!(at("2026-04-01 12:10").unwrap(), at("2026-04-01T12:10:00Z").unwrap());
-        assert_eq!(at("@42").unwrap(), Bound::Position(None, Position::at("42")));
+        assert_eq!(
+            at("2026-04-01T12:10:30Z").unwrap(),
+            Bound::Time(1_775_045_430_000_000)
+        );
+        assert_eq!(
+            at("2026-04-01T14:10:30.5+02:00").unwrap(),
+            Bound::Time(1_775_045_430_500_000)
+        );
+        assert_eq!(
+            at("2026-04-01").unwrap(),
+            at("2026-04-01T00:00:00Z").unwrap()
+        );
+        assert_eq!(
+            at("2026-04-01 12:10").unwrap(),
+            at("2026-04-01T12:10:00Z").unwrap()
+        );
+        assert_eq!(
+            at("@42").unwrap(),
+            Bound::Position(None, Position::at("42"))
+        );
         assert_eq!(at("start").unwrap(), Bound::Position(None, Position::Start));
-        let named = Bound::Position(Some(PartitionId::new("pg/1/2/slot")), Position::at("00/01").plus(3));
+        let named = Bound::Position(
+            Some(PartitionId::new("pg/1/2/slot")),
+            Position::at("00/01").plus(3),
+        );
         for text in ["pg/1/2/slot@00/01#3", "pg/1/2/slot @00/01#3"] {
             assert_eq!(at(text).unwrap(), named);
             assert_eq!(at(&named.to_string()).unwrap(), named);

@@ -6,7 +6,9 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
@@ -43,8 +45,15 @@ impl Local {
     /// # Errors
     /// Config, with the name of the link.
     pub(crate) fn refuse_links(&self) -> Result<()> {
-        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
-        let Some(link) = std::iter::once(self.0.clone()).chain(entries).find(|path| path.is_symlink()) else {
+        let entries = std::fs::read_dir(&self.0)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let Some(link) = std::iter::once(self.0.clone())
+            .chain(entries)
+            .find(|path| path.is_symlink())
+        else {
             return Ok(());
         };
         Err(Error::config(format!(
@@ -61,7 +70,11 @@ impl Local {
     pub(crate) fn make(&self) -> Result<()> {
         self.refuse_links()?;
         let wrong = |error: std::io::Error| self.refused(error);
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(wrong)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0)
+            .map_err(wrong)?;
         // Only the pipeline's own directory: `state_dir` itself may be shared with other users.
         std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
     }
@@ -73,13 +86,20 @@ impl Local {
     pub(crate) fn may_make(&self) -> Result<()> {
         // Make the path absolute: the last ancestor of a relative path is empty, and no such folder exists.
         let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error))?;
-        let there = dir.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(&dir);
+        let there = dir
+            .ancestors()
+            .find(|ancestor| ancestor.symlink_metadata().is_ok())
+            .unwrap_or(&dir);
         let may = rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK);
         match there.metadata() {
             // `make` changes the mode of an existing folder, which only its owner may, and on a writable file system.
             Ok(found) if there == dir && found.is_dir() && may != Err(Errno::ROFS) => {
                 let is_ours = geteuid().is_root() || geteuid().as_raw() == found.uid();
-                if is_ours { Ok(()) } else { Err(self.refused(Errno::PERM.into())) }
+                if is_ours {
+                    Ok(())
+                } else {
+                    Err(self.refused(Errno::PERM.into()))
+                }
             }
             _ => may.map_err(|error| self.refused(error.into())),
         }
@@ -116,14 +136,21 @@ impl Local {
     /// Returns the contents of the pipeline's file `name`, if it can be read.
     pub(crate) fn read(&self, name: &str) -> Option<String> {
         let mut text = String::new();
-        no_follow().open(self.file(name)).ok()?.read_to_string(&mut text).ok().map(|_| text)
+        no_follow()
+            .open(self.file(name))
+            .ok()?
+            .read_to_string(&mut text)
+            .ok()
+            .map(|_| text)
     }
 
     /// Replaces the contents of a file. Ignores errors such as a full disk: nothing depends on these files.
     pub(super) fn write(&self, name: &str, text: &str) {
         if let Ok(mut file) = self.open(name) {
             // Truncate the file last, so that a crash never leaves it empty.
-            file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64)).unwrap_or_default();
+            file.write_all(text.as_bytes())
+                .and_then(|()| file.set_len(text.len() as u64))
+                .unwrap_or_default();
         }
     }
 
@@ -193,7 +220,9 @@ impl Local {
     /// # Errors
     /// `WouldBlock`, while a process writes the journal.
     pub(crate) fn lock_journal(&self) -> std::result::Result<Option<File>, TryLockError> {
-        let Ok(lock) = no_follow().open(self.file("journal/lock")) else { return Ok(None) };
+        let Ok(lock) = no_follow().open(self.file("journal/lock")) else {
+            return Ok(None);
+        };
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => Err(TryLockError::WouldBlock),
             _ => Ok(Some(lock)),
@@ -219,7 +248,9 @@ impl Local {
 /// Returns options that open a file for reading, unless it is a symbolic link.
 fn no_follow() -> OpenOptions {
     let mut options = OpenOptions::new();
-    options.read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
+        .read(true)
+        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
     options
 }
 
@@ -235,7 +266,12 @@ pub(super) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Err
 /// Returns the name of the file that describes how these two `sides` differed at the last `verify`. Another
 /// configuration may compare other sides under the same name.
 fn differed(sides: &str) -> String {
-    format!("differed-{:08x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, sides.as_bytes()).as_fields().0)
+    format!(
+        "differed-{:08x}",
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, sides.as_bytes())
+            .as_fields()
+            .0
+    )
 }
 
 #[cfg(test)]
@@ -244,6 +280,8 @@ mod tests {
 
     #[test]
     fn state_folder_may_be_a_bare_name() {
-        Local::new(Path::new("driftless-state-that-no-test-makes"), "s").may_make().unwrap();
+        Local::new(Path::new("driftless-state-that-no-test-makes"), "s")
+            .may_make()
+            .unwrap();
     }
 }

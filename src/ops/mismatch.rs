@@ -18,19 +18,36 @@ const LOAD_SCHEMA: &str = "this pipeline does not copy these; load the schema be
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
 pub(crate) fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
-    let of_sink = [clock(sink), encodings(source, sink), missing_objects(source, sink), expiries(source, sink)];
-    let of_sink = of_sink.into_iter().flatten().map(|finding| ("dst", finding));
-    clock(source).map(|finding| ("src", finding)).into_iter().chain(of_sink).collect()
+    let of_sink = [
+        clock(sink),
+        encodings(source, sink),
+        missing_objects(source, sink),
+        expiries(source, sink),
+    ];
+    let of_sink = of_sink
+        .into_iter()
+        .flatten()
+        .map(|finding| ("dst", finding));
+    clock(source)
+        .map(|finding| ("src", finding))
+        .into_iter()
+        .chain(of_sink)
+        .collect()
 }
 
 fn clock(side: &Facts) -> Option<Finding> {
-    let ahead = side.clock_ahead.filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
+    let ahead = side
+        .clock_ahead
+        .filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
     let way = if ahead > 0 { "ahead of" } else { "behind" };
     let what = format!(
         "the server's clock is {} s {way} this machine's; driftless judges expiries by this machine's clock",
         ahead.abs()
     );
-    Some(Finding::warning(what, "synchronize both clocks, for example with NTP"))
+    Some(Finding::warning(
+        what,
+        "synchronize both clocks, for example with NTP",
+    ))
 }
 
 fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
@@ -60,15 +77,25 @@ fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
 
 fn missing_objects(source: &Facts, sink: &Facts) -> Option<Finding> {
     let mut by_type: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for object in source.objects.iter().filter(|object| !sink.objects.contains(object)) {
+    for object in source
+        .objects
+        .iter()
+        .filter(|object| !sink.objects.contains(object))
+    {
         by_type.entry(&object.0).or_default().push(&object.1);
     }
     let counts = by_type.iter().map(|(kind, names)| {
         let more = if names.len() > MAX_NAMED { ", …" } else { "" };
-        let (some, plural) = (names[..names.len().min(MAX_NAMED)].join(", "), if names.len() == 1 { "" } else { "s" });
+        let (some, plural) = (
+            names[..names.len().min(MAX_NAMED)].join(", "),
+            if names.len() == 1 { "" } else { "s" },
+        );
         format!("{} {kind}{plural} ({some}{more})", names.len())
     });
-    let what = format!("the destination lacks objects that the source has: {}", counts.collect::<Vec<_>>().join(", "));
+    let what = format!(
+        "the destination lacks objects that the source has: {}",
+        counts.collect::<Vec<_>>().join(", ")
+    );
     (!by_type.is_empty()).then(|| Finding::warning(what, LOAD_SCHEMA))
 }
 
@@ -77,7 +104,9 @@ fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
     let (what, advice) = match (source.expiry.as_ref()?, sink.expiry.as_ref()?) {
         (from, to) if from == to => return None,
         (Some(from), None) => (
-            format!("items expire by attribute `{from}` in the source, but never in the destination"),
+            format!(
+                "items expire by attribute `{from}` in the source, but never in the destination"
+            ),
             "set the expiry with `aws dynamodb update-time-to-live`: AWS restores and imports tables without it",
         ),
         (_, to) => (
@@ -97,22 +126,37 @@ mod tests {
     use super::*;
 
     fn told(source: &Facts, sink: &Facts) -> Vec<(&'static str, String)> {
-        warnings(source, sink).into_iter().map(|(side, finding)| (side, finding.what)).collect()
+        warnings(source, sink)
+            .into_iter()
+            .map(|(side, finding)| (side, finding.what))
+            .collect()
     }
 
     #[test]
     fn clock_difference_above_ten_seconds_is_a_warning() {
-        let at = |ahead| Facts { clock_ahead: ahead, ..Facts::default() };
+        let at = |ahead| Facts {
+            clock_ahead: ahead,
+            ..Facts::default()
+        };
         assert_eq!(told(&at(Some(10)), &at(Some(-10))), []);
         assert_eq!(told(&at(None), &Facts::default()), []);
         let found = told(&at(Some(-1200)), &at(Some(11)));
-        assert!(found[0].0 == "src" && found[0].1.contains("1200 s behind"), "{found:?}");
-        assert!(found[1].0 == "dst" && found[1].1.contains("11 s ahead of"), "{found:?}");
+        assert!(
+            found[0].0 == "src" && found[0].1.contains("1200 s behind"),
+            "{found:?}"
+        );
+        assert!(
+            found[1].0 == "dst" && found[1].1.contains("11 s ahead of"),
+            "{found:?}"
+        );
     }
 
     #[test]
     fn encodings_that_may_refuse_text_are_a_warning() {
-        let of = |encoding: &str| Facts { encoding: Some(encoding.into()), ..Facts::default() };
+        let of = |encoding: &str| Facts {
+            encoding: Some(encoding.into()),
+            ..Facts::default()
+        };
         for (from, to, warns) in [
             ("UTF8", "UTF8", false),
             ("LATIN1", "UTF8", false),
@@ -121,7 +165,11 @@ mod tests {
             ("SQL_ASCII", "UTF8", true),
             ("UTF8", "LATIN1", true),
         ] {
-            assert_eq!(!told(&of(from), &of(to)).is_empty(), warns, "{from} to {to}");
+            assert_eq!(
+                !told(&of(from), &of(to)).is_empty(),
+                warns,
+                "{from} to {to}"
+            );
         }
         assert_eq!(told(&of("SQL_ASCII"), &Facts::default()), []);
     }
@@ -129,7 +177,10 @@ mod tests {
     #[test]
     fn missing_objects_are_counted_by_type_with_examples() {
         let of = |names: &[&str]| Facts {
-            objects: names.iter().map(|name| ("view".to_owned(), (*name).to_owned())).collect(),
+            objects: names
+                .iter()
+                .map(|name| ("view".to_owned(), (*name).to_owned()))
+                .collect(),
             ..Facts::default()
         };
         assert_eq!(told(&of(&["a", "b"]), &of(&["b", "a", "c"])), []);
@@ -140,10 +191,21 @@ mod tests {
 
     #[test]
     fn expiry_on_one_side_only_is_a_warning() {
-        let by = |name: Option<&str>| Facts { expiry: Some(name.map(str::to_owned)), ..Facts::default() };
+        let by = |name: Option<&str>| Facts {
+            expiry: Some(name.map(str::to_owned)),
+            ..Facts::default()
+        };
         assert_eq!(told(&by(Some("at")), &by(Some("at"))), []);
         assert_eq!(told(&by(Some("at")), &Facts::default()), []);
-        assert!(told(&by(Some("at")), &by(None))[0].1.contains("by attribute `at` in the source, but never"));
-        assert!(told(&by(None), &by(Some("at")))[0].1.contains("by attribute `at` in the destination, but not"));
+        assert!(
+            told(&by(Some("at")), &by(None))[0]
+                .1
+                .contains("by attribute `at` in the source, but never")
+        );
+        assert!(
+            told(&by(None), &by(Some("at")))[0]
+                .1
+                .contains("by attribute `at` in the destination, but not")
+        );
     }
 }

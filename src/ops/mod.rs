@@ -56,8 +56,16 @@ use crate::config::{Config, Destination, Pipeline};
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
 fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline<impl Destination>) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
-    let readers = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
-    readers.iter().map(String::as_str).filter(is_unchosen).collect()
+    let readers = if pipeline.is_journaled() {
+        &pipeline.shares[..]
+    } else {
+        &[]
+    };
+    readers
+        .iter()
+        .map(String::as_str)
+        .filter(is_unchosen)
+        .collect()
 }
 
 /// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its

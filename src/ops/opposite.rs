@@ -13,7 +13,9 @@ use crate::ops::route::Route;
 /// # Errors
 /// Config, with the name of that pipeline.
 pub(crate) async fn refuse(route: &Route, place: &str) -> Result<()> {
-    let Some(slot) = &route.source.slot else { return Ok(()) };
+    let Some(slot) = &route.source.slot else {
+        return Ok(());
+    };
     match slot.inbound_pipeline(place).await? {
         None => Ok(()),
         Some(id) => Err(Error::config(format!(
@@ -30,7 +32,10 @@ async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
     if route.pipeline.src.backend() != route.pipeline.dst.backend() || route.source.slot.is_none() {
         return Ok(None);
     }
-    let (source, sink) = (route.source.inspector.identity().await?, route.sink.inspector.identity().await?);
+    let (source, sink) = (
+        route.source.inspector.identity().await?,
+        route.sink.inspector.identity().await?,
+    );
     Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
 }
 

@@ -46,9 +46,18 @@ impl Overview {
     /// Reads all but the changes.
     pub(crate) fn read(config: &Config, pipeline: AnyPipeline) -> Self {
         let local = Local::new(&config.state_dir, &pipeline.name);
-        let [verified, drilled] = [watch::VERIFIED, pins::DRILLED].map(|file| local.read(file)?.parse().ok());
-        let watched = pipeline.verify_every.and_then(|_| serde_json::from_str(&local.read(pins::CURRENT)?).ok());
-        Self { pipeline, verified, drilled, cluster: watched.or_else(|| pins::known(&local)), changes: None }
+        let [verified, drilled] =
+            [watch::VERIFIED, pins::DRILLED].map(|file| local.read(file)?.parse().ok());
+        let watched = pipeline
+            .verify_every
+            .and_then(|_| serde_json::from_str(&local.read(pins::CURRENT)?).ok());
+        Self {
+            pipeline,
+            verified,
+            drilled,
+            cluster: watched.or_else(|| pins::known(&local)),
+            changes: None,
+        }
     }
 
     /// Returns why no auth server may start on the replica, as far as that is known.
@@ -67,11 +76,19 @@ pub(crate) struct RecentChanges {
 impl RecentChanges {
     /// Returns `None` if the pipeline has no readable journal of a cluster.
     pub(crate) fn open(config: &Config, pipeline: &AnyPipeline, now: Micros) -> Option<Self> {
-        let log = Log::of(config, pipeline).ok().filter(|_| pipeline.src.layout() == Layout::Cluster)?;
+        let log = Log::of(config, pipeline)
+            .ok()
+            .filter(|_| pipeline.src.layout() == Layout::Cluster)?;
         let [recent, whole] = [log.clone(), log.clone()];
         let reader = Reader::at_time(recent.disk, recent.keys, now - PERIOD);
-        let reader = reader.or_else(|_| Reader::at_beginning(whole.disk, whole.keys)).ok()?;
-        Some(Self { log, reader, entries: VecDeque::new() })
+        let reader = reader
+            .or_else(|_| Reader::at_beginning(whole.disk, whole.keys))
+            .ok()?;
+        Some(Self {
+            log,
+            reader,
+            entries: VecDeque::new(),
+        })
     }
 
     /// Reads on to the journal's end. Leaves out heartbeats, and Teleport's own bookkeeping.
@@ -80,7 +97,10 @@ impl RecentChanges {
         loop {
             let mut batch = Batch::unpooled();
             match self.reader.next(&mut batch, 256 << 10, through)? {
-                Fetched::Run => batch.rows().filter(|row| !row.table.is_pseudo()).for_each(|row| self.note(row)),
+                Fetched::Run => batch
+                    .rows()
+                    .filter(|row| !row.table.is_pseudo())
+                    .for_each(|row| self.note(row)),
                 Fetched::Page(_) | Fetched::Note(_) => {}
                 Fetched::End | Fetched::Torn(_) => return Ok(self.entries.clone()),
             }
@@ -93,9 +113,18 @@ impl RecentChanges {
             _ if key.starts_with(NEVER.as_bytes()) => return,
             known => known.map_or("other", Class::name),
         };
-        match self.entries.iter_mut().find(|one| (one.op, one.class) == (op, class) && at - one.at < 1_000_000) {
+        match self
+            .entries
+            .iter_mut()
+            .find(|one| (one.op, one.class) == (op, class) && at - one.at < 1_000_000)
+        {
             Some(known) => known.count += 1,
-            None => self.entries.push_front(Changed { at, op, class, count: 1 }),
+            None => self.entries.push_front(Changed {
+                at,
+                op,
+                class,
+                count: 1,
+            }),
         }
         self.entries.truncate(ENTRIES);
     }

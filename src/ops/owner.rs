@@ -49,17 +49,26 @@ pub(crate) fn acquire(local: &Local) -> Result<Option<Ownership>> {
     }
     let mut text = String::new();
     // LIMIT: a UUID and a newline; anything longer is not an owner's id.
-    (&mut lock).take(64).read_to_string(&mut text).map_err(failed)?;
+    (&mut lock)
+        .take(64)
+        .read_to_string(&mut text)
+        .map_err(failed)?;
     let id = match text.trim() {
         // No process has written an id yet: the file is new, or the process that created it crashed first.
         "" => {
             let id = Uuid::new_v4();
-            lock.rewind().and_then(|()| writeln!(lock, "{id}")).and_then(|()| lock.sync_all()).map_err(failed)?;
+            lock.rewind()
+                .and_then(|()| writeln!(lock, "{id}"))
+                .and_then(|()| lock.sync_all())
+                .map_err(failed)?;
             id
         }
         text => parse(local, text)?,
     };
-    Ok(Some(Ownership { owner: named(id), _lock: lock }))
+    Ok(Some(Ownership {
+        owner: named(id),
+        _lock: lock,
+    }))
 }
 
 /// Fails if [`acquire`] would. Creates and locks nothing.
@@ -81,7 +90,12 @@ pub(crate) fn may_acquire(local: &Local) -> Result<()> {
 
 fn parse(local: &Local, text: &str) -> Result<Uuid> {
     let what = "it does not hold an owner's id; delete it and start again";
-    text.parse().map_err(|_| Error::config(format!("cannot read {}: {what}", local.file("owner").display())))
+    text.parse().map_err(|_| {
+        Error::config(format!(
+            "cannot read {}: {what}",
+            local.file("owner").display()
+        ))
+    })
 }
 
 /// Makes this process the owner of the directory `local`. `attempt` names the operation, for the error.
@@ -89,7 +103,12 @@ fn parse(local: &Local, text: &str) -> Result<Uuid> {
 /// # Errors
 /// Config, if another process of this machine is the owner, or if the directory cannot be used.
 pub(crate) fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
-    let why = || format!("another process of this machine runs a pipeline of this name; {}", local.lock_advice());
+    let why = || {
+        format!(
+            "another process of this machine runs a pipeline of this name; {}",
+            local.lock_advice()
+        )
+    };
     acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
 }
 
@@ -125,7 +144,10 @@ fn named(id: Uuid) -> Owner {
 
 /// Returns the name of this host. In Kubernetes, that is the name of the pod.
 pub(crate) fn host() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 #[cfg(test)]
@@ -139,14 +161,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let local = Local::new(&dir.path().join("state"), "pipeline");
         let first = acquire(&local).unwrap().unwrap();
-        assert!(acquire(&local).unwrap().is_none(), "a second process must wait");
+        assert!(
+            acquire(&local).unwrap().is_none(),
+            "a second process must wait"
+        );
         let id = first.owner().clone();
         assert_eq!(peek(&local).as_ref(), Some(&id));
         drop(first);
         assert_eq!(*acquire(&local).unwrap().unwrap().owner(), id);
         let other = Local::new(&dir.path().join("state"), "other");
         assert_ne!(*acquire(&other).unwrap().unwrap().owner(), id);
-        for (path, mode) in [(local.dir().to_owned(), 0o700), (local.file("owner"), 0o600)] {
+        for (path, mode) in [
+            (local.dir().to_owned(), 0o700),
+            (local.file("owner"), 0o600),
+        ] {
             assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, mode);
         }
     }
@@ -158,6 +186,9 @@ mod tests {
         local.make().unwrap();
         std::fs::write(local.file("owner"), "no id\n").unwrap();
         let error = acquire(&local).unwrap_err().to_string();
-        assert!(error.contains("pipeline/owner: it does not hold an owner's id"), "{error}");
+        assert!(
+            error.contains("pipeline/owner: it does not hold an owner's id"),
+            "{error}"
+        );
     }
 }

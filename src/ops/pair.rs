@@ -15,15 +15,25 @@ const AGAIN: Duration = Duration::from_secs(3600);
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
 pub(crate) async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
-    let Ok(found) = tokio::time::timeout(route.timing.limits.facts, compared(route)).await else { return Vec::new() };
-    found.inspect_err(|error| tracing::debug!(%error, "cannot compare the two sides")).unwrap_or_default()
+    let Ok(found) = tokio::time::timeout(route.timing.limits.facts, compared(route)).await else {
+        return Vec::new();
+    };
+    found
+        .inspect_err(|error| tracing::debug!(%error, "cannot compare the two sides"))
+        .unwrap_or_default()
 }
 
 async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
     // The objects of these tables are compared.
-    let tables =
-        if super::schema::database(route).is_some() { Vec::new() } else { route.source.store.tables().await? };
-    let (source, sink) = tokio::try_join!(route.source.inspector.facts(&tables), route.sink.inspector.facts(&tables))?;
+    let tables = if super::schema::database(route).is_some() {
+        Vec::new()
+    } else {
+        route.source.store.tables().await?
+    };
+    let (source, sink) = tokio::try_join!(
+        route.source.inspector.facts(&tables),
+        route.sink.inspector.facts(&tables)
+    )?;
     Ok(super::mismatch::warnings(&source, &sink))
 }
 
@@ -39,7 +49,11 @@ pub(crate) async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding
 }
 
 /// Runs `pipeline`, and until it ends logs the results of [`warnings`] and follows the schema.
-pub(crate) async fn with_warnings<T>(route: &Route, status: &StatusHandle, pipeline: impl Future<Output = T>) -> T {
+pub(crate) async fn with_warnings<T>(
+    route: &Route,
+    status: &StatusHandle,
+    pipeline: impl Future<Output = T>,
+) -> T {
     let watch = async {
         route.warn_of_unseen().await;
         let mut logged = Vec::new();

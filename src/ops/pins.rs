@@ -51,19 +51,30 @@ pub(super) async fn note(local: &Local, store: &dyn Store, bodies: &dyn Bodies) 
 }
 
 /// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
-pub(super) fn watch(route: &Route, status: StatusHandle) -> impl Future<Output = Infallible> + use<> {
+pub(super) fn watch(
+    route: &Route,
+    status: StatusHandle,
+) -> impl Future<Output = Infallible> + use<> {
     let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
-    let (local, store, codecs, periods) =
-        (route.local.clone(), Arc::clone(&route.whole_sink), route.codecs.clone(), route.timing.periods);
+    let (local, store, codecs, periods) = (
+        route.local.clone(),
+        Arc::clone(&route.whole_sink),
+        route.codecs.clone(),
+        route.timing.periods,
+    );
     let name = Slice::pipeline(&route.pipeline.name).to_owned();
     async move {
-        let Some([_, codec]) = codecs.filter(|_| can_be_drilled) else { return std::future::pending().await };
+        let Some([_, codec]) = codecs.filter(|_| can_be_drilled) else {
+            return std::future::pending().await;
+        };
         let mut next = Instant::now();
         loop {
             let drilled = local.read(DRILLED).and_then(|at| at.parse::<Micros>().ok());
             gauge!(names::DRILL_AGE, "pipeline" => name.clone())
                 .set(drilled.map_or(f64::NAN, |at| wall_clock().saturating_sub(at) as f64 / 1e6));
-            if Instant::now() >= next && status.update(|status| status.consistent || status.phase == Phase::Passive) {
+            if Instant::now() >= next
+                && status.update(|status| status.consistent || status.phase == Phase::Passive)
+            {
                 note(&local, &*store, &*codec).await;
                 next = Instant::now() + periods.tables;
             }

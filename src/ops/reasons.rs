@@ -23,7 +23,9 @@ impl std::ops::Deref for Reasons {
 
 impl FromIterator<Reason> for Reasons {
     fn from_iter<I: IntoIterator<Item = Reason>>(reasons: I) -> Self {
-        Self { reasons: reasons.into_iter().collect() }
+        Self {
+            reasons: reasons.into_iter().collect(),
+        }
     }
 }
 
@@ -65,35 +67,49 @@ fn sentence(reason: &Reason) -> String {
         Reason::Comparing => "comparing the source with the data in the destination".into(),
         Reason::Resyncing => "comparing both sides and correcting the replica".into(),
         Reason::OwnedBy(owner) => format!("owned by a process on {owner}"),
-        Reason::Locked(remedy) => format!("another process of this machine runs a pipeline of this name; {remedy}"),
+        Reason::Locked(remedy) => {
+            format!("another process of this machine runs a pipeline of this name; {remedy}")
+        }
         Reason::Assigned => "the consumer group has assigned this partition to this process".into(),
         Reason::AssignedElsewhere => "another process applies this partition".into(),
         Reason::SourceSilent(seconds) => format!("the source has not answered for {seconds} s"),
         Reason::Drained => "everything that was received is in the replica".into(),
         Reason::Draining => "what was received is still being written to the replica".into(),
-        Reason::DestinationStalled(seconds) => format!("the destination has confirmed nothing for {seconds} s"),
+        Reason::DestinationStalled(seconds) => {
+            format!("the destination has confirmed nothing for {seconds} s")
+        }
         Reason::TopicBehind(seconds) => {
             format!("the topic is {seconds} s behind its source; check the pipeline that fills it")
         }
-        Reason::Unwritten(changes) => format!("{changes} changes were received and are not in the replica yet"),
-        Reason::Unsettled => "the replica is not complete until it has the newest change of the source".into(),
+        Reason::Unwritten(changes) => {
+            format!("{changes} changes were received and are not in the replica yet")
+        }
+        Reason::Unsettled => {
+            "the replica is not complete until it has the newest change of the source".into()
+        }
         Reason::Unconfirmed => "waiting for the source to report its newest position".into(),
         Reason::Unread => "the source has changes that have not arrived yet".into(),
         Reason::QuietStretch => {
             "reading through a quiet stretch of the stream, which may have changes behind it".into()
         }
-        Reason::UnknownPartitions(count) => format!("the lag is an estimate that leaves out {count} partitions"),
+        Reason::UnknownPartitions(count) => {
+            format!("the lag is an estimate that leaves out {count} partitions")
+        }
         Reason::NothingCopied => "nothing was copied yet".into(),
         Reason::CopiedOnce => "copied once; no process follows the source".into(),
         Reason::Incomplete => "the replica is not complete".into(),
         Reason::NeverCompleted => "none has completed the replica".into(),
         Reason::NoProcess => "no process of this machine runs the pipeline".into(),
-        Reason::Unresponsive => "the process that runs the pipeline does not answer; restart it".into(),
+        Reason::Unresponsive => {
+            "the process that runs the pipeline does not answer; restart it".into()
+        }
         Reason::RunElsewhere(owner) => format!("run by another process, on {owner}"),
         Reason::Ended(error) => format!("the last process ended with: {error}"),
         Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
         Reason::Promoted(at) => {
-            format!("the destination was promoted at {at:.0}: it is the live backend now, and nothing is copied")
+            format!(
+                "the destination was promoted at {at:.0}: it is the live backend now, and nothing is copied"
+            )
         }
     }
 }

@@ -24,8 +24,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// has caught up. Returns `None` if no process runs.
 async fn ask(local: &Local) -> Result<Option<Value>> {
     loop {
-        match waiting("the running process to catch up with the source", control::ask(local, Request::Head, TIMEOUT))
-            .await
+        match waiting(
+            "the running process to catch up with the source",
+            control::ask(local, Request::Head, TIMEOUT),
+        )
+        .await
         {
             // The process went away; another one may have started.
             Err(error) if error.fault() == Fault::Transient => sleep(PAUSE).await,
@@ -37,20 +40,29 @@ async fn ask(local: &Local) -> Result<Option<Value>> {
 /// Returns the head of `source`, which the process in `local` follows. Asks that process if the source does not know
 /// its head, or names partitions that the copy's `frontier` lacks, as after a gap. Returns an empty checkpoint if
 /// neither knows the head.
-pub(super) async fn head(source: Arc<dyn Source>, local: Local, frontier: Checkpoint) -> Result<Checkpoint> {
+pub(super) async fn head(
+    source: Arc<dyn Source>,
+    local: Local,
+    frontier: Checkpoint,
+) -> Result<Checkpoint> {
     let head = source.head().await?;
     let is_known = head.iter().all(|(partition, _)| frontier.names(partition));
     if !head.is_empty() && (is_known || frontier.is_empty()) {
         return Ok(head);
     }
-    ask(&local).await?.map_or(Ok(head), |answer| from_json(&answer))
+    ask(&local)
+        .await?
+        .map_or(Ok(head), |answer| from_json(&answer))
 }
 
 /// Converts a head to JSON for the control socket. Leaves out closed partitions: a copy that has the changes of a child
 /// partition also has those of its parent.
 pub(super) fn to_json(head: &Checkpoint) -> Value {
     let open = head.iter().filter(|(_, at)| **at != Position::End);
-    serde_json::json!(open.map(|(partition, at)| (partition.clone(), at.clone())).collect::<Checkpoint>())
+    serde_json::json!(
+        open.map(|(partition, at)| (partition.clone(), at.clone()))
+            .collect::<Checkpoint>()
+    )
 }
 
 fn from_json(answer: &Value) -> Result<Checkpoint> {
@@ -75,8 +87,14 @@ mod tests {
         let serving = tokio::spawn(async move {
             drop(listener.accept().await.unwrap());
             let (mut stream, _) = listener.accept().await.unwrap();
-            BufReader::new(&mut stream).read_line(&mut String::new()).await.unwrap();
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{\"a\":\"@1\"}").await.unwrap();
+            BufReader::new(&mut stream)
+                .read_line(&mut String::new())
+                .await
+                .unwrap();
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{\"a\":\"@1\"}")
+                .await
+                .unwrap();
         });
         let answer = ask(&local).await.unwrap().unwrap();
         assert_eq!(from_json(&answer).unwrap().iter().count(), 1);
@@ -87,7 +105,10 @@ mod tests {
     #[test]
     fn head_is_sent_over_the_socket_without_closed_partitions() {
         let all = [("a", Position::at("1/2")), ("b", Position::Start)];
-        let head: Checkpoint = all.into_iter().map(|(name, at)| (PartitionId::new(name), at)).collect();
+        let head: Checkpoint = all
+            .into_iter()
+            .map(|(name, at)| (PartitionId::new(name), at))
+            .collect();
         let mut whole = head.clone();
         whole.advance(&PartitionId::new("c"), &Position::End);
         assert_eq!(from_json(&to_json(&whole)).unwrap(), head);

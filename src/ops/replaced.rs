@@ -41,7 +41,11 @@ impl Replaced {
     /// Returns a writer that creates its file when the first item arrives. `bodies` decode the items of source and
     /// destination.
     pub(crate) fn new(local: &Local, bodies: [Arc<dyn Codec>; 2]) -> Self {
-        Self { local: local.clone(), bodies, file: Mutex::default() }
+        Self {
+            local: local.clone(),
+            bodies,
+            file: Mutex::default(),
+        }
     }
 }
 
@@ -53,8 +57,10 @@ impl Keep for Replaced {
         }
         let mut text = String::new();
         for row in indices.iter().map(|&index| rows.row(index)) {
-            let (value, newer) =
-                (self.bodies[1].value(row)?, source.and_then(|rows| rows.rows().find(|one| one.key == row.key)));
+            let (value, newer) = (
+                self.bodies[1].value(row)?,
+                source.and_then(|rows| rows.rows().find(|one| one.key == row.key)),
+            );
             // Another backend may have changed only the revision.
             if let Some(newer) = newer
                 && self.bodies[0].value(newer)? == value
@@ -71,7 +77,8 @@ impl Keep for Replaced {
         let mut file = self.file.lock();
         let path = self.local.file(FILE);
         let failed = |error: std::io::Error| {
-            Error::transient(format!("cannot save replaced items in {}", path.display())).because(error)
+            Error::transient(format!("cannot save replaced items in {}", path.display()))
+                .because(error)
         };
         if file.is_none() {
             tracing::warn!(
@@ -82,8 +89,12 @@ impl Keep for Replaced {
             std::io::Seek::seek(&mut opened, std::io::SeekFrom::End(0)).map_err(failed)?;
             *file = Some(opened);
         }
-        let Some(file) = file.as_mut() else { return Ok(()) };
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_data()).map_err(failed)
+        let Some(file) = file.as_mut() else {
+            return Ok(());
+        };
+        file.write_all(text.as_bytes())
+            .and_then(|()| file.sync_data())
+            .map_err(failed)
     }
 }
 
@@ -99,9 +110,13 @@ fn line(key: &[u8], value: &[u8]) -> Value {
 
 /// Whether the item with this key may hold credentials. True if the item's class is unknown.
 fn may_hold_credentials(key: &[u8]) -> bool {
-    let Some(class) = classes::of(key).map(|known| known.class) else { return true };
-    let is_plain =
-        matches!(class, Class::Locks | Class::Requests | Class::Updates | Class::Presence | Class::Migrations);
+    let Some(class) = classes::of(key).map(|known| known.class) else {
+        return true;
+    };
+    let is_plain = matches!(
+        class,
+        Class::Locks | Class::Requests | Class::Updates | Class::Presence | Class::Migrations
+    );
     // Classes for test clusters hold no credentials either.
     !is_plain && !class.is_for_tests()
 }
@@ -127,14 +142,19 @@ pub struct LostItems {
 /// If that file cannot be written.
 pub(super) fn lost(folders: &[Local], since: Option<Timestamp>) -> Result<LostItems> {
     let (mut lost, mut items) = (LostItems::default(), BTreeMap::new());
-    let files = folders.iter().filter(|local| local.file(FILE).exists()).map(|local| local.open(FILE));
+    let files = folders
+        .iter()
+        .filter(|local| local.file(FILE).exists())
+        .map(|local| local.open(FILE));
     for line in files
         .collect::<Result<Vec<_>>>()?
         .into_iter()
         .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
     {
         // A crash may have cut a line, and its item is then saved again.
-        let Ok(item) = serde_json::from_str::<Value>(&line) else { continue };
+        let Ok(item) = serde_json::from_str::<Value>(&line) else {
+            continue;
+        };
         let key = item["key"].as_str().unwrap_or_default().to_owned();
         let class = classes::of(key.as_bytes()).map(|known| known.class);
         let is_passing = matches!(
@@ -157,16 +177,31 @@ pub(super) fn lost(folders: &[Local], since: Option<Timestamp>) -> Result<LostIt
         "# Only the old backend had these. Remove what was deleted on purpose, and give the rest to `tctl create`.\n"
             .to_owned();
     for (class, item) in items.into_values() {
-        let resource: Value = serde_json::from_str(item["value"].as_str().unwrap_or_default()).unwrap_or_default();
+        let resource: Value =
+            serde_json::from_str(item["value"].as_str().unwrap_or_default()).unwrap_or_default();
         let name = resource["kind"]
             .as_str()
             .zip(resource["metadata"]["name"].as_str())
             .map(|(kind, name)| format!("{kind}/{name}").escape_debug().to_string());
         match name {
-            None => *lost.unsaved.entry(class.map_or("other", Class::name)).or_default() += 1,
-            Some(name) if item["removed"] != true || class == Some(Class::Requests) => lost.differed.push(name),
+            None => {
+                *lost
+                    .unsaved
+                    .entry(class.map_or("other", Class::name))
+                    .or_default() += 1
+            }
+            Some(name) if item["removed"] != true || class == Some(Class::Requests) => {
+                lost.differed.push(name)
+            }
             Some(name) => {
-                text += &format!("{}# {name}\n{resource:#}\n", if lost.only_old.is_empty() { "" } else { "---\n" });
+                text += &format!(
+                    "{}# {name}\n{resource:#}\n",
+                    if lost.only_old.is_empty() {
+                        ""
+                    } else {
+                        "---\n"
+                    }
+                );
                 lost.resources.push(resource);
                 lost.only_old.push(name);
             }
@@ -188,9 +223,17 @@ mod tests {
 
     #[test]
     fn credentials_are_not_saved() {
-        assert_eq!(line(b"/roles/a", b"{}"), json!({"key": "/roles/a", "value": "{}"}));
+        assert_eq!(
+            line(b"/roles/a", b"{}"),
+            json!({"key": "/roles/a", "value": "{}"})
+        );
         assert_eq!(line(b"/locks/a", b"\xff")["base64"], "/w==");
-        for key in ["/authorities/host/a", "/web/users/a/pwd", "/web/users/a/mfa/b", "/unknown/a"] {
+        for key in [
+            "/authorities/host/a",
+            "/web/users/a/pwd",
+            "/web/users/a/mfa/b",
+            "/unknown/a",
+        ] {
             assert_eq!(line(key.as_bytes(), b"planted"), json!({ "key": key }));
         }
     }

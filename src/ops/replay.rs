@@ -10,7 +10,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, HistoryRange, Layout, Op, Row, family};
 use driftless_core::pool::Pool;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey};
+use driftless_journal::past::{
+    Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey,
+};
 use driftless_journal::{Disk, Keys, Reader};
 use driftless_teleport::filter::classes;
 use tokio_util::sync::CancellationToken;
@@ -40,8 +42,20 @@ pub(crate) struct ReplayOptions {
 
 impl ReplayOptions {
     fn request(&self) -> String {
-        let until = self.until.as_ref().map(|until| format!(" --until {until}")).unwrap_or_default();
-        format!("replay --since {}{until}{}", self.since, if self.test_cluster { " --test-cluster" } else { "" })
+        let until = self
+            .until
+            .as_ref()
+            .map(|until| format!(" --until {until}"))
+            .unwrap_or_default();
+        format!(
+            "replay --since {}{until}{}",
+            self.since,
+            if self.test_cluster {
+                " --test-cluster"
+            } else {
+                ""
+            }
+        )
     }
 }
 
@@ -61,8 +75,11 @@ pub(crate) async fn replay(
     let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
     let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
-    let unfinished =
-        if options.test_cluster { work.resumable(&request).await? } else { work.unfinished(&request).await? };
+    let unfinished = if options.test_cluster {
+        work.resumable(&request).await?
+    } else {
+        work.unfinished(&request).await?
+    };
     let (covers, begins) = match unfinished {
         Some(covers) => (covers, false),
         None => (find(&work, options, request).await?, true),
@@ -97,7 +114,9 @@ pub(crate) async fn dry_run(
     while !past.is_done() {
         let batch = tail.next().await?;
         count(&batch, pipeline.src.layout(), &mut planned);
-        let upto = [(batch.partition.clone(), batch.upto().clone())].into_iter().collect();
+        let upto = [(batch.partition.clone(), batch.upto().clone())]
+            .into_iter()
+            .collect();
         tail.release(&upto).await?;
     }
     planned.sort_by(|a, b| a.what.cmp(&b.what));
@@ -107,10 +126,16 @@ pub(crate) async fn dry_run(
 fn count(batch: &Batch, layout: Layout, planned: &mut Vec<PlannedChanges>) {
     for row in batch.rows().filter(|row| !row.is_left_out()) {
         let what = category(row, layout);
-        let index = planned.iter().position(|known| known.what == what).unwrap_or_else(|| {
-            planned.push(PlannedChanges { what: what.into_owned(), ..PlannedChanges::default() });
-            planned.len() - 1
-        });
+        let index = planned
+            .iter()
+            .position(|known| known.what == what)
+            .unwrap_or_else(|| {
+                planned.push(PlannedChanges {
+                    what: what.into_owned(),
+                    ..PlannedChanges::default()
+                });
+                planned.len() - 1
+            });
         let counts = &mut planned[index];
         match row.op {
             Op::Put => counts.puts += 1,
@@ -145,16 +170,29 @@ fn replayed(pipeline: &Pipeline, covers: &HistoryRange, found: &Survey) -> Repla
 }
 
 /// Reads the range once to check it, and opens a route from the journal to the destination.
-async fn open(work: &PastRun<'_>, covers: &HistoryRange, speed: Speed) -> Result<(Survey, Arc<Past>, Route)> {
+async fn open(
+    work: &PastRun<'_>,
+    covers: &HistoryRange,
+    speed: Speed,
+) -> Result<(Survey, Arc<Past>, Route)> {
     let span = work.span(covers);
     let past = Past::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
-    let route = work.route(Arc::clone(&past), Arc::new(EmptyStore), &found.tables, covers)?;
+    let route = work.route(
+        Arc::clone(&past),
+        Arc::new(EmptyStore),
+        &found.tables,
+        covers,
+    )?;
     Ok((found, past, route))
 }
 
 /// Finds the start and the end of the replay in the journal as it is now.
-async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> Result<HistoryRange> {
+async fn find(
+    work: &PastRun<'_>,
+    options: &ReplayOptions,
+    request: String,
+) -> Result<HistoryRange> {
     let (since, until) = (options.since.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
@@ -170,7 +208,15 @@ async fn find(work: &PastRun<'_>, options: &ReplayOptions, request: String) -> R
     });
     let (begin, end) = ends.await?;
     let (whole, frame) = (begin.at.clone(), begin.frame);
-    Ok(HistoryRange { request, snapshot: None, whole, begin: begin.at, frame, end, later: true })
+    Ok(HistoryRange {
+        request,
+        snapshot: None,
+        whole,
+        begin: begin.at,
+        frame,
+        end,
+        later: true,
+    })
 }
 
 /// Finds a time or position in the journal. Fails if the journal does not hold it.
@@ -178,8 +224,12 @@ fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Res
     if let Some(found) = seek(bound, disk, keys, through)? {
         return Ok(found);
     }
-    let holds = time_range(disk)?.map_or("nothing".into(), |(from, to)| format!("only changes from {from} to {to}"));
-    Err(Error::config(format!("cannot find {bound}: the journal holds {holds}")))
+    let holds = time_range(disk)?.map_or("nothing".into(), |(from, to)| {
+        format!("only changes from {from} to {to}")
+    });
+    Err(Error::config(format!(
+        "cannot find {bound}: the journal holds {holds}"
+    )))
 }
 
 #[cfg(test)]
@@ -193,7 +243,12 @@ mod tests {
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
         let table = batch.table(&Arc::default());
-        for key in ["/tokens/planted", "/unknown/class/planted", "planted", "/plan ted/x"] {
+        for key in [
+            "/tokens/planted",
+            "/unknown/class/planted",
+            "planted",
+            "/plan ted/x",
+        ] {
             batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
         }
         batch.push(Op::Delete, false, table, b"/tokens/planted", b"", 0);
@@ -201,7 +256,13 @@ mod tests {
         batch.push(Op::Delete, true, table, b"", b"", 0);
         let mut planned = Vec::new();
         count(&batch, Layout::Cluster, &mut planned);
-        let told: Vec<_> = planned.iter().map(|sort| (sort.what.as_str(), sort.puts, sort.deletes)).collect();
-        assert_eq!(told, [("tokens", 1, 1), ("/unknown/", 1, 0), ("other", 2, 0)]);
+        let told: Vec<_> = planned
+            .iter()
+            .map(|sort| (sort.what.as_str(), sort.puts, sort.deletes))
+            .collect();
+        assert_eq!(
+            told,
+            [("tokens", 1, 1), ("/unknown/", 1, 0), ("other", 2, 0)]
+        );
     }
 }

@@ -38,7 +38,10 @@ pub(crate) async fn restore(
 ) -> Result<Option<Restored>> {
     let work = PastRun::new(config, pipeline, log, "restore", force)?;
     // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
-    let end = log.complete().filter(|_| matches!(at, Bound::End)).map(Bound::Time);
+    let end = log
+        .complete()
+        .filter(|_| matches!(at, Bound::End))
+        .map(Bound::Time);
     let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
     let (covers, begins) = match work.unfinished(&request).await? {
         Some(covers) => (covers, false),
@@ -54,9 +57,21 @@ pub(crate) async fn restore(
             "the journal may end before the requested time, so the restored state may lack the last changes"
         );
     }
-    let Opened { found, snapshot, pages, past, route, needs } = open(&work, &covers).await?;
-    let (own, next) = work.reading(move |disk, keys| table_differences(disk, keys, &snapshot)).await?;
-    let next = log.download.as_ref().map_or(next, |download| download.next_tables.clone());
+    let Opened {
+        found,
+        snapshot,
+        pages,
+        past,
+        route,
+        needs,
+    } = open(&work, &covers).await?;
+    let (own, next) = work
+        .reading(move |disk, keys| table_differences(disk, keys, &snapshot))
+        .await?;
+    let next = log
+        .download
+        .as_ref()
+        .map_or(next, |download| download.next_tables.clone());
     work.admit(&route, &covers, begins).await?;
     if work.may_hold_data {
         tracing::warn!("the restore keeps items that only the destination has");
@@ -71,7 +86,11 @@ pub(crate) async fn restore(
         changes: found.changes,
         last: found.last,
         // The positions of a download mean nothing outside it.
-        place: if log.download.is_none() { positions(&covers.end) } else { String::new() },
+        place: if log.download.is_none() {
+            positions(&covers.end)
+        } else {
+            String::new()
+        },
         later: covers.later,
         left_out: own.left_out,
         dropped: own.dropped,
@@ -85,10 +104,17 @@ fn table_differences(
     keys: &Keys,
     snapshot: &Snapshot,
 ) -> Result<(TableDifferences, TableDifferences)> {
-    let next = snapshots(disk, keys)?.into_iter().find(|next| next.id > snapshot.id);
+    let next = snapshots(disk, keys)?
+        .into_iter()
+        .find(|next| next.id > snapshot.id);
     // Damage after the restored moment is no reason to fail.
-    let next = next.and_then(|next| Coverage::read(disk, keys, &next).ok()).unwrap_or_default();
-    Ok((Coverage::read(disk, keys, snapshot)?.differences, next.differences))
+    let next = next
+        .and_then(|next| Coverage::read(disk, keys, &next).ok())
+        .unwrap_or_default();
+    Ok((
+        Coverage::read(disk, keys, snapshot)?.differences,
+        next.differences,
+    ))
 }
 
 /// A restore that is ready to run.
@@ -108,8 +134,14 @@ pub(super) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Op
     let (found, pages, snapshot) = work
         .reading(move |disk, keys| {
             let found = survey(&span)?;
-            let snapshot = snapshots(disk, keys)?.into_iter().find(|snapshot| Some(snapshot.id) == number);
-            let gone = || Error::position_lost("the journal no longer has the snapshot with which this restore began");
+            let snapshot = snapshots(disk, keys)?
+                .into_iter()
+                .find(|snapshot| Some(snapshot.id) == number);
+            let gone = || {
+                Error::position_lost(
+                    "the journal no longer has the snapshot with which this restore began",
+                )
+            };
             let snapshot = snapshot.ok_or_else(gone)?;
             let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
             Ok((found, pages, snapshot))
@@ -119,7 +151,14 @@ pub(super) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Op
     let tables = pages.tables().await?;
     let route = work.route(Arc::clone(&past), Arc::new(pages.clone()), &tables, covers)?;
     let needs = found.needs.min(snapshot.began);
-    Ok(Opened { found, snapshot, pages, past, route, needs })
+    Ok(Opened {
+        found,
+        snapshot,
+        pages,
+        past,
+        route,
+        needs,
+    })
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
@@ -128,25 +167,48 @@ pub(super) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Res
     let found = work.reading(move |disk, keys| {
         let through = Reader::settled(&**disk);
         let end = seek(&at, disk, keys, through)?;
-        let base = end.as_ref().map(|end| base(disk, keys, &at.resolve(disk, keys)?, end)).transpose()?.flatten();
+        let base = end
+            .as_ref()
+            .map(|end| base(disk, keys, &at.resolve(disk, keys)?, end))
+            .transpose()?
+            .flatten();
         match (base, end) {
             (Some(base), Some(end)) => Ok((base, end)),
             _ => Err(unrestorable(disk, keys, &at)?),
         }
     });
-    let (base, RecoveryPoint { at: end, has_more: later, .. }) = found.await?;
+    let (
+        base,
+        RecoveryPoint {
+            at: end,
+            has_more: later,
+            ..
+        },
+    ) = found.await?;
     let (begin, whole) = (base.begin, base.whole);
-    Ok(HistoryRange { request, snapshot: Some(base.snapshot.id), begin, frame: base.snapshot.began, whole, end, later })
+    Ok(HistoryRange {
+        request,
+        snapshot: Some(base.snapshot.id),
+        begin,
+        frame: base.snapshot.began,
+        whole,
+        end,
+        later,
+    })
 }
 
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
 fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
-    let oldest: Option<Snapshot> = snapshots(disk, keys)?.into_iter().min_by_key(|snapshot| snapshot.ended_at);
+    let oldest: Option<Snapshot> = snapshots(disk, keys)?
+        .into_iter()
+        .min_by_key(|snapshot| snapshot.ended_at);
     let Some(from) = oldest.and_then(|snapshot| commit_time(snapshot.ended_at)) else {
         return Ok(Error::config(
             "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \
              `run` takes snapshots, and how often",
         ));
     };
-    Ok(Error::config(format!("{at} is out of range; the journal can restore any moment from {from} on")))
+    Ok(Error::config(format!(
+        "{at} is out of range; the journal can restore any moment from {from} on"
+    )))
 }

@@ -24,28 +24,46 @@ const OF_SOURCE: [&str; 1] = ["tables"];
 /// Config, if the file is invalid, if it lacks a pipeline of `names`, or if a pipeline cannot be reversed.
 pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let shown = file.display().to_string();
-    let text = read_text(file).map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
+    let text = read_text(file)
+        .map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
     let config = config::parse(&shown, &text, &Process)?;
     let chosen = chosen(&config, names)?;
     let tree = parse(&shown, &text)?;
     let Value::Map(top) = &tree.value else {
-        return Err(Error::config(format!("cannot read {shown}: the file is not a YAML map")));
+        return Err(Error::config(format!(
+            "cannot read {shown}: the file is not a YAML map"
+        )));
     };
     let mut out = format!("# The reverse of {shown}, written by `driftless reverse`.\n");
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
     // Both lists have the order of the file.
     let mut reversed = |keys: &[(Key, Node)]| match holds_objects(keys) {
-        true => objects.next().filter(|one| is_chosen(&one.name)).map(|one| object_pipeline(keys, one, &is_chosen)),
+        true => objects
+            .next()
+            .filter(|one| is_chosen(&one.name))
+            .map(|one| object_pipeline(keys, one, &is_chosen)),
         false if get(keys, "dst").is_none() => None,
-        false => rows.next().filter(|one| is_chosen(&one.name)).map(|one| pipeline(keys, one)),
+        false => rows
+            .next()
+            .filter(|one| is_chosen(&one.name))
+            .map(|one| pipeline(keys, one)),
     };
-    if let Some(Node { value: Value::List(nodes), .. }) = get(top, "pipelines") {
+    if let Some(Node {
+        value: Value::List(nodes),
+        ..
+    }) = get(top, "pipelines")
+    {
         out += &rest(top, chosen.iter().any(|one| has_one_lane(one)));
         out += "pipelines:\n";
         for node in nodes {
-            let Value::Map(keys) = &node.value else { continue };
-            out.extend(reversed(keys).map(|text| format!("  - {}\n", text.trim_end().replace('\n', "\n    "))));
+            let Value::Map(keys) = &node.value else {
+                continue;
+            };
+            out.extend(
+                reversed(keys)
+                    .map(|text| format!("  - {}\n", text.trim_end().replace('\n', "\n    "))),
+            );
         }
     } else {
         out.extend(reversed(top));
@@ -56,18 +74,28 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
 
 /// Returns the pipelines in `names`, or all pipelines if `names` is empty. Fails if one of them cannot be reversed.
 fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>> {
-    if let Some(name) = names.iter().find(|name| !config.names().contains(&name.as_str())) {
-        return Err(Error::config(format!("cannot reverse {name}: the file has no such pipeline")));
+    if let Some(name) = names
+        .iter()
+        .find(|name| !config.names().contains(&name.as_str()))
+    {
+        return Err(Error::config(format!(
+            "cannot reverse {name}: the file has no such pipeline"
+        )));
     }
-    let chosen = config.pipelines.iter().filter(|one| names.is_empty() || names.contains(&one.name));
+    let chosen = config
+        .pipelines
+        .iter()
+        .filter(|one| names.is_empty() || names.contains(&one.name));
     let chosen: Vec<&Pipeline> = chosen.collect();
     for one in &chosen {
         direction::refuse_one_way(one)?;
-        let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
+        let refused =
+            |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
         if one.has_topic() {
             return refused("a topic has one direction; use `driftless failback`".to_owned());
         }
-        let is_other = |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);
+        let is_other =
+            |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);
         if let Some(other) = one.shares.iter().find(is_other) {
             return refused(format!(
                 "{other} has the same source, so both replicas would overwrite it; choose the promoted one with `-p`"
@@ -88,10 +116,19 @@ fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
     let is_of_source = |(key, _): &&(Key, Node)| OF_SOURCE.contains(&key.name.as_str());
     // A raw etcd destination without a `prefix` uses the prefix of the source. As the new source, it must name that
     // prefix.
-    let prefix = src.iter().filter(|(key, _)| key.name == "prefix" && get(dst, "prefix").is_none());
-    let is_set = |key, text| [src, dst].iter().all(|side| get(side, key).is_some_and(|value| value.is_text(text)));
+    let prefix = src
+        .iter()
+        .filter(|(key, _)| key.name == "prefix" && get(dst, "prefix").is_none());
+    let is_set = |key, text| {
+        [src, dst]
+            .iter()
+            .all(|side| get(side, key).is_some_and(|value| value.is_text(text)))
+    };
     let is_etcd = is_set("type", "etcd") && is_set("layout", "raw");
-    let new_src = dst.iter().chain(src.iter().filter(is_of_source)).chain(prefix.filter(|_| is_etcd));
+    let new_src = dst
+        .iter()
+        .chain(src.iter().filter(is_of_source))
+        .chain(prefix.filter(|_| is_etcd));
     let new_dst = src.iter().filter(|one| !is_of_source(one));
     let mut out = line("name", &back_name(&pipeline.name));
     out += &format!("src: {}\n", map(new_src));
@@ -102,11 +139,23 @@ fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
 }
 
 /// Returns a reversed pipeline that copies objects, like [`pipeline`].
-fn object_pipeline(keys: &[(Key, Node)], pipeline: &ObjectPipeline, is_chosen: &dyn Fn(&str) -> bool) -> String {
+fn object_pipeline(
+    keys: &[(Key, Node)],
+    pipeline: &ObjectPipeline,
+    is_chosen: &dyn Fn(&str) -> bool,
+) -> String {
     let mut out = line("name", &back_name(&pipeline.name));
-    out += &format!("src: {}\ndst: {}\n", map(side(keys, "dst").iter()), map(side(keys, "src").iter()));
+    out += &format!(
+        "src: {}\ndst: {}\n",
+        map(side(keys, "dst").iter()),
+        map(side(keys, "src").iter())
+    );
     out.extend(
-        pipeline.announced_by.iter().filter(|name| is_chosen(name)).map(|name| line("announced_by", &back_name(name))),
+        pipeline
+            .announced_by
+            .iter()
+            .filter(|name| is_chosen(name))
+            .map(|name| line("announced_by", &back_name(name))),
     );
     out + &rest(keys, true)
 }
@@ -118,7 +167,10 @@ fn holds_objects(keys: &[(Key, Node)]) -> bool {
 /// Returns the keys of `src` or `dst`.
 fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
     match get(keys, name) {
-        Some(Node { value: Value::Map(side), .. }) => side,
+        Some(Node {
+            value: Value::Map(side),
+            ..
+        }) => side,
         _ => &[],
     }
 }
@@ -136,15 +188,22 @@ fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
         // These describe the place that the cluster now leaves.
         "standby" | "on_promote" => false,
         // The reversed pipeline copies the whole cluster, and `replaced.jsonl` saves what only the old store has.
-        "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => false,
+        "include" | "exclude" | "drop" | "profile" | "rename" | "replace" | "force" | "prune" => {
+            false
+        }
         "lanes" => !has_one_lane,
         _ => true,
     };
-    keys.iter().filter(|(key, _)| stays(&key.name)).map(|(key, node)| line(&key.name, &node.value)).collect()
+    keys.iter()
+        .filter(|(key, _)| stays(&key.name))
+        .map(|(key, node)| line(&key.name, &node.value))
+        .collect()
 }
 
 fn get<'t>(keys: &'t [(Key, Node)], name: &str) -> Option<&'t Node> {
-    keys.iter().find(|(key, _)| key.name == name).map(|(_, node)| node)
+    keys.iter()
+        .find(|(key, _)| key.name == name)
+        .map(|(_, node)| node)
 }
 
 #[cfg(test)]
@@ -155,7 +214,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        reverse(file.path(), &names).map(|text| text.lines().skip(1).map(|line| format!("{line}\n")).collect())
+        reverse(file.path(), &names).map(|text| {
+            text.lines()
+                .skip(1)
+                .map(|line| format!("{line}\n"))
+                .collect()
+        })
     }
 
     fn refused(text: &str, names: &[&str]) -> String {
@@ -164,7 +228,9 @@ mod tests {
 
     /// A pipeline between two SQLite files, as an item of `pipelines`.
     fn files(name: &str, src: &str, dst: &str) -> String {
-        format!("- {{name: {name}, src: {{type: sqlite, path: /{src}}}, dst: {{type: sqlite, path: /{dst}}}}}\n")
+        format!(
+            "- {{name: {name}, src: {{type: sqlite, path: /{src}}}, dst: {{type: sqlite, path: /{dst}}}}}\n"
+        )
     }
 
     #[test]
@@ -182,7 +248,11 @@ mod tests {
              dst: {{ type: \"sqlite\", path: \"/a\" }}\nsnapshot: diff\nlag_budget: \"9s\"\n"
         );
         assert_eq!(text, expected);
-        assert!(back(&text, &["one-back"]).unwrap().starts_with("name: \"one\"\nsrc: { type: \"sqlite\""));
+        assert!(
+            back(&text, &["one-back"])
+                .unwrap()
+                .starts_with("name: \"one\"\nsrc: { type: \"sqlite\"")
+        );
     }
 
     #[test]
@@ -194,19 +264,41 @@ mod tests {
             files("b", "c", "d")
         );
         let text = back(&there, &[]).unwrap();
-        assert!(text.starts_with("state_dir: \"/s\"\npipelines:\n  - name: \"a-back\"\n    src: "), "{text}");
-        assert!(text.contains("conn_string: \"z\", tables: [\"public.*\"] }\n    dst: "), "{text}");
-        assert!(text.contains("conn_string: \"x\" }\n") && text.contains("  - name: \"b-back\"\n"), "{text}");
+        assert!(
+            text.starts_with("state_dir: \"/s\"\npipelines:\n  - name: \"a-back\"\n    src: "),
+            "{text}"
+        );
+        assert!(
+            text.contains("conn_string: \"z\", tables: [\"public.*\"] }\n    dst: "),
+            "{text}"
+        );
+        assert!(
+            text.contains("conn_string: \"x\" }\n") && text.contains("  - name: \"b-back\"\n"),
+            "{text}"
+        );
     }
 
     #[test]
     fn prefix_of_a_raw_etcd_source_is_kept() {
         let etcd = |rest: &str| format!("{{type: etcd, peers: ['h:1'], {rest}}}");
         let there = |rest: &str, dst: &str| format!("src: {}\ndst: {dst}\n", etcd(rest));
-        let raw = back(&there("layout: raw, prefix: /a/", "{type: etcd, peers: ['g:1'], layout: raw}"), &[]).unwrap();
-        assert!(raw.contains("layout: \"raw\", prefix: \"/a/\" }\ndst: "), "{raw}");
+        let raw = back(
+            &there(
+                "layout: raw, prefix: /a/",
+                "{type: etcd, peers: ['g:1'], layout: raw}",
+            ),
+            &[],
+        )
+        .unwrap();
+        assert!(
+            raw.contains("layout: \"raw\", prefix: \"/a/\" }\ndst: "),
+            "{raw}"
+        );
         let text = back(&there("prefix: /a/", "{type: sqlite, path: /b}"), &[]).unwrap();
-        assert!(text.contains("src: { type: \"sqlite\", path: \"/b\" }\n"), "{text}");
+        assert!(
+            text.contains("src: { type: \"sqlite\", path: \"/b\" }\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -217,28 +309,55 @@ mod tests {
         );
         let there = format!("force: true\nprune: true\nsnapshot: copy\nlanes: 4\n{all}");
         let text = back(&there, &[]).unwrap();
-        assert!(text.starts_with("pipelines:\n  - name: \"a-back\"\n"), "a PostgreSQL source has one lane: {text}");
+        assert!(
+            text.starts_with("pipelines:\n  - name: \"a-back\"\n"),
+            "a PostgreSQL source has one lane: {text}"
+        );
         let text = back(&there, &["b"]).unwrap();
-        assert!(text.starts_with("lanes: 4\npipelines:\n  - name: \"b-back\"\n") && !text.contains("a-back"), "{text}");
-        assert!(refused(&format!("exclude: [/a/]\n{all}"), &[]).contains("kept items out of the replica"));
+        assert!(
+            text.starts_with("lanes: 4\npipelines:\n  - name: \"b-back\"\n")
+                && !text.contains("a-back"),
+            "{text}"
+        );
+        assert!(
+            refused(&format!("exclude: [/a/]\n{all}"), &[])
+                .contains("kept items out of the replica")
+        );
         for rule in ["profile: test-cluster", "rename: {from: /a/, to: /b/}"] {
             let why = refused(&format!("{rule}\n{all}"), &[]);
-            assert!(why.starts_with("cannot reverse a: `") && why.contains("changes the replica"), "{why}");
+            assert!(
+                why.starts_with("cannot reverse a: `") && why.contains("changes the replica"),
+                "{why}"
+            );
         }
     }
 
     #[test]
     fn only_one_copy_of_a_source_goes_back() {
-        let there = format!("reader: a\npipelines:\n{}{}", files("a", "c", "d"), files("b", "c", "e"));
+        let there = format!(
+            "reader: a\npipelines:\n{}{}",
+            files("a", "c", "d"),
+            files("b", "c", "e")
+        );
         assert!(refused(&there, &[]).starts_with("cannot reverse a: b has the same source"));
-        assert!(back(&there, &["b"]).unwrap().contains("src: { type: \"sqlite\", path: \"/e\" }"));
+        assert!(
+            back(&there, &["b"])
+                .unwrap()
+                .contains("src: { type: \"sqlite\", path: \"/e\" }")
+        );
         assert!(refused(&there, &["c"]).contains("no such pipeline"));
     }
 
     #[test]
     fn longest_name_is_shortened() {
         let name = "n".repeat(50);
-        let there = format!("name: {name}\nsrc: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n");
-        assert!(back(&there, &[]).unwrap().starts_with(&format!("name: \"{}-back\"\n", &name[..45])));
+        let there = format!(
+            "name: {name}\nsrc: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n"
+        );
+        assert!(
+            back(&there, &[])
+                .unwrap()
+                .starts_with(&format!("name: \"{}-back\"\n", &name[..45]))
+        );
     }
 }

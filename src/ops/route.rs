@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use driftless_core::convert::{Codec, Converter};
-use driftless_core::endpoint::{PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
+use driftless_core::endpoint::{
+    PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, are_mirrored,
+};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, PipelineId, Retention, Scope, Slice, Unseen};
 use driftless_core::source::Source;
@@ -84,21 +86,35 @@ impl Route {
         through: &mut dyn FnMut(Followed) -> Result<Arc<dyn Source>>,
     ) -> Result<Self> {
         if pipeline.rules.pseudonyms.is_some() {
-            return Err(Error::config("cannot make pseudonyms from a live source; use `replay --test-cluster`"));
+            return Err(Error::config(
+                "cannot make pseudonyms from a live source; use `replay --test-cluster`",
+            ));
         }
-        let mut source = config.open_source(pipeline).map_err(|error| named(error, config, pipeline))?;
+        let mut source = config
+            .open_source(pipeline)
+            .map_err(|error| named(error, config, pipeline))?;
         if is_lost {
             source.mark_lost();
         }
         source.source = through((source.source, Arc::clone(&source.followed)))?;
-        let whole_source =
-            Some(source.topic.as_ref().map_or_else(|| Arc::clone(&source.store), |topic| topic.heartbeats()));
+        let whole_source = Some(
+            source
+                .topic
+                .as_ref()
+                .map_or_else(|| Arc::clone(&source.store), |topic| topic.heartbeats()),
+        );
         // If either side is a topic, `promote` never marks the source.
-        let source_as_sink = (!pipeline.has_topic() && !is_lost).then(|| open_as_sink(config, pipeline)).transpose();
+        let source_as_sink = (!pipeline.has_topic() && !is_lost)
+            .then(|| open_as_sink(config, pipeline))
+            .transpose();
         let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
-        let mut route = Self { whole_source, source_as_sink, ..route };
+        let mut route = Self {
+            whole_source,
+            source_as_sink,
+            ..route
+        };
         let is_converted = conversion.is_some();
         if pipeline.is_audit() {
             route.adapt_to_audit(conversion)?;
@@ -113,7 +129,11 @@ impl Route {
     ///
     /// # Errors
     /// Those of [`Route::open`]. Config, if audit events would have to be converted for another backend.
-    pub(crate) fn between(config: &Config, pipeline: &Pipeline, source: SourceEndpoint) -> Result<Self> {
+    pub(crate) fn between(
+        config: &Config,
+        pipeline: &Pipeline,
+        source: SourceEndpoint,
+    ) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
             return Err(Error::config(format!(
                 "cannot restore or replay {}: these commands cannot convert audit events for another backend; use a \
@@ -126,9 +146,20 @@ impl Route {
     }
 
     /// Opens a route on which `pipeline` itself, with the lanes that it has, reads `src` instead of its source.
-    pub(crate) async fn reading(config: &Config, pipeline: &Pipeline, src: Arc<dyn Settings>) -> Result<Self> {
-        let copy = Pipeline { src, lanes: Lanes::Auto, ..pipeline.clone() };
-        let mut route = Self { scope: scope(pipeline), ..Self::between(config, &copy, config.open_source(&copy)?)? };
+    pub(crate) async fn reading(
+        config: &Config,
+        pipeline: &Pipeline,
+        src: Arc<dyn Settings>,
+    ) -> Result<Self> {
+        let copy = Pipeline {
+            src,
+            lanes: Lanes::Auto,
+            ..pipeline.clone()
+        };
+        let mut route = Self {
+            scope: scope(pipeline),
+            ..Self::between(config, &copy, config.open_source(&copy)?)?
+        };
         route.keep_lanes().await.map(|()| route)
     }
 
@@ -138,7 +169,9 @@ impl Route {
         mut source: SourceEndpoint,
         conversion: Option<Arc<Conversion>>,
     ) -> Result<Self> {
-        let mut sink = config.open_sink(pipeline).map_err(|error| named(error, config, pipeline))?;
+        let mut sink = config
+            .open_sink(pipeline)
+            .map_err(|error| named(error, config, pipeline))?;
         let whole_sink = Arc::clone(&sink.store);
         let (src, dst, layout) = (&*pipeline.src, &*pipeline.dst, pipeline.src.layout());
         if let Some(slice) = src.slice() {
@@ -154,14 +187,22 @@ impl Route {
             Layout::Raw if dst.is_topic() => (src, src),
             _ => (src, dst),
         };
-        let codecs = if layout == Layout::Cluster { Some([codec(src)?, codec(dst)?]) } else { None };
+        let codecs = if layout == Layout::Cluster {
+            Some([codec(src)?, codec(dst)?])
+        } else {
+            None
+        };
         if let Some([of_source, of_sink]) = codecs.clone() {
             let filters = filter::transforms(&pipeline.name, &pipeline.rules, of_source, of_sink);
             let [of_source, of_sink] = filters.map_err(|error| named(error, config, pipeline))?;
             source.transform(&of_source);
             sink.transform(&of_sink);
         }
-        let largest = sink.capacity.as_ref().map(|capacity| capacity.largest.clone()).unwrap_or_default();
+        let largest = sink
+            .capacity
+            .as_ref()
+            .map(|capacity| capacity.largest.clone())
+            .unwrap_or_default();
         Ok(Self {
             pipeline: pipeline.clone(),
             id: PipelineId::new(pipeline.name.as_str()),
@@ -186,11 +227,18 @@ impl Route {
 
     /// Adapts both sides to audit events.
     fn adapt_to_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
-        if let Some(table) = conversion.as_ref().map(|conversion| conversion.sink.table()) {
-            self.sink.transform(&(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn Transform>));
+        if let Some(table) = conversion
+            .as_ref()
+            .map(|conversion| conversion.sink.table())
+        {
+            self.sink.transform(
+                &(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn Transform>),
+            );
         }
-        let transform = audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
-        self.source.transform(&(Arc::clone(&transform) as Arc<dyn Transform>));
+        let transform =
+            audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
+        self.source
+            .transform(&(Arc::clone(&transform) as Arc<dyn Transform>));
         self.audit = Some(transform);
         Ok(())
     }
@@ -202,14 +250,21 @@ impl Route {
 
     /// Returns the codecs of both sides, or fails if they hold no cluster's state.
     pub(crate) fn codecs(&self) -> Result<&[Arc<dyn Codec>; 2]> {
-        self.codecs
-            .as_ref()
-            .ok_or_else(|| Error::config(format!("cannot use {}: it copies no cluster's state", self.id)))
+        self.codecs.as_ref().ok_or_else(|| {
+            Error::config(format!(
+                "cannot use {}: it copies no cluster's state",
+                self.id
+            ))
+        })
     }
 
     /// Returns what becomes of rows that only the destination has.
     pub(crate) fn mode(&self) -> Mode {
-        if self.pipeline.is_audit() { Mode::Append } else { Mode::Mirror }
+        if self.pipeline.is_audit() {
+            Mode::Append
+        } else {
+            Mode::Mirror
+        }
     }
 
     /// Calls `announce` with the session id of each announcing event in the tail, before the engine gets the
@@ -228,9 +283,16 @@ impl Route {
             return None;
         }
         // Auth servers may use a test cluster while it is refreshed.
-        let codecs = self.codecs.as_ref().filter(|_| self.pipeline.rules.profile != Some(Profile::TestCluster));
-        let items =
-            |store, side: usize| Some(ClusterStore { store: Arc::clone(store), codec: Arc::clone(&codecs?[side]) });
+        let codecs = self
+            .codecs
+            .as_ref()
+            .filter(|_| self.pipeline.rules.profile != Some(Profile::TestCluster));
+        let items = |store, side: usize| {
+            Some(ClusterStore {
+                store: Arc::clone(store),
+                codec: Arc::clone(&codecs?[side]),
+            })
+        };
         let watched = Watched {
             pipeline: self.id.clone(),
             sink: self.sink.clone(),
@@ -240,7 +302,10 @@ impl Route {
             slice: self.pipeline.src.slice(),
             source_timeout: self.timing.limits.answer,
         };
-        Some(ClusterGuard::new(watched, codecs.map(|[of_source, _]| Arc::clone(of_source))))
+        Some(ClusterGuard::new(
+            watched,
+            codecs.map(|[of_source, _]| Arc::clone(of_source)),
+        ))
     }
 
     /// Returns a text that names both sides by backend and place, in one line each.
@@ -293,7 +358,13 @@ impl Route {
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
             Err(error) if matches!(error.fault(), Fault::Transient | Fault::Refused) => {
-                return self.sink.sink.inspect(&self.id).await?.map(drop).ok_or(error);
+                return self
+                    .sink
+                    .sink
+                    .inspect(&self.id)
+                    .await?
+                    .map(drop)
+                    .ok_or(error);
             }
             Err(error) => return Err(error),
         };
@@ -355,7 +426,11 @@ fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
         return Ok(None);
     }
     let retention = pipeline.retention().unwrap_or(Retention::USUAL).period();
-    Ok(Some(Arc::new(Conversion { source: events(source)?, sink: events(sink)?, retention })))
+    Ok(Some(Arc::new(Conversion {
+        source: events(source)?,
+        sink: events(sink)?,
+        retention,
+    })))
 }
 
 impl Config {
@@ -364,7 +439,9 @@ impl Config {
     /// # Errors
     /// Config if the settings of `src` are wrong.
     pub fn open_source(&self, pipeline: &Pipeline<impl Destination>) -> Result<SourceEndpoint> {
-        pipeline.src.open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
+        pipeline
+            .src
+            .open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
     }
 
     /// Opens the destination of a pipeline. Connects to nothing.
@@ -372,14 +449,20 @@ impl Config {
     /// # Errors
     /// Config if the settings of `dst` are wrong.
     pub fn open_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
-        pipeline.dst.open_sink(&pipeline_options(self, pipeline, &pipeline.name))
+        pipeline
+            .dst
+            .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
     }
 }
 
 /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
 fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<SinkEndpoint> {
     let options = pipeline_options(config, pipeline, &pipeline.name);
-    pipeline.src.open_sink(&PipelineOptions { source: &*pipeline.dst, sink: Some(&*pipeline.src), ..options })
+    pipeline.src.open_sink(&PipelineOptions {
+        source: &*pipeline.dst,
+        sink: Some(&*pipeline.src),
+        ..options
+    })
 }
 
 fn pipeline_options<'a>(
@@ -405,8 +488,15 @@ fn pipeline_options<'a>(
 /// Adds the pipeline's name to an error if there are several pipelines.
 fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
     let name = Slice::pipeline(&pipeline.name);
-    let is_alone = config.pipelines.iter().all(|other| Slice::pipeline(&other.name) == name);
-    if is_alone { error } else { error.about(format!("pipeline {name}")) }
+    let is_alone = config
+        .pipelines
+        .iter()
+        .all(|other| Slice::pipeline(&other.name) == name);
+    if is_alone {
+        error
+    } else {
+        error.about(format!("pipeline {name}"))
+    }
 }
 
 /// Returns the scope of a pipeline. Destinations compare its strings with those that they have stored, so their
@@ -425,9 +515,22 @@ fn scope(pipeline: &Pipeline) -> Scope {
         Lanes::Auto => 1,
     };
     let (place, rules) = (dst.written_part(src), pipeline.rules.layout());
-    let slice = src.slice().map(|slice| format!(", {slice}")).unwrap_or_default();
-    let layout = format!("{} {} {}{place}{rules}{slice}", src.layout(), src.backend(), dst.backend());
-    Scope { layout, extent: extent.join("\n"), lanes, history: None }
+    let slice = src
+        .slice()
+        .map(|slice| format!(", {slice}"))
+        .unwrap_or_default();
+    let layout = format!(
+        "{} {} {}{place}{rules}{slice}",
+        src.layout(),
+        src.backend(),
+        dst.backend()
+    );
+    Scope {
+        layout,
+        extent: extent.join("\n"),
+        lanes,
+        history: None,
+    }
 }
 
 #[cfg(test)]
@@ -448,7 +551,8 @@ mod tests {
     }
 
     fn scope_of(rest: &str) -> Scope {
-        let yaml = format!("src: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n{rest}");
+        let yaml =
+            format!("src: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n{rest}");
         let config = config::parse("clone.yaml", &yaml, &Nothing).unwrap();
         scope(&config.pipelines[0])
     }
@@ -461,28 +565,44 @@ mod tests {
         assert_eq!(scope.lanes, 1);
         assert_eq!(scope_of("lanes: 4\n").lanes, 4);
         let tables = |rest: &str, layout: &str| {
-            let side = |name: &str| format!("{{type: dynamodb, table_name: {name}, layout: {layout}}}");
+            let side =
+                |name: &str| format!("{{type: dynamodb, table_name: {name}, layout: {layout}}}");
             let yaml = format!("src: {}\ndst: {}\n{rest}", side("one"), side("two"));
             let config = config::parse("clone.yaml", &yaml, &Nothing).unwrap();
             super::scope(&config.pipelines[0]).lanes
         };
         assert_eq!(tables("", "teleport"), 4);
-        assert_eq!([tables("", "raw"), tables("journal: {enabled: false}\n", "teleport")], [4, 1]);
+        assert_eq!(
+            [
+                tables("", "raw"),
+                tables("journal: {enabled: false}\n", "teleport")
+            ],
+            [4, 1]
+        );
         assert_ne!(scope_of("").extent, scope.extent);
         let etcd = |yaml: &str| {
             let config = config::parse("clone.yaml", yaml, &Nothing).unwrap();
             super::scope(&config.pipelines[0])
         };
         let raw = "layout: raw, peers: ['localhost:";
-        let moved =
-            etcd(&format!("src: {{type: etcd, {raw}1'], prefix: /a/}}\ndst: {{type: etcd, {raw}2'], prefix: b}}\n"));
-        assert_eq!((&moved.layout[..], &moved.extent[..]), ("raw etcd etcd, under \"b\"", "prefix \"/a/\""));
-        let same = etcd(&format!("src: {{type: etcd, {raw}1'], prefix: /a/}}\ndst: {{type: etcd, {raw}2']}}\n"));
+        let moved = etcd(&format!(
+            "src: {{type: etcd, {raw}1'], prefix: /a/}}\ndst: {{type: etcd, {raw}2'], prefix: b}}\n"
+        ));
+        assert_eq!(
+            (&moved.layout[..], &moved.extent[..]),
+            ("raw etcd etcd, under \"b\"", "prefix \"/a/\"")
+        );
+        let same = etcd(&format!(
+            "src: {{type: etcd, {raw}1'], prefix: /a/}}\ndst: {{type: etcd, {raw}2']}}\n"
+        ));
         assert_eq!(same.layout, "raw etcd etcd, under \"/a/\"");
         // The destination refuses another layout. So the layout holds every setting that would leave data behind if it
         // changed.
         let other = scope_of("profile: test-cluster\nrename: {from: /a/, to: /b/}\n");
-        assert_eq!(other.layout, "cluster sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\"");
+        assert_eq!(
+            other.layout,
+            "cluster sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\""
+        );
         assert_eq!(other.extent, "classes 1");
     }
 }

@@ -36,7 +36,9 @@ use crate::ops::route::{Followed, Route};
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::view::was_consistent;
-use crate::ops::{clock, control, halt_on, hold, opposite, owner, pair, pins, remote_head, watch, work};
+use crate::ops::{
+    clock, control, halt_on, hold, opposite, owner, pair, pins, remote_head, watch, work,
+};
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
@@ -89,7 +91,9 @@ impl OpenJob {
                     }
                 }
                 Sides::Objects(route, announcer) => {
-                    Box::pin(objects::run::run(&route, announcer, stop)).await.map_err(|error| error.about(&name))
+                    Box::pin(objects::run::run(&route, announcer, stop))
+                        .await
+                        .map_err(|error| error.about(&name))
                 }
             }
         }));
@@ -109,7 +113,11 @@ impl Pipelines {
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
     pub(crate) fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
-        let mut all = Self { config: Arc::clone(config), jobs: Vec::new(), readers: BTreeMap::new() };
+        let mut all = Self {
+            config: Arc::clone(config),
+            jobs: Vec::new(),
+            readers: BTreeMap::new(),
+        };
         for Job { kind, status, .. } in Job::all(config) {
             let (sides, lag_budget, backup) = match kind {
                 Kind::Rows(pipeline) => {
@@ -117,38 +125,77 @@ impl Pipelines {
                     let route = Route::open_through(config, pipeline, is_lost, &mut |source| {
                         all.through_reader(pipeline, source)
                     })?;
-                    let backup =
-                        Shipping::open(config, &pipeline.to_any(), all.readers.get(&pipeline.reader), &status)?;
+                    let backup = Shipping::open(
+                        config,
+                        &pipeline.to_any(),
+                        all.readers.get(&pipeline.reader),
+                        &status,
+                    )?;
                     (Sides::Rows(route.into()), pipeline.lag_budget, backup)
                 }
                 Kind::Backup(pipeline) => {
                     let source = config.open_source(pipeline)?;
-                    let reader =
-                        reader(config, pipeline, &pipeline.reader, Ack::Journal, (source.source, source.followed))?;
+                    let reader = reader(
+                        config,
+                        pipeline,
+                        &pipeline.reader,
+                        Ack::Journal,
+                        (source.source, source.followed),
+                    )?;
                     let backup = Shipping::open(config, pipeline, Some(&reader), &status)?;
-                    let to = pipeline.backup.iter().map(|backup| backup.location.to_string()).collect();
-                    (Sides::Backup(reader, [source.place, to]), pipeline.lag_budget, backup)
+                    let to = pipeline
+                        .backup
+                        .iter()
+                        .map(|backup| backup.location.to_string())
+                        .collect();
+                    (
+                        Sides::Backup(reader, [source.place, to]),
+                        pipeline.lag_budget,
+                        backup,
+                    )
                 }
                 Kind::Objects(pipeline) => (
-                    Sides::Objects(ObjectRoute::open_with(config, pipeline, status.clone())?.into(), None),
+                    Sides::Objects(
+                        ObjectRoute::open_with(config, pipeline, status.clone())?.into(),
+                        None,
+                    ),
                     pipeline.lag_budget,
                     None,
                 ),
             };
-            all.jobs.push(OpenJob { status, lag_budget, sides, backup });
+            all.jobs.push(OpenJob {
+                status,
+                lag_budget,
+                sides,
+                backup,
+            });
         }
-        config.names().into_iter().enumerate().for_each(|(index, name)| all.connect_announcer(index, name));
+        config
+            .names()
+            .into_iter()
+            .enumerate()
+            .for_each(|(index, name)| all.connect_announcer(index, name));
         Ok(all)
     }
 
     /// Returns what `pipeline` reads: the journal of `source`, if it has one.
-    fn through_reader(&mut self, pipeline: &crate::config::Pipeline, source: Followed) -> Result<Arc<dyn Source>> {
+    fn through_reader(
+        &mut self,
+        pipeline: &crate::config::Pipeline,
+        source: Followed,
+    ) -> Result<Arc<dyn Source>> {
         if !pipeline.is_journaled() {
             return Ok(source.0);
         }
         let reader = match self.readers.entry(pipeline.reader.clone()) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(reader(&self.config, pipeline, &pipeline.reader, Ack::Sink, source)?),
+            Entry::Vacant(new) => new.insert(reader(
+                &self.config,
+                pipeline,
+                &pipeline.reader,
+                Ack::Sink,
+                source,
+            )?),
         };
         Ok(reader.source(&pipeline.name))
     }
@@ -164,14 +211,19 @@ impl Pipelines {
             {
                 let queue = Arc::default();
                 queues.push(Arc::clone(&queue));
-                *announcer = Some(Announcer { status: status.clone(), queue });
+                *announcer = Some(Announcer {
+                    status: status.clone(),
+                    queue,
+                });
             }
         }
         if queues.is_empty() {
             return;
         }
         let announce = Arc::new(move |session: &str| {
-            queues.iter().for_each(|queue| queue.announce(session, std::time::Instant::now()))
+            queues
+                .iter()
+                .for_each(|queue| queue.announce(session, std::time::Instant::now()))
         });
         if let Sides::Rows(route) = &mut self.jobs[index].sides {
             route.announce_to(announce);
@@ -180,7 +232,10 @@ impl Pipelines {
 
     /// Returns the status of each pipeline, with its `lag_budget`.
     pub(crate) fn statuses(&self) -> Vec<(StatusHandle, Duration)> {
-        self.jobs.iter().map(|job| (job.status.clone(), job.lag_budget)).collect()
+        self.jobs
+            .iter()
+            .map(|job| (job.status.clone(), job.lag_budget))
+            .collect()
     }
 
     /// Returns the names of the source and the destination of each pipeline.
@@ -202,8 +257,13 @@ impl Pipelines {
         self.jobs.iter_mut().for_each(|job| job.backup = None);
         let (stop, statuses) = (CancellationToken::new(), self.statuses());
         let one_ended = async {
-            while statuses.iter().all(|(status, _)| status.get().phase != Phase::Stopped) {
-                statuses.iter().try_for_each(|(status, _)| hold::refuse_held(&status.get()))?;
+            while statuses
+                .iter()
+                .all(|(status, _)| status.get().phase != Phase::Stopped)
+            {
+                statuses
+                    .iter()
+                    .try_for_each(|(status, _)| hold::refuse_held(&status.get()))?;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(Error::transient("a pipeline has stopped; try again"))
@@ -223,7 +283,11 @@ impl Pipelines {
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
     pub(crate) async fn run(self, stop: CancellationToken) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
-        let stop_objects = if self.config.pipelines.is_empty() { stop.clone() } else { CancellationToken::new() };
+        let stop_objects = if self.config.pipelines.is_empty() {
+            stop.clone()
+        } else {
+            CancellationToken::new()
+        };
         // `rows` has the name of the reader of each task that copies rows.
         let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
         for job in self.jobs {
@@ -232,17 +296,25 @@ impl Pipelines {
                 Sides::Objects(..) | Sides::Backup(..) => (stop_objects.clone(), None),
             };
             let config = Arc::clone(&self.config);
-            let task = running.spawn(async move { job.run(&config, stop).await }).id();
+            let task = running
+                .spawn(async move { job.run(&config, stop).await })
+                .id();
             rows.extend(reader.map(|reader| (task, reader)));
         }
         let (mut of_rows, mut of_objects) = (Ok(()), Ok(()));
         while let Some(ended) = running.join_next_with_id().await {
-            let (task, mut result) = ended
-                .unwrap_or_else(|panic| (panic.id(), Err(Error::bug("cannot run a pipeline: its task has panicked"))));
+            let (task, mut result) = ended.unwrap_or_else(|panic| {
+                (
+                    panic.id(),
+                    Err(Error::bug("cannot run a pipeline: its task has panicked")),
+                )
+            });
             let name = rows.remove(&task);
             // Stop the reader with its last pipeline. Another machine may take over, and a source may allow only one
             // reader.
-            let unused = name.as_ref().filter(|name| rows.values().all(|other| other != *name));
+            let unused = name
+                .as_ref()
+                .filter(|name| rows.values().all(|other| other != *name));
             if let Some(reader) = unused.and_then(|name| self.readers.get(name)) {
                 result = result.and(reader.stop().await);
             }
@@ -272,7 +344,9 @@ fn report_end(local: &Local, status: &StatusHandle, ended: &Result<()>) {
     if let Some(error) = &error {
         local.save_end_reason(error);
     }
-    status.update(|status| (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed)));
+    status.update(|status| {
+        (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed))
+    });
 }
 
 /// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
@@ -288,7 +362,10 @@ async fn whenever_assigned(
     };
     // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
-    let connected = stop.run_until_cancelled(Box::pin(connect(&mut route, &status))).await.transpose();
+    let connected = stop
+        .run_until_cancelled(Box::pin(connect(&mut route, &status)))
+        .await
+        .transpose();
     // If another process owns this folder, the folder must keep naming the sides of that process.
     if let (Ok(Some(())), Ok(Some(_ownership))) = (&connected, owner::acquire(&route.local)) {
         route.local.save_sides(&route.sides());
@@ -300,16 +377,35 @@ async fn whenever_assigned(
         let halt = stop.child_token();
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
         ended = member
-            .run(&halt, Box::pin(run_pipeline(&config.taking_over(), &mut route, status.clone(), halt.clone())))
+            .run(
+                &halt,
+                Box::pin(run_pipeline(
+                    &config.taking_over(),
+                    &mut route,
+                    status.clone(),
+                    halt.clone(),
+                )),
+            )
             .await;
     }
     member.leave(ended.is_err()).await;
     ended
 }
 
-async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, stop: CancellationToken) -> Result<()> {
+async fn run_pipeline(
+    config: &Config,
+    route: &mut Route,
+    status: StatusHandle,
+    stop: CancellationToken,
+) -> Result<()> {
     let id = route.id.clone();
-    let named = |error: Error| if config.names().len() > 1 { error.about(&id) } else { error };
+    let named = |error: Error| {
+        if config.names().len() > 1 {
+            error.about(&id)
+        } else {
+            error
+        }
+    };
     let ownership = match work::own(&route.local, &status, &stop).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
@@ -317,12 +413,24 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
     };
     route.local.save_end_reason("");
     let (halt, (requests, mut repairs)) = (stop.child_token(), mpsc::channel(1));
-    let (control, router) = (Server::bind(&route.local)?, router(route, &status, &halt, requests));
+    let (control, router) = (
+        Server::bind(&route.local)?,
+        router(route, &status, &halt, requests),
+    );
     // After `promote` has halted the pipeline, end with an error, so that a supervisor restarts this process. If
     // `promote` fails, the copy then stays up to date.
-    let halted = || if stop.is_cancelled() { Ok(()) } else { Err(Error::transient(PROMOTED)) };
+    let halted = || {
+        if stop.is_cancelled() {
+            Ok(())
+        } else {
+            Err(Error::transient(PROMOTED))
+        }
+    };
     let work = async {
-        let Some(connected) = halt.run_until_cancelled(Box::pin(connect(route, &status))).await else {
+        let Some(connected) = halt
+            .run_until_cancelled(Box::pin(connect(route, &status)))
+            .await
+        else {
             return halted();
         };
         connected?;
@@ -337,8 +445,15 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
         }
         let owner = ownership.owner().clone();
         let demotion = promotion::demotion(route);
-        let pipeline = Pipeline { demotion, ..work::pipeline(route, config, owner, status.clone(), halt.clone()) };
-        let running = Box::pin(pair::with_warnings(route, &status, Box::pin(pipeline.run(&mut repairs))));
+        let pipeline = Pipeline {
+            demotion,
+            ..work::pipeline(route, config, owner, status.clone(), halt.clone())
+        };
+        let running = Box::pin(pair::with_warnings(
+            route,
+            &status,
+            Box::pin(pipeline.run(&mut repairs)),
+        ));
         let running = saving_progress(config, route, &status, running);
         let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
         let result = opposed.map_or(result, Err);
@@ -353,7 +468,9 @@ async fn run_pipeline(config: &Config, route: &mut Route, status: StatusHandle, 
 
 /// Cleans up at the source before the process stops, if the source answers at once.
 async fn leave(route: &Route) {
-    let Some(slot) = &route.source.slot else { return };
+    let Some(slot) = &route.source.slot else {
+        return;
+    };
     if let Ok(Err(error)) = tokio::time::timeout(route.timing.limits.leave, slot.leave()).await {
         tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");
     }
@@ -371,12 +488,16 @@ async fn saving_progress<T>(
     let (applied, filled) = (&route.source.topic, &route.sink.topic);
     let note = async {
         loop {
-            applied.iter().for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
+            applied
+                .iter()
+                .for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
                 route.local.save_complete(complete);
-                filled.iter().for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
+                filled
+                    .iter()
+                    .for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
             }
         }
     };
@@ -406,10 +527,18 @@ async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
     loop {
         let connected = waiting("the source and the destination to answer", route.connect()).await;
         status.update(|status| {
-            status.reason = connected.as_ref().err().map(|error| Reason::Failed(error.to_string()));
+            status.reason = connected
+                .as_ref()
+                .err()
+                .map(|error| Reason::Failed(error.to_string()));
         });
         let error = match connected {
-            Err(error) if error.fault().is_transient() || (has_connected && error.fault().is_recoverable()) => error,
+            Err(error)
+                if error.fault().is_transient()
+                    || (has_connected && error.fault().is_recoverable()) =>
+            {
+                error
+            }
             Err(error) => return Err(error),
             Ok(()) => {
                 if tried > 0 {
@@ -438,9 +567,15 @@ fn router(
     requests: mpsc::Sender<RepairRequest>,
 ) -> axum::Router {
     let source = Arc::clone(&route.source.source);
-    let head = move || async move { control::answer(source.head().await.map(|head| remote_head::to_json(&head))) };
+    let head = move || async move {
+        control::answer(source.head().await.map(|head| remote_head::to_json(&head)))
+    };
     let repair = move || async move {
-        control::answer(repair(&requests).await.map(|tally| json!({ "repaired": tally.repaired() })))
+        control::answer(
+            repair(&requests)
+                .await
+                .map(|tally| json!({ "repaired": tally.repaired() })),
+        )
     };
     control::router(status.clone(), halt.clone())
         .route(Request::Head.path(), get(head))

@@ -12,15 +12,26 @@ use crate::ops::route::Route;
 
 /// Returns the destination, if it gets the schema of its source.
 pub(super) fn database(route: &Route) -> Option<&dyn Database> {
-    route.sink.database.as_deref().filter(|database| database.follows_schema())
+    route
+        .sink
+        .database
+        .as_deref()
+        .filter(|database| database.follows_schema())
 }
 
 /// Calls [`Database::align`] with the source's current tables. If the pipeline is `running`, first lets it catch up.
-pub(super) async fn align(route: &Route, running: Option<&StatusHandle>, how: Alignment) -> Result<Vec<Finding>> {
-    let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else { return Ok(Vec::new()) };
+pub(super) async fn align(
+    route: &Route,
+    running: Option<&StatusHandle>,
+    how: Alignment,
+) -> Result<Vec<Finding>> {
+    let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else {
+        return Ok(Vec::new());
+    };
     let (mut tables, now) = (route.source.store.tables().await?, wall_clock());
-    let is_behind =
-        |status: &mut Status| !status.consistent || status.complete < Some(now) || status.is_any_table_due();
+    let is_behind = |status: &mut Status| {
+        !status.consistent || status.complete < Some(now) || status.is_any_table_due()
+    };
     while running.is_some_and(|status| status.update(is_behind)) {
         tokio::time::sleep(route.timing.periods.tick / 4).await;
     }
@@ -30,7 +41,9 @@ pub(super) async fn align(route: &Route, running: Option<&StatusHandle>, how: Al
         tables.retain(|table| current.contains(table) && !stale.contains_key(&table.name));
     }
     match database.align(&tables, how).await {
-        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => Ok(vec![Finding::of_error(&error)]),
+        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
+            Ok(vec![Finding::of_error(&error)])
+        }
         found => found,
     }
 }
@@ -65,7 +78,8 @@ pub(super) async fn follow<T>(route: &Route, status: &StatusHandle) -> T {
             Err(error) => {
                 if failing.get_or_insert(begun).elapsed() > pause * 2 {
                     status.update(|status| {
-                        status.schema_problem = Some(format!("the schemas are not compared: {error}"))
+                        status.schema_problem =
+                            Some(format!("the schemas are not compared: {error}"))
                     });
                 }
                 tokio::time::sleep(pause / REST).await;
@@ -73,8 +87,15 @@ pub(super) async fn follow<T>(route: &Route, status: &StatusHandle) -> T {
             }
         };
         // A migration may be under way, so a difference counts when it is seen again.
-        let lasting: Vec<_> = found.iter().filter(|finding| before.contains(*finding)).cloned().collect();
-        lasting.iter().filter(|finding| !logged.contains(*finding)).for_each(|finding| log(route, finding));
+        let lasting: Vec<_> = found
+            .iter()
+            .filter(|finding| before.contains(*finding))
+            .cloned()
+            .collect();
+        lasting
+            .iter()
+            .filter(|finding| !logged.contains(*finding))
+            .for_each(|finding| log(route, finding));
         let problem = summary(&lasting, Level::Error);
         if problem.is_some() {
             pause = (begun.elapsed() * REST).clamp(pause, pause * 20);
@@ -89,7 +110,12 @@ pub(super) async fn follow<T>(route: &Route, status: &StatusHandle) -> T {
 /// Readies a database of raw tables for its application, after the last row. Returns warnings: nothing here may stop a
 /// promotion.
 pub(super) async fn go_live(route: &Route, is_source_used: bool) -> Vec<String> {
-    let Some(sink) = route.sink.database.as_ref().filter(|_| !route.is_cluster() && !route.pipeline.is_audit()) else {
+    let Some(sink) = route
+        .sink
+        .database
+        .as_ref()
+        .filter(|_| !route.is_cluster() && !route.pipeline.is_audit())
+    else {
         return Vec::new();
     };
     let mut steps = Vec::new();
@@ -98,12 +124,22 @@ pub(super) async fn go_live(route: &Route, is_source_used: bool) -> Vec<String> 
     }
     if !is_source_used || !sink.follows_schema() {
         let advice = "check that the replica has the last migration, and the application's privileges, foreign keys and triggers";
-        steps.push(Ok(vec![Finding::warning("the schemas were not compared", advice)]));
+        steps.push(Ok(vec![Finding::warning(
+            "the schemas were not compared",
+            advice,
+        )]));
     }
     steps.push(sink.refresh_views().await);
-    let all = steps.into_iter().flat_map(|found| found.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+    let all = steps
+        .into_iter()
+        .flat_map(|found| found.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
     let all: Vec<_> = all.inspect(|finding| log(route, finding)).collect();
     // LIMIT: the receipt is stored in the destination.
-    let more = (all.len() > 10).then(|| format!("the log names all {} differences of the schemas", all.len()));
-    all.iter().take(10).map(|finding| format!("{}: {:.300}", finding.what, finding.advice)).chain(more).collect()
+    let more = (all.len() > 10)
+        .then(|| format!("the log names all {} differences of the schemas", all.len()));
+    all.iter()
+        .take(10)
+        .map(|finding| format!("{}: {:.300}", finding.what, finding.advice))
+        .chain(more)
+        .collect()
 }

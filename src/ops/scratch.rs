@@ -23,8 +23,12 @@ impl Scratch {
     /// while another process uses it.
     pub(super) fn new(pipeline: &Local, name: &str) -> Result<Option<Self>> {
         let local = Local::new(pipeline.dir(), name);
-        let Some(_lock) = owner::acquire(&local)? else { return Ok(None) };
-        let failed = |error| Error::config(format!("cannot create {}", local.dir().display())).because(error);
+        let Some(_lock) = owner::acquire(&local)? else {
+            return Ok(None);
+        };
+        let failed = |error| {
+            Error::config(format!("cannot create {}", local.dir().display())).because(error)
+        };
         let dir = std::path::absolute(local.file("scratch")).map_err(failed)?;
         if dir.exists() {
             fs::remove_dir_all(&dir).map_err(failed)?;
@@ -36,16 +40,23 @@ impl Scratch {
     /// Returns the settings of the backend in the folder.
     pub(super) fn backend(&self) -> Result<Arc<dyn Settings>> {
         #[cfg(feature = "sqlite")]
-        return Ok(Arc::new(driftless_sqlite::Options::new(self.dir.join("backend"))));
+        return Ok(Arc::new(driftless_sqlite::Options::new(
+            self.dir.join("backend"),
+        )));
         #[cfg(not(feature = "sqlite"))]
-        Err(Error::config("cannot make a scratch copy: this build lacks the feature `sqlite`"))
+        Err(Error::config(
+            "cannot make a scratch copy: this build lacks the feature `sqlite`",
+        ))
     }
 
     /// Removes the folder.
     pub(super) fn remove(&self) -> Result<()> {
         let folder = self.dir.parent().unwrap_or(&self.dir);
         fs::remove_dir_all(folder).map_err(|error| {
-            let what = format!("cannot remove {}; remove it by hand, because it holds private keys", folder.display());
+            let what = format!(
+                "cannot remove {}; remove it by hand, because it holds private keys",
+                folder.display()
+            );
             Error::transient(what).because(error)
         })
     }

@@ -34,7 +34,10 @@ where
 {
     let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     let mut http = http1::Builder::new();
-    http.keep_alive(false).timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(MAX_HEAD);
+    http.keep_alive(false)
+        .timer(TokioTimer::new())
+        .header_read_timeout(CLIENT_TIMEOUT)
+        .max_buf_size(MAX_HEAD);
     while let Some(accepted) = stop.run_until_cancelled(accept()).await {
         while tasks.try_join_next().is_some() {}
         open.retain(|task| !task.is_finished());

@@ -33,18 +33,33 @@ pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> 
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
 pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
-    let shares = if pipeline.is_journaled() { &pipeline.shares[..] } else { &[] };
-    let names = shares.iter().map(String::as_str).chain([&pipeline.name, pipeline.reader.as_str()]);
-    std::collections::BTreeSet::from_iter(names).into_iter().map(|name| Local::new(&config.state_dir, name)).collect()
+    let shares = if pipeline.is_journaled() {
+        &pipeline.shares[..]
+    } else {
+        &[]
+    };
+    let names = shares
+        .iter()
+        .map(String::as_str)
+        .chain([&pipeline.name, pipeline.reader.as_str()]);
+    std::collections::BTreeSet::from_iter(names)
+        .into_iter()
+        .map(|name| Local::new(&config.state_dir, name))
+        .collect()
 }
 
 /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
 pub(crate) fn memory_share(config: &Config) -> usize {
-    let leads = |one: &&Pipeline| one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name);
-    let shares = config.pipelines.len() + config.backup_pipelines.len() + config.pipelines.iter().filter(leads).count();
+    let leads = |one: &&Pipeline| {
+        one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name)
+    };
+    let shares = config.pipelines.len()
+        + config.backup_pipelines.len()
+        + config.pipelines.iter().filter(leads).count();
     // LIMIT: the objects that a backup has in flight.
     let backups = config.sources().filter(|one| one.backup.is_some()).count() as u64 * (64 << 20);
-    usize::try_from((config.memory - backups.min(config.memory / 2)) / shares.max(1) as u64).unwrap_or(usize::MAX)
+    usize::try_from((config.memory - backups.min(config.memory / 2)) / shares.max(1) as u64)
+        .unwrap_or(usize::MAX)
 }
 
 /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes
@@ -75,7 +90,9 @@ pub(crate) fn reader(
         names: pipeline.shares.clone(),
         ack,
         memory,
-        disk: Box::new(move || Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)),
+        disk: Box::new(move || {
+            Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)
+        }),
         options: Box::new(move || Options {
             keys: own.clone(),
             on_damage: OnDamage::Cut,
@@ -89,7 +106,11 @@ pub(crate) fn reader(
             age: micros(pipeline.journal.retain),
             outrun: Eviction::All,
         },
-        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots { store, every, is_vital }),
+        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots {
+            store,
+            every,
+            is_vital,
+        }),
         isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
         now: wall_clock,
         periods: config.timing.periods,
@@ -130,22 +151,40 @@ impl Log {
         }
         if !folder.is_dir() {
             let why = format!("{} does not exist; `run` creates it", folder.display());
-            return Err(Error::config(format!("cannot open the journal of {name}: {why}")));
+            return Err(Error::config(format!(
+                "cannot open the journal of {name}: {why}"
+            )));
         }
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
         let shares = pipeline.shares.clone();
-        let pipelines = if shares.is_empty() { vec![pipeline.name.clone()] } else { shares };
-        Ok(Self { name: name.to_owned(), pipelines, folder, disk, keys: keys(pipeline)?, download: None })
+        let pipelines = if shares.is_empty() {
+            vec![pipeline.name.clone()]
+        } else {
+            shares
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            pipelines,
+            folder,
+            disk,
+            keys: keys(pipeline)?,
+            download: None,
+        })
     }
 
     /// Opens the journal like [`Log::of`], for a command that takes it as the history of `src`.
     ///
     /// # Errors
     /// Also Config, if the journal belongs to another source: two configurations without a `name` use the same folder.
-    pub(crate) fn history_of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Result<Self> {
+    pub(crate) fn history_of(
+        config: &Config,
+        pipeline: &Pipeline<impl Destination>,
+    ) -> Result<Self> {
         let log = Self::of(config, pipeline)?;
         let sides = Local::new(&config.state_dir, &pipeline.reader).sides();
-        let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else { return Ok(log) };
+        let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else {
+            return Ok(log);
+        };
         let source = config.open_source(pipeline)?.place;
         if captured == source {
             return Ok(log);
@@ -195,23 +234,34 @@ impl Log {
 /// # Errors
 /// Corrupt, if the end of the journal is damaged.
 pub(crate) fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
-    let Ok(log) = Log::of(config, pipeline) else { return Ok(None) };
+    let Ok(log) = Log::of(config, pipeline) else {
+        return Ok(None);
+    };
     end(&log.disk, &log.keys)
 }
 
 /// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
-pub(crate) fn turned_off_ahead(config: &Config, pipeline: &Pipeline, frontier: &Checkpoint) -> Option<PathBuf> {
+pub(crate) fn turned_off_ahead(
+    config: &Config,
+    pipeline: &Pipeline,
+    frontier: &Checkpoint,
+) -> Option<PathBuf> {
     let folder = folder(config, pipeline);
     if pipeline.is_journaled() || !holds_any(&folder) {
         return None;
     }
     let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
     let end = end(&disk, &keys(pipeline).ok()?).ok()??;
-    end.iter().any(|(partition, at)| frontier.names(partition) && at > frontier.get(partition)).then_some(folder)
+    end.iter()
+        .any(|(partition, at)| frontier.names(partition) && at > frontier.get(partition))
+        .then_some(folder)
 }
 
 fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
-    if driftless_journal::list(disk)?.iter().all(|segment| segment.last < segment.first) {
+    if driftless_journal::list(disk)?
+        .iter()
+        .all(|segment| segment.last < segment.first)
+    {
         return Ok(None);
     }
     let through = Reader::settled(&**disk);
@@ -221,7 +271,10 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
 /// those chosen with `-p`.
 pub(crate) fn unread(config: &Config) -> Vec<Log> {
-    let read: Vec<String> = config.sources().filter_map(|one| Some(Log::of(config, &one).ok()?.name)).collect();
+    let read: Vec<String> = config
+        .sources()
+        .filter_map(|one| Some(Log::of(config, &one).ok()?.name))
+        .collect();
     let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)
         .into_iter()
         .flatten()
@@ -232,7 +285,14 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
     let log = |name: String| {
         let folder = config.state_dir.join(&name).join(FOLDER);
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
-        Log { name, pipelines: Vec::new(), folder, disk, keys: Keys::default(), download: None }
+        Log {
+            name,
+            pipelines: Vec::new(),
+            folder,
+            disk,
+            keys: Keys::default(),
+            download: None,
+        }
     };
     names.into_iter().map(log).collect()
 }
@@ -255,12 +315,15 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
         let advice = "on a quiet day, set `key` in `journal` to `openssl rand -hex 32`; the history then begins anew";
-        found.push(Finding::warning("the journal holds the cluster's private keys, and is not encrypted", advice));
+        found.push(Finding::warning(
+            "the journal holds the cluster's private keys, and is not encrypted",
+            advice,
+        ));
     }
     if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {
-        let what =
-            "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";
-        let advice = "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
+        let what = "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";
+        let advice =
+            "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
         found.push(Finding::new(Level::Note, what, advice));
     }
     found
@@ -273,13 +336,19 @@ fn micros(duration: std::time::Duration) -> Micros {
 /// Whether a folder holds a segment of a journal.
 fn holds_any(folder: &Path) -> bool {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.into_iter().any(|entry| entry.path().extension().is_some_and(|ending| ending == "segment"))
+    entries.into_iter().any(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|ending| ending == "segment")
+    })
 }
 
 fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
     let parse = |text: &driftless_core::yaml::Secret| {
-        Key::parse(text.reveal())
-            .map_err(|error| error.during(format!("read the keys in `journal` of {}", pipeline.name)))
+        Key::parse(text.reveal()).map_err(|error| {
+            error.during(format!("read the keys in `journal` of {}", pipeline.name))
+        })
     };
     let mut keys = match &pipeline.journal.key {
         Some(key) => Keys::new(parse(key)?),
@@ -306,26 +375,45 @@ mod tests {
     fn repeated_full_table_reads_are_reported() {
         let site = tempfile::tempdir().unwrap();
         let told = |layout: &str, journal: &str| {
-            let table = |name: &str| format!("{{ type: dynamodb, region: r, table_name: {name}, layout: {layout} }}");
+            let table = |name: &str| {
+                format!("{{ type: dynamodb, region: r, table_name: {name}, layout: {layout} }}")
+            };
             let state = site.path().display();
-            let text =
-                format!("state_dir: {state}\njournal: {{ {journal} }}\nsrc: {}\ndst: {}\n", table("one"), table("two"));
+            let text = format!(
+                "state_dir: {state}\njournal: {{ {journal} }}\nsrc: {}\ndst: {}\n",
+                table("one"),
+                table("two")
+            );
             let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
             let found = findings(&config, &config.pipelines[0]);
-            found.iter().any(|finding| finding.what.contains("reads the whole table every `snapshot_every`"))
+            found.iter().any(|finding| {
+                finding
+                    .what
+                    .contains("reads the whole table every `snapshot_every`")
+            })
         };
         assert!(told("teleport", "retain: 24h"));
         assert!(!told("teleport", "snapshot_every: never"));
         assert!(!told("teleport", "enabled: false"));
-        assert!(!told("raw", "retain: 24h"), "a raw table has no snapshots by default");
+        assert!(
+            !told("raw", "retain: 24h"),
+            "a raw table has no snapshots by default"
+        );
         assert!(told("raw", "snapshot_every: 24h"));
     }
 
     #[test]
     fn pipelines_and_readers_share_the_memory_limit() {
         let to = |name: &str| format!("dst: {{ type: sqlite, path: /nowhere/{name} }}");
-        let file = format!("  - {{ name: a, src: {{ type: sqlite, path: /nowhere/src }}, {} }}\n", to("a"));
-        assert_eq!(memory(&file), 60, "a SQLite source is always read through the journal");
+        let file = format!(
+            "  - {{ name: a, src: {{ type: sqlite, path: /nowhere/src }}, {} }}\n",
+            to("a")
+        );
+        assert_eq!(
+            memory(&file),
+            60,
+            "a SQLite source is always read through the journal"
+        );
         let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
         let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
         assert_eq!(
@@ -333,7 +421,10 @@ mod tests {
             120,
             "without a journal there is no reader"
         );
-        let two = format!("{alone}  - {{ name: b, reader: a, {database}, {} }}\n", to("b"));
+        let two = format!(
+            "{alone}  - {{ name: b, reader: a, {database}, {} }}\n",
+            to("b")
+        );
         assert_eq!(memory(&two), 40, "both pipelines share one reader");
     }
 }

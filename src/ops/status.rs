@@ -28,72 +28,128 @@ const POLL: Duration = Duration::from_millis(250);
 
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
-    let (state, of_process) = match control::status(&route.local, route.timing.limits.status).await? {
-        // Before its first claim, and of another's partition, a process knows less than the destination's records.
-        Process::Answers(view)
-            if (view.state == State::Starting && view.epoch == 0)
-                || view.reasons.contains(&Reason::AssignedElsewhere) =>
-        {
-            (view.state, view.reasons.to_vec())
-        }
-        Process::Answers(view) => {
-            let unfit = Overview::read(config, pipeline.to_any()).unfit().filter(|_| view.consistent);
-            return route.refuse_other_sides().map(|()| View { unfit, ..*view });
-        }
-        Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
-        Process::Absent => (State::Stopped, Vec::new()),
-    };
-    let (seen, mut head, promotion, hold) =
-        tokio::join!(Seen::read(&route), head(&route), promote::promotion::read(&route), hold::pending(&route));
+    let (state, of_process) =
+        match control::status(&route.local, route.timing.limits.status).await? {
+            // Before its first claim, and of another's partition, a process knows less than the destination's records.
+            Process::Answers(view)
+                if (view.state == State::Starting && view.epoch == 0)
+                    || view.reasons.contains(&Reason::AssignedElsewhere) =>
+            {
+                (view.state, view.reasons.to_vec())
+            }
+            Process::Answers(view) => {
+                let unfit = Overview::read(config, pipeline.to_any())
+                    .unfit()
+                    .filter(|_| view.consistent);
+                return route.refuse_other_sides().map(|()| View { unfit, ..*view });
+            }
+            Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
+            Process::Absent => (State::Stopped, Vec::new()),
+        };
+    let (seen, mut head, promotion, hold) = tokio::join!(
+        Seen::read(&route),
+        head(&route),
+        promote::promotion::read(&route),
+        hold::pending(&route)
+    );
     let seen = match seen {
         Err(error) if state == State::Starting => {
-            return Ok(View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]));
+            return Ok(View::new(
+                &pipeline.name,
+                state,
+                [Reason::Failed(error.to_string())],
+            ));
         }
         seen => seen?,
     };
     if let Ok(Some(promotion)) = promotion {
-        return Ok(View::new(&pipeline.name, State::Promoted, [Reason::Promoted(promotion.at)]));
+        return Ok(View::new(
+            &pipeline.name,
+            State::Promoted,
+            [Reason::Promoted(promotion.at)],
+        ));
     }
     let mut rollback = None;
     if let (Ok(_), Some(record)) = (&head, &seen.record) {
         // The replica covers the head of a source that went back in time, and is not equal to it.
-        match in_time(&route, preflight::rollback(&work::observer(&route, config), record)).await {
+        match in_time(
+            &route,
+            preflight::rollback(&work::observer(&route, config), record),
+        )
+        .await
+        {
             Ok(sign) => rollback = sign,
             Err(error) => head = Err(error),
         }
     }
     let trusted = head.as_ref().ok().filter(|_| rollback.is_none());
-    let mut view = from_records(&pipeline.name, &route.scope.extent, seen.record.as_ref(), trusted);
-    view.reasons.extend(rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))));
+    let mut view = from_records(
+        &pipeline.name,
+        &route.scope.extent,
+        seen.record.as_ref(),
+        trusted,
+    );
+    view.reasons.extend(
+        rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))),
+    );
     if state != State::Stopped {
         view.state = state;
         view.host = (state != State::Passive).then(owner::host);
         view.reasons = of_process
             .into_iter()
-            .chain(view.reasons.iter().filter(|one| **one != Reason::NoProcess).cloned())
+            .chain(
+                view.reasons
+                    .iter()
+                    .filter(|one| **one != Reason::NoProcess)
+                    .cloned(),
+            )
             .collect();
     }
     if let Some(topic) = &route.source.topic {
-        view.lag_seconds = view.lag_seconds.map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
+        view.lag_seconds = view
+            .lag_seconds
+            .map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
         if head.is_err() {
-            view.lag_seconds = route.local.complete().map(|at| (wall_clock() - at).max(0) as f64 / 1e6);
+            view.lag_seconds = route
+                .local
+                .complete()
+                .map(|at| (wall_clock() - at).max(0) as f64 / 1e6);
         }
     }
     if let Some(record) = &seen.record
         && state != State::Passive
-        && seen.is_run_elsewhere(&route, route.timing.limits.owner_watch).await?
+        && seen
+            .is_run_elsewhere(&route, route.timing.limits.owner_watch)
+            .await?
     {
         view.state = remote_state(record, &route.scope.extent, view.consistent);
         view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.host().to_owned())]);
         view.host = Some(record.owner.host().to_owned());
     }
-    view.reasons.extend(route.local.differences(&route.sides()).map(Reason::Differs));
-    view.reasons.extend(route.local.end_reason().filter(|_| view.state == State::Stopped).map(Reason::Ended));
+    view.reasons
+        .extend(route.local.differences(&route.sides()).map(Reason::Differs));
+    view.reasons.extend(
+        route
+            .local
+            .end_reason()
+            .filter(|_| view.state == State::Stopped)
+            .map(Reason::Ended),
+    );
     if let Ok(Some(hold)) = hold {
-        (view.state, view.consistent, view.lag_seconds, view.lag_changes) = (State::Held, false, None, None);
-        view.reasons = std::iter::once(Reason::Held(hold.into())).chain(view.reasons.iter().cloned()).collect();
+        (
+            view.state,
+            view.consistent,
+            view.lag_seconds,
+            view.lag_changes,
+        ) = (State::Held, false, None, None);
+        view.reasons = std::iter::once(Reason::Held(hold.into()))
+            .chain(view.reasons.iter().cloned())
+            .collect();
     }
-    view.reasons.extend(head.err().map(|error| Reason::SourceFailed(error.to_string())));
+    view.reasons.extend(
+        head.err()
+            .map(|error| Reason::SourceFailed(error.to_string())),
+    );
     Ok(view)
 }
 
@@ -101,9 +157,19 @@ pub(super) async fn head(route: &Route) -> Result<Checkpoint> {
     in_time(route, route.source.source.head()).await
 }
 
-pub(super) async fn in_time<T>(route: &Route, request: impl Future<Output = Result<T>>) -> Result<T> {
-    let silent = |_| Error::transient(format!("no answer within {} s", route.timing.limits.answer.as_secs_f64()));
-    tokio::time::timeout(route.timing.limits.answer, request).await.map_err(silent)?
+pub(super) async fn in_time<T>(
+    route: &Route,
+    request: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let silent = |_| {
+        Error::transient(format!(
+            "no answer within {} s",
+            route.timing.limits.answer.as_secs_f64()
+        ))
+    };
+    tokio::time::timeout(route.timing.limits.answer, request)
+        .await
+        .map_err(silent)?
 }
 
 /// Returns whether a process runs the pipeline, on this machine or another.
@@ -111,12 +177,16 @@ pub(super) async fn in_time<T>(route: &Route, request: impl Future<Output = Resu
 /// # Errors
 /// When the destination does not answer.
 pub(super) async fn is_running(route: &Route) -> Result<bool> {
-    if let Ok(Process::Answers(view)) = control::status(&route.local, route.timing.limits.status).await
+    if let Ok(Process::Answers(view)) =
+        control::status(&route.local, route.timing.limits.status).await
         && !matches!(view.state, State::Passive | State::Stopped)
     {
         return Ok(true);
     }
-    Seen::read(route).await?.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await
+    Seen::read(route)
+        .await?
+        .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
+        .await
 }
 
 /// The destination's record of the pipeline, if it has one, and when it was read.
@@ -127,7 +197,10 @@ pub(super) struct Seen {
 
 impl Seen {
     pub(super) async fn read(route: &Route) -> Result<Self> {
-        Ok(Self { record: inspect(route).await?, at: Instant::now() })
+        Ok(Self {
+            record: inspect(route).await?,
+            at: Instant::now(),
+        })
     }
 
     /// Returns whether a process on another machine runs the pipeline, by watching the record for changes until `watch`
@@ -135,12 +208,18 @@ impl Seen {
     /// control socket first.
     pub(super) async fn is_run_elsewhere(&self, route: &Route, watch: Duration) -> Result<bool> {
         let ours = owner::peek(&route.local);
-        let Some(record) = self.record.as_ref().filter(|record| ours.as_ref() != Some(&record.owner)) else {
+        let Some(record) = self
+            .record
+            .as_ref()
+            .filter(|record| ours.as_ref() != Some(&record.owner))
+        else {
             return Ok(false);
         };
         loop {
             let is_last = self.at.elapsed() >= watch;
-            let has_changed = inspect(route).await?.is_some_and(|later| later.activity() != record.activity());
+            let has_changed = inspect(route)
+                .await?
+                .is_some_and(|later| later.activity() != record.activity());
             if has_changed || is_last {
                 return Ok(has_changed);
             }
@@ -155,7 +234,11 @@ pub(super) async fn inspect(route: &Route) -> Result<Option<PipelineRecord>> {
 }
 
 pub(super) fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
-    let lanes: Vec<Checkpoint> = record.lanes.iter().map(|lane| lane.checkpoint.clone()).collect();
+    let lanes: Vec<Checkpoint> = record
+        .lanes
+        .iter()
+        .map(|lane| lane.checkpoint.clone())
+        .collect();
     plan::plan(&lanes, extent, false, record.foreign)
 }
 
@@ -171,7 +254,9 @@ fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
 /// Whether a replica that was complete is in the resync with which a source without a log begins, as after each restart.
 pub(super) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
-    frontier.iter().any(|(partition, _)| partition.is_volatile())
+    frontier
+        .iter()
+        .any(|(partition, _)| partition.is_volatile())
         && frontier.names(&CheckpointEntry::Loaded.id())
         && plan::generation(&record.checkpoints()) > 1
 }
@@ -179,11 +264,17 @@ pub(super) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
 /// Whether `clone` has finished this copy, and no process has followed the source since.
 pub(super) fn is_copied_once(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
-    *frontier.get(&WalkId::Clone(plan::newest_clone(std::slice::from_ref(&frontier))).id()) == Position::End
+    *frontier.get(&WalkId::Clone(plan::newest_clone(std::slice::from_ref(&frontier))).id())
+        == Position::End
 }
 
 /// Returns the status that the destination's record and the source's head show, without a running process. Pure.
-fn from_records(name: &str, extent: &str, record: Option<&PipelineRecord>, head: Option<&Checkpoint>) -> View {
+fn from_records(
+    name: &str,
+    extent: &str,
+    record: Option<&PipelineRecord>,
+    head: Option<&Checkpoint>,
+) -> View {
     let frontier = record.map(PipelineRecord::frontier).unwrap_or_default();
     let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
     let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
@@ -204,7 +295,14 @@ fn from_records(name: &str, extent: &str, record: Option<&PipelineRecord>, head:
         lag_changes: covered.then_some(0),
         frontier: positions(&frontier),
         head: head.map(positions).unwrap_or_default(),
-        epoch: record.map_or(0, |record| record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0)),
+        epoch: record.map_or(0, |record| {
+            record
+                .lanes
+                .iter()
+                .map(|lane| lane.epoch)
+                .max()
+                .unwrap_or(0)
+        }),
         ..View::new(name, State::Stopped, reasons)
     }
 }
@@ -216,52 +314,99 @@ mod tests {
     use super::*;
 
     fn record(entries: &[(&str, Position)]) -> PipelineRecord {
-        let mut checkpoint: Checkpoint =
-            entries.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect();
+        let mut checkpoint: Checkpoint = entries
+            .iter()
+            .map(|(name, position)| (PartitionId::new(*name), position.clone()))
+            .collect();
         checkpoint.advance(&plan::scope("all"), &Position::End);
         PipelineRecord {
-            lanes: vec![LaneRecord { epoch: 4, number: 9, keepalive: 0, checkpoint }],
+            lanes: vec![LaneRecord {
+                epoch: 4,
+                number: 9,
+                keepalive: 0,
+                checkpoint,
+            }],
             ..PipelineRecord::new(
                 Owner("us".into()),
-                Scope { layout: String::new(), extent: "all".into(), lanes: 1, history: None },
+                Scope {
+                    layout: String::new(),
+                    extent: "all".into(),
+                    lanes: 1,
+                    history: None,
+                },
             )
         }
     }
 
     #[test]
     fn records_show_whether_the_copy_is_complete_and_current() {
-        let head: Checkpoint = [(PartitionId::new("p"), Position::at("2"))].into_iter().collect();
+        let head: Checkpoint = [(PartitionId::new("p"), Position::at("2"))]
+            .into_iter()
+            .collect();
         let entries = |snapshot: Position, at: &str| {
-            record(&[("!snapshot/1", snapshot), ("!loaded", Position::End), ("p", Position::at(at))])
+            record(&[
+                ("!snapshot/1", snapshot),
+                ("!loaded", Position::End),
+                ("p", Position::at(at)),
+            ])
         };
         let view = |record: Option<&PipelineRecord>| from_records("s", "all", record, Some(&head));
         let caught_up = view(Some(&entries(Position::End, "2")));
         assert!(caught_up.consistent);
         assert_eq!((caught_up.lag_seconds, caught_up.epoch), (Some(0.0), 4));
-        assert_eq!((caught_up.frontier.as_str(), caught_up.head.as_str()), ("p @2", "p @2"));
+        assert_eq!(
+            (caught_up.frontier.as_str(), caught_up.head.as_str()),
+            ("p @2", "p @2")
+        );
         let behind = view(Some(&entries(Position::End, "1")));
         assert!(!behind.consistent);
         assert_eq!(behind.lag_seconds, None);
-        let unfinished = view(Some(&record(&[("!snapshot/1", Position::Start), ("p", Position::at("2"))])));
+        let unfinished = view(Some(&record(&[
+            ("!snapshot/1", Position::Start),
+            ("p", Position::at("2")),
+        ])));
         assert!(!unfinished.consistent && unfinished.reasons.to_string().contains("not complete"));
-        let once = view(Some(&record(&[("!clone/1", Position::End), ("!loaded", Position::End)])));
+        let once = view(Some(&record(&[
+            ("!clone/1", Position::End),
+            ("!loaded", Position::End),
+        ])));
         assert!(!once.consistent && once.reasons.to_string().contains("copied once"));
         assert_eq!(view(None).reasons.to_string(), "nothing was copied yet");
     }
 
     #[test]
     fn complete_copy_is_known_while_the_source_is_away() {
-        let view = |entries: &[(&str, Position)]| from_records("s", "all", Some(&record(entries)), None);
+        let view =
+            |entries: &[(&str, Position)]| from_records("s", "all", Some(&record(entries)), None);
         let (walked, begun, at) = (Position::End, Position::Start, ("p", Position::at("2")));
-        let settled =
-            [("!snapshot/2", walked.clone()), ("!settled/2", walked.clone()), ("!loaded", walked.clone()), at];
+        let settled = [
+            ("!snapshot/2", walked.clone()),
+            ("!settled/2", walked.clone()),
+            ("!loaded", walked.clone()),
+            at,
+        ];
         let whole = view(&settled);
-        assert_eq!((whole.consistent, whole.was_consistent, whole.frontier.as_str()), (false, true, "p @2"));
-        assert!(!whole.reasons.to_string().contains("not complete"), "{}", whole.reasons);
+        assert_eq!(
+            (
+                whole.consistent,
+                whole.was_consistent,
+                whole.frontier.as_str()
+            ),
+            (false, true, "p @2")
+        );
+        assert!(
+            !whole.reasons.to_string().contains("not complete"),
+            "{}",
+            whole.reasons
+        );
         let replaced = [&settled[..], &[("!replaced", walked.clone())]].concat();
         let copied = [("!snapshot/1", begun.clone()), ("p", Position::at("2"))];
         // The copy was complete once, and a gap is being resynced.
-        let resynced = [("!snapshot/3", begun.clone()), ("!sweep/3", begun), ("!loaded", walked.clone())];
+        let resynced = [
+            ("!snapshot/3", begun.clone()),
+            ("!sweep/3", begun),
+            ("!loaded", walked.clone()),
+        ];
         // The source was read to its end, but the copy has not reached the head that was requested after that.
         let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
         for entries in [&replaced[..], &copied, &resynced, &mixed] {

@@ -38,13 +38,25 @@ type Sample = (String, Vec<u8>, Difference);
 ///
 /// # Errors
 /// When a side cannot be read, or the copy could not be repaired.
-pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, show: usize) -> Result<Verified> {
+pub(crate) async fn verify(
+    config: &Config,
+    pipeline: &Pipeline,
+    repair: bool,
+    show: usize,
+) -> Result<Verified> {
     let begun = Instant::now();
-    let repaired = if repair { Box::pin(repair_copy(config, pipeline)).await? } else { 0 };
+    let repaired = if repair {
+        Box::pin(repair_copy(config, pipeline)).await?
+    } else {
+        0
+    };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
     let route = Route::open(config, pipeline)?;
 
-    let frontier = status::inspect(&route).await?.map(|record| record.frontier()).unwrap_or_default();
+    let frontier = status::inspect(&route)
+        .await?
+        .map(|record| record.frontier())
+        .unwrap_or_default();
     let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
     let feed = match control::status(&route.local, route.timing.limits.status).await {
         Ok(Process::Answers(view)) => view.feed,
@@ -56,7 +68,13 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
         pipeline: route.id.clone(),
         mode: route.mode(),
         is_key_value: route.is_cluster(),
-        head: Box::new(move || Box::pin(remote_head::head(Arc::clone(&source), local.clone(), frontier.clone()))),
+        head: Box::new(move || {
+            Box::pin(remote_head::head(
+                Arc::clone(&source),
+                local.clone(),
+                frontier.clone(),
+            ))
+        }),
         source_store: Arc::clone(&route.source.store),
         sink: Arc::clone(&route.sink.sink),
         sink_store: Arc::clone(&route.sink.store),
@@ -74,8 +92,14 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
         && !any_row(&*route.source.store, |_| Ok(true)).await?
         && any_row(&*route.whole_sink, |_| Ok(true)).await?
     {
-        let emptied = Unseen::new("the source is empty, but the replica holds events; check `src`", "");
-        unseen.push(Unseen { is_requested: true, ..emptied });
+        let emptied = Unseen::new(
+            "the source is empty, but the replica holds events; check `src`",
+            "",
+        );
+        unseen.push(Unseen {
+            is_requested: true,
+            ..emptied
+        });
     }
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
     let count = verdict.differences() + rows;
@@ -97,12 +121,18 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
     };
     // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
     let at = time(sides.clock.wall());
-    let found = format!("a comparison at {at} found that the replica differs from the source (rows: {count})");
+    let found = format!(
+        "a comparison at {at} found that the replica differs from the source (rows: {count})"
+    );
     if count == 0 || !is_unconfirmed {
-        route.local.save_differences(&route.sides(), (count > 0).then_some(&found));
+        route
+            .local
+            .save_differences(&route.sides(), (count > 0).then_some(&found));
     }
     if verified.equal && route.refuse_other_sides().is_ok() {
-        route.local.write(super::watch::VERIFIED, &sides.clock.wall().to_string());
+        route
+            .local
+            .write(super::watch::VERIFIED, &sides.clock.wall().to_string());
     }
     Ok(verified)
 }
@@ -111,12 +141,21 @@ pub(crate) async fn verify(config: &Config, pipeline: &Pipeline, repair: bool, s
 /// Otherwise this process claims the pipeline.
 async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
-    let held = hold::pending(&route).await?.map(|hold| Fact::Held(hold.to_string()));
+    let held = hold::pending(&route)
+        .await?
+        .map(|hold| Fact::Held(hold.to_string()));
     admit(&format!("repair {}", route.id), held, config.permissions)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
-    if let Some(answer) = waiting("the running process to compare both sides and repair the replica", repaired).await? {
+    if let Some(answer) = waiting(
+        "the running process to compare both sides and repair the replica",
+        repaired,
+    )
+    .await?
+    {
         let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
-        return answer["repaired"].as_u64().ok_or_else(|| Error::corrupt(other));
+        return answer["repaired"]
+            .as_u64()
+            .ok_or_else(|| Error::corrupt(other));
     }
     let Some(ownership) = owner::acquire(&route.local)? else {
         return Err(Error::transient(format!(
@@ -140,7 +179,10 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
         return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
     }
     let (asked, answer) = oneshot::channel();
-    requests.send(asked).await.map_err(|_| Error::bug("cannot ask for a repair"))?;
+    requests
+        .send(asked)
+        .await
+        .map_err(|_| Error::bug("cannot ask for a repair"))?;
     let mut running = std::pin::pin!(work.run(&mut repairs));
     let gone = || Error::transient(REPAIR_STOPPED);
     let answer = tokio::select! {
@@ -193,11 +235,22 @@ mod tests {
 
     #[test]
     fn differing_key_is_shown_without_its_token() {
-        let sample = (String::new(), b"/tokens/planted-token".to_vec(), Difference::Missing);
+        let sample = (
+            String::new(),
+            b"/tokens/planted-token".to_vec(),
+            Difference::Missing,
+        );
         let (what, shown) = shown(&sample);
         assert_eq!(what, "missing");
-        assert!(!shown.contains("planted-token") && shown.starts_with("/tokens/…"), "{shown}");
-        let node = (String::new(), b"/nodes/default/abc".to_vec(), Difference::Extra);
+        assert!(
+            !shown.contains("planted-token") && shown.starts_with("/tokens/…"),
+            "{shown}"
+        );
+        let node = (
+            String::new(),
+            b"/nodes/default/abc".to_vec(),
+            Difference::Extra,
+        );
         assert!(super::shown(&node).1.starts_with("/nodes/default/…"));
     }
 }

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::ops::reasons::Reasons;
 
 /// Follows the number in [`View::left_out`].
-pub(crate) const LEFT_OUT: &str =
-    "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
+pub(crate) const LEFT_OUT: &str = "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
 
 /// The state of a pipeline. It has one name in `status`, on the page, in logs and in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +72,9 @@ impl From<&Status> for State {
             Phase::Starting | Phase::CatchingUp | Phase::Following if !status.stall.is_zero() => {
                 Self::DestinationStalled
             }
-            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => Self::SourceSilent,
+            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => {
+                Self::SourceSilent
+            }
             phase => phase.into(),
         }
     }
@@ -150,17 +151,31 @@ impl View {
     /// Returns one status for each pipeline: that of a topic's partitions becomes their total. Pure.
     pub fn totals(all: &[Self]) -> Vec<Self> {
         let total = |parts: &[Self]| {
-            if parts[0].name == Slice::pipeline(&parts[0].name) { parts[0].clone() } else { Self::total(parts) }
+            if parts[0].name == Slice::pipeline(&parts[0].name) {
+                parts[0].clone()
+            } else {
+                Self::total(parts)
+            }
         };
-        all.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name)).map(total).collect()
+        all.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name))
+            .map(total)
+            .collect()
     }
 
     fn total(parts: &[Self]) -> Self {
-        const BEST_FIRST: [State; 5] =
-            [State::Following, State::CatchingUp, State::Passive, State::Starting, State::Snapshot];
+        const BEST_FIRST: [State; 5] = [
+            State::Following,
+            State::CatchingUp,
+            State::Passive,
+            State::Starting,
+            State::Snapshot,
+        ];
         let state = |one: &Self| match one.state {
             State::Passive | State::Following | State::CatchingUp
-                if one.reasons.iter().any(|why| matches!(why, Reason::SourceFailed(_))) =>
+                if one
+                    .reasons
+                    .iter()
+                    .any(|why| matches!(why, Reason::SourceFailed(_))) =>
             {
                 State::SourceSilent
             }
@@ -173,29 +188,43 @@ impl View {
             }
             state => state,
         };
-        let worst = parts
-            .iter()
-            .map(state)
-            .max_by_key(|state| BEST_FIRST.iter().position(|known| known == state).unwrap_or(usize::MAX));
+        let worst = parts.iter().map(state).max_by_key(|state| {
+            BEST_FIRST
+                .iter()
+                .position(|known| known == state)
+                .unwrap_or(usize::MAX)
+        });
         let mut reasons: Vec<Reason> = Vec::new();
         for reason in parts
             .iter()
             .flat_map(|one| one.reasons.iter())
             .filter(|why| !matches!(why, Reason::AssignedElsewhere | Reason::RunElsewhere(_)))
         {
-            if reasons.iter().all(|known| discriminant(known) != discriminant(reason)) {
+            if reasons
+                .iter()
+                .all(|known| discriminant(known) != discriminant(reason))
+            {
                 reasons.push(reason.clone());
             }
         }
         let unknown = parts.iter().filter(|one| one.lag_seconds.is_none()).count();
-        reasons.extend((1..parts.len()).contains(&unknown).then_some(Reason::UnknownPartitions(unknown)));
+        reasons.extend(
+            (1..parts.len())
+                .contains(&unknown)
+                .then_some(Reason::UnknownPartitions(unknown)),
+        );
         let sum = |field: fn(&Self) -> u64| parts.iter().map(field).sum();
         let hosts: BTreeSet<_> = parts.iter().filter_map(|one| one.host.clone()).collect();
         Self {
-            host: hosts.into_iter().reduce(|all, next| format!("{all}, {next}")),
+            host: hosts
+                .into_iter()
+                .reduce(|all, next| format!("{all}, {next}")),
             consistent: parts.iter().all(|one| one.consistent),
             was_consistent: parts.iter().all(|one| one.was_consistent),
-            lag_seconds: parts.iter().filter_map(|one| one.lag_seconds).reduce(f64::max),
+            lag_seconds: parts
+                .iter()
+                .filter_map(|one| one.lag_seconds)
+                .reduce(f64::max),
             lag_changes: parts.iter().map(|one| one.lag_changes).sum(),
             rows: sum(|one| one.rows),
             bytes: sum(|one| one.bytes),
@@ -204,13 +233,22 @@ impl View {
             left_out: sum(|one| one.left_out),
             unfit: parts[0].unfit.clone(),
             partitions: parts.to_vec(),
-            ..Self::new(Slice::pipeline(&parts[0].name), worst.unwrap_or_default(), reasons)
+            ..Self::new(
+                Slice::pipeline(&parts[0].name),
+                worst.unwrap_or_default(),
+                reasons,
+            )
         }
     }
 
     /// Returns the status of a pipeline of which only this is known.
     pub(crate) fn new(name: &str, state: State, reasons: impl IntoIterator<Item = Reason>) -> Self {
-        Self { name: name.to_owned(), state, reasons: reasons.into_iter().collect(), ..Self::default() }
+        Self {
+            name: name.to_owned(),
+            state,
+            reasons: reasons.into_iter().collect(),
+            ..Self::default()
+        }
     }
 }
 
@@ -253,7 +291,9 @@ impl From<&Status> for View {
 pub(crate) fn positions(checkpoint: &Checkpoint) -> String {
     let tail = checkpoint.tail();
     let open = tail.iter().filter(|(_, at)| **at != Position::End);
-    open.map(|(partition, at)| (partition.clone(), at.clone())).collect::<Checkpoint>().to_string()
+    open.map(|(partition, at)| (partition.clone(), at.clone()))
+        .collect::<Checkpoint>()
+        .to_string()
 }
 
 /// Returns whether the copy of a pipeline is or was consistent, see [`was_consistent`].
@@ -288,18 +328,32 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
-                _ if !status.stall.is_zero() || status.difference.is_some() || status.is_any_table_stopped() => {
+                _ if !status.stall.is_zero()
+                    || status.difference.is_some()
+                    || status.is_any_table_stopped() =>
+                {
                     return Some(reasons(status).to_string());
                 }
                 _ if !status.is_consistent_as_last_seen() => {
                     return Some(because("not consistent yet", &reasons(status)));
                 }
                 None => return Some("the source's newest position is not known yet".to_owned()),
-                Some(lag) if lag > budget && !status.silence.is_zero() => return Some(reasons(status).to_string()),
+                Some(lag) if lag > budget && !status.silence.is_zero() => {
+                    return Some(reasons(status).to_string());
+                }
                 Some(lag) if lag > budget + status.feed_delay() => lag,
-                Some(_) => return status.problem.clone().or_else(|| status.schema_problem.clone()),
+                Some(_) => {
+                    return status
+                        .problem
+                        .clone()
+                        .or_else(|| status.schema_problem.clone());
+                }
             };
-            format!("{:.1} s behind; `lag_budget` allows {:.1} s", lag.as_secs_f64(), budget.as_secs_f64())
+            format!(
+                "{:.1} s behind; `lag_budget` allows {:.1} s",
+                lag.as_secs_f64(),
+                budget.as_secs_f64()
+            )
         }
     };
     Some(because(&why, &reasons(status)))
@@ -308,14 +362,24 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
 /// Returns why a pipeline is in its state: what it waits for, what its destination refuses, and what its source warns
 /// of.
 pub(crate) fn reasons(status: &Status) -> Reasons {
-    let waits = if status.refusal.is_some() || !status.silence.is_zero() { None } else { waits::long(&status.name) };
+    let waits = if status.refusal.is_some() || !status.silence.is_zero() {
+        None
+    } else {
+        waits::long(&status.name)
+    };
     // Under load, a topic is always a few seconds behind.
-    let delay = Some(status.delay.as_secs()).filter(|seconds| *seconds >= 5 && status.silence.is_zero());
+    let delay =
+        Some(status.delay.as_secs()).filter(|seconds| *seconds >= 5 && status.silence.is_zero());
     let others = [
-        status.hold.clone().filter(|_| status.phase == Phase::Held).map(|hold| Reason::Held(hold.into())),
+        status
+            .hold
+            .clone()
+            .filter(|_| status.phase == Phase::Held)
+            .map(|hold| Reason::Held(hold.into())),
         delay.map(Reason::TopicBehind),
         backlog(status),
-        (status.consistent && status.is_unconfirmed() && status.silence.is_zero()).then_some(Reason::QuietStretch),
+        (status.consistent && status.is_unconfirmed() && status.silence.is_zero())
+            .then_some(Reason::QuietStretch),
         status.difference.clone().map(Reason::Differs),
         status.reason.clone(),
         status.refusal.clone().map(Reason::Refused),
@@ -323,14 +387,21 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.schema_problem.clone().map(Reason::Problem),
         waits.map(Reason::Waiting),
     ];
-    outage(status).into_iter().chain(stale_tables(status)).chain(others.into_iter().flatten()).collect()
+    outage(status)
+        .into_iter()
+        .chain(stale_tables(status))
+        .chain(others.into_iter().flatten())
+        .collect()
 }
 
 /// Returns one reason for the tables that are being resynced, and one for each error that stops some.
 pub(crate) fn stale_tables(status: &Status) -> impl Iterator<Item = Reason> {
     let mut by_error = BTreeMap::<_, Vec<_>>::new();
     for (name, table) in &status.stale_tables {
-        by_error.entry(table.error.clone()).or_default().push(name.clone());
+        by_error
+            .entry(table.error.clone())
+            .or_default()
+            .push(name.clone());
     }
     by_error.into_iter().map(|(error, names)| match error {
         Some(error) => Reason::StoppedTables(names, error),
@@ -352,7 +423,14 @@ fn outage(status: &Status) -> Vec<Reason> {
         _ if status.silence.is_zero() => Vec::new(),
         Phase::Passive => Vec::new(),
         Phase::CatchingUp | Phase::Following => {
-            vec![silent, if status.drained { Reason::Drained } else { Reason::Draining }]
+            vec![
+                silent,
+                if status.drained {
+                    Reason::Drained
+                } else {
+                    Reason::Draining
+                },
+            ]
         }
         Phase::Starting | Phase::Snapshot | Phase::Gap | Phase::Held => vec![silent],
     }
@@ -364,12 +442,20 @@ const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 /// Returns what the copy still lacks while it catches up. Returns `None` if the lag is
 /// small, or if the status already has another reason.
 fn backlog(status: &Status) -> Option<Reason> {
-    let has_reason = status.reason.is_some() || status.refusal.is_some() || !status.silence.is_zero();
+    let has_reason =
+        status.reason.is_some() || status.refusal.is_some() || !status.silence.is_zero();
     // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
     let is_unconfirmed = status.lag.is_some_and(|lag| lag.is_zero());
-    let is_current = status.consistent && !is_unconfirmed && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
+    let is_current = status.consistent
+        && !is_unconfirmed
+        && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
     let is_paused = status.feed.is_some_and(|feed| feed.way == Way::Paused);
-    if status.phase != Phase::CatchingUp || has_reason || is_paused || is_current || !status.stale_tables.is_empty() {
+    if status.phase != Phase::CatchingUp
+        || has_reason
+        || is_paused
+        || is_current
+        || !status.stale_tables.is_empty()
+    {
         return None;
     }
     Some(match status.lag_changes {
@@ -381,7 +467,11 @@ fn backlog(status: &Status) -> Option<Reason> {
 }
 
 fn because(why: &str, reason: &Reasons) -> String {
-    if reason.is_empty() { why.to_owned() } else { format!("{why}: {reason}") }
+    if reason.is_empty() {
+        why.to_owned()
+    } else {
+        format!("{why}: {reason}")
+    }
 }
 
 #[cfg(test)]
@@ -401,18 +491,47 @@ mod tests {
         for (phase, consistent, lag, why) in [
             (Phase::Following, true, Some(0), None),
             (Phase::CatchingUp, true, Some(5), None),
-            (Phase::Following, true, Some(6), Some("6.0 s behind; `lag_budget` allows 5.0 s")),
-            (Phase::Following, true, None, Some("the source's newest position is not known yet")),
+            (
+                Phase::Following,
+                true,
+                Some(6),
+                Some("6.0 s behind; `lag_budget` allows 5.0 s"),
+            ),
+            (
+                Phase::Following,
+                true,
+                None,
+                Some("the source's newest position is not known yet"),
+            ),
             (Phase::Following, false, Some(0), Some("not consistent yet")),
-            (Phase::Snapshot, false, Some(0), Some("the initial snapshot is under way")),
+            (
+                Phase::Snapshot,
+                false,
+                Some(0),
+                Some("the initial snapshot is under way"),
+            ),
             (Phase::Gap, true, Some(0), Some("resyncing after a gap")),
-            (Phase::Passive, true, Some(0), Some("standing by while another process owns the pipeline")),
+            (
+                Phase::Passive,
+                true,
+                Some(0),
+                Some("standing by while another process owns the pipeline"),
+            ),
             (Phase::Stopped, true, Some(0), Some("stopped")),
         ] {
-            assert_eq!(unready(&status(phase, consistent, lag), Duration::from_secs(5)).as_deref(), why);
+            assert_eq!(
+                unready(&status(phase, consistent, lag), Duration::from_secs(5)).as_deref(),
+                why
+            );
         }
-        let troubled = Status { problem: Some("fix this".into()), ..status(Phase::Following, true, Some(0)) };
-        assert_eq!(unready(&troubled, Duration::from_secs(5)).as_deref(), Some("fix this"));
+        let troubled = Status {
+            problem: Some("fix this".into()),
+            ..status(Phase::Following, true, Some(0))
+        };
+        assert_eq!(
+            unready(&troubled, Duration::from_secs(5)).as_deref(),
+            Some("fix this")
+        );
         assert_eq!(View::from(&troubled).reasons.to_string(), "fix this");
         let late = Status {
             reason: Some(Reason::Failed("catching up".into())),
@@ -420,48 +539,106 @@ mod tests {
             ..troubled
         };
         let why = unready(&late, Duration::from_secs(5));
-        assert_eq!(why.as_deref(), Some("6.0 s behind; `lag_budget` allows 5.0 s: catching up; fix this"));
-        let refused = Status { refusal: Some("no room".into()), ..late };
-        assert_eq!(View::from(&refused).reasons.to_string(), "catching up; no room; fix this");
+        assert_eq!(
+            why.as_deref(),
+            Some("6.0 s behind; `lag_budget` allows 5.0 s: catching up; fix this")
+        );
+        let refused = Status {
+            refusal: Some("no room".into()),
+            ..late
+        };
+        assert_eq!(
+            View::from(&refused).reasons.to_string(),
+            "catching up; no room; fix this"
+        );
     }
 
     #[test]
     fn silence_of_the_source_is_reported_with_its_duration() {
-        let following = Status { phase: Phase::Following, consistent: true, drained: true, ..Status::default() };
+        let following = Status {
+            phase: Phase::Following,
+            consistent: true,
+            drained: true,
+            ..Status::default()
+        };
         assert!(View::from(&following).consistent);
-        let away = Status { silence: Duration::from_secs(137), ..following };
+        let away = Status {
+            silence: Duration::from_secs(137),
+            ..following
+        };
         let view = View::from(&away);
         assert_eq!(
             view.reasons.to_string(),
             "the source has not answered for 137 s; everything that was received is in the replica"
         );
         assert_eq!((view.consistent, view.was_consistent), (false, true));
-        let writing = View::from(&Status { drained: false, ..away.clone() });
+        let writing = View::from(&Status {
+            drained: false,
+            ..away.clone()
+        });
         assert!(
-            writing.reasons.to_string().ends_with("what was received is still being written to the replica"),
+            writing
+                .reasons
+                .to_string()
+                .ends_with("what was received is still being written to the replica"),
             "{}",
             writing.reasons.to_string()
         );
-        let copying = View::from(&Status { phase: Phase::Snapshot, ..away });
-        assert_eq!(copying.reasons.to_string(), "the source has not answered for 137 s");
+        let copying = View::from(&Status {
+            phase: Phase::Snapshot,
+            ..away
+        });
+        assert_eq!(
+            copying.reasons.to_string(),
+            "the source has not answered for 137 s"
+        );
     }
 
     #[test]
     fn restarted_pipeline_is_not_up_to_date_before_its_source_answers() {
         let lag = Some(Duration::ZERO);
-        let restarted = Status { phase: Phase::CatchingUp, consistent: true, lag, ..Status::default() };
-        assert_eq!(reasons(&restarted).to_string(), "waiting for the source to report its newest position");
-        assert_eq!(reasons(&Status { lag: Some(Duration::from_millis(300)), ..restarted }).to_string(), "");
+        let restarted = Status {
+            phase: Phase::CatchingUp,
+            consistent: true,
+            lag,
+            ..Status::default()
+        };
+        assert_eq!(
+            reasons(&restarted).to_string(),
+            "waiting for the source to report its newest position"
+        );
+        assert_eq!(
+            reasons(&Status {
+                lag: Some(Duration::from_millis(300)),
+                ..restarted
+            })
+            .to_string(),
+            ""
+        );
     }
 
     #[test]
     fn lagging_pipeline_reports_what_the_copy_lacks() {
         let behind = |consistent, lag_changes| {
-            let status = Status { phase: Phase::CatchingUp, consistent, lag_changes, ..Status::default() };
+            let status = Status {
+                phase: Phase::CatchingUp,
+                consistent,
+                lag_changes,
+                ..Status::default()
+            };
             View::from(&status).reasons.to_string()
         };
-        assert_eq!(behind(true, Some(3_000)), "3000 changes were received and are not in the replica yet");
-        assert_eq!(behind(true, None), "the source has changes that have not arrived yet");
-        assert_eq!(behind(false, Some(0)), "the replica is not complete until it has the newest change of the source");
+        assert_eq!(
+            behind(true, Some(3_000)),
+            "3000 changes were received and are not in the replica yet"
+        );
+        assert_eq!(
+            behind(true, None),
+            "the source has changes that have not arrived yet"
+        );
+        assert_eq!(
+            behind(false, Some(0)),
+            "the replica is not complete until it has the newest change of the source"
+        );
     }
 }

@@ -27,10 +27,14 @@ pub(super) const FOUND: &str = "found";
 
 /// Watches the replica of `route`, if its pipeline asks for that.
 pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle) -> Infallible {
-    let Some(every) = route.pipeline.verify_every else { return std::future::pending().await };
+    let Some(every) = route.pipeline.verify_every else {
+        return std::future::pending().await;
+    };
     let age = || {
         let at = route.local.read(VERIFIED)?.parse::<Micros>().ok()?;
-        u64::try_from(wall_clock().saturating_sub(at)).ok().map(Duration::from_micros)
+        u64::try_from(wall_clock().saturating_sub(at))
+            .ok()
+            .map(Duration::from_micros)
     };
     let mut due = Instant::now() + every.min(route.timing.periods.first_verify);
     let (mut known, mut pause) = (None, route.timing.periods.guard);
@@ -41,8 +45,11 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         if !status.update(|status| status.consistent && status.difference.is_none()) {
             continue;
         }
-        let suspicion =
-            if route.is_cluster() { look(route, &mut known).await.unwrap_or_default() } else { Suspicion::None };
+        let suspicion = if route.is_cluster() {
+            look(route, &mut known).await.unwrap_or_default()
+        } else {
+            Suspicion::None
+        };
         if suspicion == Suspicion::None && Instant::now() < due {
             continue;
         }
@@ -59,13 +66,18 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
                 continue;
             }
             // If the replica stood still meanwhile, it may only have been behind.
-            Ok(verified) => {
-                route.local.differences(&route.sides()).filter(|_| verified.live && !before.is_unconfirmed())
-            }
+            Ok(verified) => route
+                .local
+                .differences(&route.sides())
+                .filter(|_| verified.live && !before.is_unconfirmed()),
             Err(error) => {
                 tracing::warn!(pipeline = %route.id, %error, "the replica could not be compared with its source");
-                (suspicion == Suspicion::ClusterLost)
-                    .then(|| format!("at {}, the replica's authorities were replaced or removed", time(wall_clock())))
+                (suspicion == Suspicion::ClusterLost).then(|| {
+                    format!(
+                        "at {}, the replica's authorities were replaced or removed",
+                        time(wall_clock())
+                    )
+                })
             }
         };
         // Compare again, to see the repair. Both sides must not be read all the time if that never helps.
@@ -91,23 +103,39 @@ enum Suspicion {
 
 /// Reads the replica's authorities. Asks the source only if they are not the `known` ones.
 async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
-    let replica = status::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1])).await?;
+    let replica =
+        status::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1])).await?;
     // A partition of a topic sees only its own share of the authorities.
     let may_differ = known.as_ref() != Some(&replica) || route.source.topic.is_some();
     if route.pipeline.is_standby()
         && may_differ
-        && let Ok(cluster) = status::in_time(route, read_authorities(&*route.whole_sink, &*route.codecs()?[1])).await
+        && let Ok(cluster) = status::in_time(
+            route,
+            read_authorities(&*route.whole_sink, &*route.codecs()?[1]),
+        )
+        .await
     {
-        route.local.write(pins::CURRENT, &serde_json::json!(cluster).to_string());
+        route
+            .local
+            .write(pins::CURRENT, &serde_json::json!(cluster).to_string());
     }
     let before = known.replace(replica.clone());
     if before.as_ref() == Some(&replica) {
         return Ok(Suspicion::None);
     }
-    Ok(match (status::in_time(route, read_vitals(&*route.source.store, &*route.codecs()?[0])).await, before) {
-        (Ok(source), _) if source == replica => Suspicion::None,
-        (Err(_), None) => Suspicion::None,
-        (_, Some(before)) if replica.loss_since(&before).is_some() => Suspicion::ClusterLost,
-        _ => Suspicion::Changed,
-    })
+    Ok(
+        match (
+            status::in_time(
+                route,
+                read_vitals(&*route.source.store, &*route.codecs()?[0]),
+            )
+            .await,
+            before,
+        ) {
+            (Ok(source), _) if source == replica => Suspicion::None,
+            (Err(_), None) => Suspicion::None,
+            (_, Some(before)) if replica.loss_since(&before).is_some() => Suspicion::ClusterLost,
+            _ => Suspicion::Changed,
+        },
+    )
 }

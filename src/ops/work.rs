@@ -57,7 +57,10 @@ pub(super) fn pipeline(
         source: Arc::clone(&route.source.source),
         source_store: Arc::clone(&route.source.followed),
         // A past state from a journal has no `whole_source`, and no identity.
-        source_identity: route.whole_source.is_some().then(|| Arc::clone(&route.source.inspector)),
+        source_identity: route
+            .whole_source
+            .is_some()
+            .then(|| Arc::clone(&route.source.inspector)),
         sink: Arc::clone(&route.sink.sink),
         sink_store: Arc::clone(&route.sink.followed),
         converter: Arc::clone(&route.converter),
@@ -75,7 +78,13 @@ pub(super) fn pipeline(
 /// Builds a pipeline whose checks a command runs, without ever starting it.
 pub(super) fn observer(route: &Route, config: &Config) -> Pipeline {
     let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
-    pipeline(route, config, owner, StatusHandle::new(&route.pipeline.name), CancellationToken::new())
+    pipeline(
+        route,
+        config,
+        owner,
+        StatusHandle::new(&route.pipeline.name),
+        CancellationToken::new(),
+    )
 }
 
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
@@ -89,7 +98,11 @@ fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
 ///
 /// # Errors
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
-pub(super) async fn own(local: &Local, status: &StatusHandle, stop: &CancellationToken) -> Result<Ownership> {
+pub(super) async fn own(
+    local: &Local,
+    status: &StatusHandle,
+    stop: &CancellationToken,
+) -> Result<Ownership> {
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
@@ -110,6 +123,8 @@ pub(super) async fn own(local: &Local, status: &StatusHandle, stop: &Cancellatio
                 status.reason = Some(Reason::Locked(advice));
             });
         }
-        stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL)).await.ok_or_else(Error::stopped)?;
+        stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL))
+            .await
+            .ok_or_else(Error::stopped)?;
     }
 }

@@ -1,6 +1,12 @@
 //! The backends of this build, and the converters between them.
 
-#[cfg(all(test, feature = "dynamodb", feature = "etcd", feature = "postgresql", feature = "sqlite"))]
+#[cfg(all(
+    test,
+    feature = "dynamodb",
+    feature = "etcd",
+    feature = "postgresql",
+    feature = "sqlite"
+))]
 mod tests;
 
 use std::sync::Arc;
@@ -49,7 +55,10 @@ impl Registry {
     }
 
     pub(crate) fn find(&self, kind: &str) -> Option<&'static Registration> {
-        self.0.iter().copied().find(|one| one.backend.0 == kind || one.aliases.contains(&kind))
+        self.0
+            .iter()
+            .copied()
+            .find(|one| one.backend.0 == kind || one.aliases.contains(&kind))
     }
 
     pub(crate) fn names(&self) -> Vec<&'static str> {
@@ -82,10 +91,15 @@ pub(crate) fn converter(
     let (source, sink) = (from.backend, to.backend);
     if layout == Layout::Cluster {
         let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
-        return Ok(Arc::new(Items::new(source_codec, sink_codec, source == sink)));
+        return Ok(Arc::new(Items::new(
+            source_codec,
+            sink_codec,
+            source == sink,
+        )));
     }
     let raw = to.raw.filter(|_| source == sink).ok_or_else(|| {
-        let what = "`layout: raw` needs the same backend on both sides: postgresql, etcd or dynamodb";
+        let what =
+            "`layout: raw` needs the same backend on both sides: postgresql, etcd or dynamodb";
         Error::config(format!("cannot copy from {source} to {sink}: {what}"))
     })?;
     Ok(raw(largest))

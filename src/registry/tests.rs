@@ -24,17 +24,37 @@ const E: i128 = 1_775_045_430_000_000_000;
 
 fn items() -> [(&'static str, &'static [u8], Option<i128>); 6] {
     [
-        ("/authorities/host/example.com", br#"{"kind":"cert_authority"}"#, None),
-        ("/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55", br#"{"kind":"node"}"#, Some(E)),
-        ("/web/users/alice/pwd", b"$2a$10$abcdefghijklmnopqrstuv", None),
-        ("/semaphores/connection/alice/lock1", b"\x00\xff\x10", Some(E)),
+        (
+            "/authorities/host/example.com",
+            br#"{"kind":"cert_authority"}"#,
+            None,
+        ),
+        (
+            "/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55",
+            br#"{"kind":"node"}"#,
+            Some(E),
+        ),
+        (
+            "/web/users/alice/pwd",
+            b"$2a$10$abcdefghijklmnopqrstuv",
+            None,
+        ),
+        (
+            "/semaphores/connection/alice/lock1",
+            b"\x00\xff\x10",
+            Some(E),
+        ),
         (".flags/migration", b"hello", Some(E)),
         ("/a?>b/ÿ~", b"{}", None),
     ]
 }
 
 fn item(value: &[u8], expires: Option<i128>, revision: &str) -> Item {
-    Item { value: value.to_vec(), expires, revision: revision.as_bytes().to_vec() }
+    Item {
+        value: value.to_vec(),
+        expires,
+        revision: revision.as_bytes().to_vec(),
+    }
 }
 
 /// A row as the store of one backend returns it.
@@ -46,7 +66,15 @@ struct Stored {
 
 impl Stored {
     fn row(&self) -> Row<'_> {
-        Row { op: Op::Put, fresh: false, table: &self.table, key: &self.key, body: &self.body, from: None, at: T }
+        Row {
+            op: Op::Put,
+            fresh: false,
+            table: &self.table,
+            key: &self.key,
+            body: &self.body,
+            from: None,
+            at: T,
+        }
     }
 }
 
@@ -67,11 +95,17 @@ fn stored(backend: Backend, key: &str, item: &Item) -> Stored {
         }
         _ => {
             let shape = kvrow::shape("public");
-            Kv::of(&shape).unwrap().from_item(key.as_bytes(), item, &mut out);
+            Kv::of(&shape)
+                .unwrap()
+                .from_item(key.as_bytes(), item, &mut out);
             shape.table()
         }
     };
-    Stored { key: key.into(), body: out, table }
+    Stored {
+        key: key.into(),
+        body: out,
+        table,
+    }
 }
 
 /// Returns the row that the sink holds after `from` was copied.
@@ -82,16 +116,28 @@ fn carried(converter: &dyn Converter, from: &Stored, sink: Backend) -> Stored {
         Verdict::Body => out,
         Verdict::Delete | Verdict::LeaveOut(_) => panic!("the sink must accept the row"),
     };
-    let table = if sink == POSTGRESQL { kvrow::shape("public").table() } else { Arc::default() };
-    Stored { key: from.key.clone(), body, table }
+    let table = if sink == POSTGRESQL {
+        kvrow::shape("public").table()
+    } else {
+        Arc::default()
+    };
+    Stored {
+        key: from.key.clone(),
+        body,
+        table,
+    }
 }
 
 fn route(from: Backend, to: Backend) -> Arc<dyn Converter> {
     converter(from, to, Layout::Cluster, &Largest::default()).unwrap()
 }
 
-const ROUTES: [(Backend, Backend); 4] =
-    [(SQLITE, SQLITE), (SQLITE, POSTGRESQL), (POSTGRESQL, SQLITE), (POSTGRESQL, POSTGRESQL)];
+const ROUTES: [(Backend, Backend); 4] = [
+    (SQLITE, SQLITE),
+    (SQLITE, POSTGRESQL),
+    (POSTGRESQL, SQLITE),
+    (POSTGRESQL, POSTGRESQL),
+];
 
 /// Decodes the item in a stored body.
 fn read(backend: Backend, body: &[u8]) -> Item {
@@ -99,7 +145,10 @@ fn read(backend: Backend, body: &[u8]) -> Item {
         SQLITE => body::to_item(body).unwrap(),
         ETCD => etcd::to_item(body).unwrap(),
         DYNAMODB => dynamodb::to_item(body).unwrap(),
-        _ => Kv::of(&kvrow::shape("public")).unwrap().to_item(body).unwrap(),
+        _ => Kv::of(&kvrow::shape("public"))
+            .unwrap()
+            .to_item(body)
+            .unwrap(),
     }
 }
 
@@ -109,29 +158,53 @@ fn item_without_a_time_gets_the_current_time_in_dynamodb() {
     let converter = route(SQLITE, DYNAMODB);
     for (at, written) in [(0, T + 5_000_000), (T, T)] {
         let mut out = Vec::new();
-        converter.translate(Row { at, ..from.row() }, T + 5_000_000, &mut out).unwrap();
+        converter
+            .translate(Row { at, ..from.row() }, T + 5_000_000, &mut out)
+            .unwrap();
         let mut wanted = Vec::new();
         dynamodb::from_item(&item(b"1", None, ""), written, &mut wanted).unwrap();
         assert_eq!(out, wanted);
     }
 }
 
-const WITH_ETCD: [(Backend, Backend); 5] =
-    [(ETCD, ETCD), (ETCD, SQLITE), (ETCD, POSTGRESQL), (SQLITE, ETCD), (POSTGRESQL, ETCD)];
+const WITH_ETCD: [(Backend, Backend); 5] = [
+    (ETCD, ETCD),
+    (ETCD, SQLITE),
+    (ETCD, POSTGRESQL),
+    (SQLITE, ETCD),
+    (POSTGRESQL, ETCD),
+];
 
 #[test]
 fn value_and_expiry_survive_every_etcd_route() {
     for (from, to) in WITH_ETCD {
         let converter = route(from, to);
         for (key, value, expires) in items() {
-            let source = stored(from, key, &item(value, expires, if from == ETCD { "" } else { R }));
+            let source = stored(
+                from,
+                key,
+                &item(value, expires, if from == ETCD { "" } else { R }),
+            );
             let sink = carried(&*converter, &source, to);
             let got = read(to, &sink.body);
-            assert_eq!((&got.value[..], got.expires), (value, expires), "{from} to {to}: {key}");
-            assert!(converter.same(source.row(), sink.row()).unwrap(), "{from} to {to}: {key}");
-            for other in [item(b"other", expires, ""), item(value, Some(E + 16_000_000_000), "")] {
+            assert_eq!(
+                (&got.value[..], got.expires),
+                (value, expires),
+                "{from} to {to}: {key}"
+            );
+            assert!(
+                converter.same(source.row(), sink.row()).unwrap(),
+                "{from} to {to}: {key}"
+            );
+            for other in [
+                item(b"other", expires, ""),
+                item(value, Some(E + 16_000_000_000), ""),
+            ] {
                 let other = stored(to, key, &other);
-                assert!(!converter.same(source.row(), other.row()).unwrap(), "{from} to {to}: {key}");
+                assert!(
+                    !converter.same(source.row(), other.row()).unwrap(),
+                    "{from} to {to}: {key}"
+                );
             }
         }
     }
@@ -144,10 +217,20 @@ fn etcd_expiries_are_compared_with_lease_tolerance() {
     for (from, to) in WITH_ETCD {
         let converter = route(from, to);
         let early = if from == ETCD { 15 } else { 3 };
-        for (apart, equal) in [(0, true), (15, true), (-early, true), (16, false), (-early - 1, false)] {
+        for (apart, equal) in [
+            (0, true),
+            (15, true),
+            (-early, true),
+            (16, false),
+            (-early - 1, false),
+        ] {
             let source = stored(from, "/k", &item(b"v", Some(E), ""));
             let sink = stored(to, "/k", &item(b"v", Some(E + apart * 1_000_000_000), ""));
-            assert_eq!(converter.same(source.row(), sink.row()).unwrap(), equal, "{from} to {to}: {apart}");
+            assert_eq!(
+                converter.same(source.row(), sink.row()).unwrap(),
+                equal,
+                "{from} to {to}: {apart}"
+            );
         }
     }
 }
@@ -156,15 +239,29 @@ fn etcd_expiries_are_compared_with_lease_tolerance() {
 fn etcd_revision_is_compared_only_where_it_can_be_stored() {
     let with_revision = |revision| {
         let mut out = Vec::new();
-        etcd::Body { expires: None, revision, granted: 0, value: b"v" }.encode(&mut out);
-        Stored { key: b"/k".to_vec(), body: out, table: Arc::default() }
+        etcd::Body {
+            expires: None,
+            revision,
+            granted: 0,
+            value: b"v",
+        }
+        .encode(&mut out);
+        Stored {
+            key: b"/k".to_vec(),
+            body: out,
+            table: Arc::default(),
+        }
     };
     let (source, newer) = (with_revision(4711), with_revision(4712));
     for (to, compared) in [(SQLITE, true), (POSTGRESQL, false), (ETCD, false)] {
         let converter = route(ETCD, to);
         let sink = carried(&*converter, &source, to);
         assert!(converter.same(source.row(), sink.row()).unwrap(), "{to}");
-        assert_eq!(converter.same(newer.row(), sink.row()).unwrap(), !compared, "{to}");
+        assert_eq!(
+            converter.same(newer.row(), sink.row()).unwrap(),
+            !compared,
+            "{to}"
+        );
         if to == SQLITE {
             assert_eq!(read(to, &sink.body).revision, b"4711");
         }
@@ -176,8 +273,15 @@ fn raw_etcd_rows_are_copied_unchanged_until_they_expire() {
     let converter = converter(ETCD, ETCD, Layout::Raw, &Largest::default()).unwrap();
     let at = Micros::try_from(E / 1_000).unwrap();
     let row = stored(ETCD, "any\0key", &item(b"", Some(E), ""));
-    let verdict = |now| converter.translate(row.row(), now, &mut Vec::new()).unwrap();
-    assert_eq!((verdict(at - 1), verdict(at)), (Verdict::AsIs, Verdict::Delete));
+    let verdict = |now| {
+        converter
+            .translate(row.row(), now, &mut Vec::new())
+            .unwrap()
+    };
+    assert_eq!(
+        (verdict(at - 1), verdict(at)),
+        (Verdict::AsIs, Verdict::Delete)
+    );
     assert!(converter.expired(row.row(), true, at).unwrap());
     assert!(converter.same(row.row(), row.row()).unwrap());
 }
@@ -190,10 +294,20 @@ fn items_survive_every_route_unchanged() {
             for revision in [R, ""] {
                 let source = stored(from, key, &item(value, expires, revision));
                 let sink = carried(&*converter, &source, to);
-                assert_eq!(read(to, &sink.body), item(value, expires, revision), "{from} to {to}: {key}");
-                assert!(converter.same(source.row(), sink.row()).unwrap(), "{from} to {to}: {key}");
+                assert_eq!(
+                    read(to, &sink.body),
+                    item(value, expires, revision),
+                    "{from} to {to}: {key}"
+                );
+                assert!(
+                    converter.same(source.row(), sink.row()).unwrap(),
+                    "{from} to {to}: {key}"
+                );
                 let other = stored(to, key, &item(b"other", expires, revision));
-                assert!(!converter.same(source.row(), other.row()).unwrap(), "{from} to {to}: {key}");
+                assert!(
+                    !converter.same(source.row(), other.row()).unwrap(),
+                    "{from} to {to}: {key}"
+                );
             }
         }
     }
@@ -207,7 +321,10 @@ fn too_precise_expiry_is_rounded_up_and_counts_as_equal() {
     let source = stored(SQLITE, "/k", &item(b"v", fine, R));
     let sink = carried(&*converter, &source, POSTGRESQL);
     assert!(converter.same(source.row(), sink.row()).unwrap());
-    let read = Kv::of(&kvrow::shape("public")).unwrap().to_item(&sink.body).unwrap();
+    let read = Kv::of(&kvrow::shape("public"))
+        .unwrap()
+        .to_item(&sink.body)
+        .unwrap();
     assert_eq!(read.expires, Some(E + 120_001_000));
     // A difference of one microsecond is a real difference.
     let other = stored(POSTGRESQL, "/k", &item(b"v", Some(E + 120_002_000), R));
@@ -220,7 +337,10 @@ fn too_precise_expiry_is_rounded_up_and_counts_as_equal() {
 
 #[test]
 fn times_are_written_to_sqlite_in_its_drivers_format() {
-    for (expires, text) in [(E, "2026-04-01 12:10:30+00:00"), (E + 120_000_000, "2026-04-01 12:10:30.12+00:00")] {
+    for (expires, text) in [
+        (E, "2026-04-01 12:10:30+00:00"),
+        (E + 120_000_000, "2026-04-01 12:10:30.12+00:00"),
+    ] {
         let converter = route(POSTGRESQL, SQLITE);
         let source = stored(POSTGRESQL, "/k", &item(b"v", Some(expires), R));
         let sink = carried(&*converter, &source, SQLITE);
@@ -243,10 +363,19 @@ fn revisions_are_compared_if_the_sink_can_store_them() {
         assert!(!same(from, to, "", R), "{from} to {to}");
     }
     let (lite, pg) = (SQLITE, POSTGRESQL);
-    assert!(same(lite, pg, NIL, ""), "the nil UUID means a blank revision");
+    assert!(
+        same(lite, pg, NIL, ""),
+        "the nil UUID means a blank revision"
+    );
     assert!(same(pg, lite, "", NIL));
-    assert!(same(lite, pg, "f2:6b1d2a5e", other), "PostgreSQL cannot hold such a revision, so it is not compared");
-    assert!(!same(pg, lite, R, "4711"), "SQLite can hold every revision of PostgreSQL, so it is compared");
+    assert!(
+        same(lite, pg, "f2:6b1d2a5e", other),
+        "PostgreSQL cannot hold such a revision, so it is not compared"
+    );
+    assert!(
+        !same(pg, lite, R, "4711"),
+        "SQLite can hold every revision of PostgreSQL, so it is compared"
+    );
 }
 
 /// Promise P10 in the README: an expired item is never written to the destination.
@@ -256,7 +385,11 @@ fn expired_row_becomes_a_delete() {
         let converter = route(from, to);
         let row = stored(from, "/k", &item(b"v", Some(E), R));
         let at = Micros::try_from(E / 1_000).unwrap();
-        let verdict = |now| converter.translate(row.row(), now, &mut Vec::new()).unwrap();
+        let verdict = |now| {
+            converter
+                .translate(row.row(), now, &mut Vec::new())
+                .unwrap()
+        };
         assert_ne!(verdict(at - 1), Verdict::Delete, "{from} to {to}");
         assert_eq!(verdict(at), Verdict::Delete, "{from} to {to}");
         assert!(converter.expired(row.row(), false, at).unwrap());
@@ -274,14 +407,25 @@ fn rewriting_key_or_value_keeps_the_other_fields() {
         for expires in [None, Some(E)] {
             let old = stored(backend, "/old", &item(b"old", expires, R));
             assert_eq!(bodies.expires(old.row()).unwrap(), Some(expires.is_some()));
-            assert_eq!(bodies.value(old.row()).unwrap().as_deref(), Some(&b"old"[..]));
-            for (key, value) in [(None, Some("new")), (Some("/new"), None), (Some("/new"), Some("new"))] {
+            assert_eq!(
+                bodies.value(old.row()).unwrap().as_deref(),
+                Some(&b"old"[..])
+            );
+            for (key, value) in [
+                (None, Some("new")),
+                (Some("/new"), None),
+                (Some("/new"), Some("new")),
+            ] {
                 let mut out = Vec::new();
                 let (key, value) = (key.map(str::as_bytes), value.map(str::as_bytes));
                 let changed = bodies.rewrite(old.row(), key, value, &mut out).unwrap();
                 let name = String::from_utf8(key.unwrap_or(b"/old").to_vec()).unwrap();
                 let wanted = stored(backend, &name, &item(value.unwrap_or(b"old"), expires, R));
-                assert_eq!(if changed { &out } else { &old.body }, &wanted.body, "{backend} {key:?} {value:?}");
+                assert_eq!(
+                    if changed { &out } else { &old.body },
+                    &wanted.body,
+                    "{backend} {key:?} {value:?}"
+                );
             }
         }
     }
@@ -294,16 +438,35 @@ fn rewriting_keeps_text_format_and_unchanged_columns() {
     let body = |key: Value<'_>, value: Value<'_>| {
         let mut out = Vec::new();
         rowcodec::begin(&mut out, 4);
-        for value in [key, value, Value::Text(b"infinity"), Value::Text(R.as_bytes())] {
+        for value in [
+            key,
+            value,
+            Value::Text(b"infinity"),
+            Value::Text(R.as_bytes()),
+        ] {
             rowcodec::push(&mut out, value);
         }
         out
     };
     let row = |body: &[u8]| {
-        let row = Row { op: Op::Patch, fresh: false, table: &table, key: b"/old", body, from: None, at: T };
+        let row = Row {
+            op: Op::Patch,
+            fresh: false,
+            table: &table,
+            key: b"/old",
+            body,
+            from: None,
+            at: T,
+        };
         let mut out = Vec::new();
-        bodies.rewrite(row, Some(b"/new"), Some(b"new"), &mut out).unwrap();
-        (bodies.value(row).unwrap().map(|value| value.into_owned()), bodies.expires(row).unwrap(), out)
+        bodies
+            .rewrite(row, Some(b"/new"), Some(b"new"), &mut out)
+            .unwrap();
+        (
+            bodies.value(row).unwrap().map(|value| value.into_owned()),
+            bodies.expires(row).unwrap(),
+            out,
+        )
     };
     let text = body(Value::Text(b"\\x2f6f6c64"), Value::Text(b"\\x6f6c64"));
     let wanted = body(Value::Text(b"\\x2f6e6577"), Value::Text(b"\\x6e6577"));
@@ -332,15 +495,25 @@ fn item_too_large_for_the_sink_counts_as_absent() {
             let verdict = converter.translate(row.row(), T, &mut Vec::new()).unwrap();
             let why = converter.left_out(row.row()).unwrap();
             assert_eq!(verdict, why.map_or(Verdict::Body, Verdict::LeaveOut));
-            assert_eq!(converter.expired(row.row(), false, T).unwrap(), why.is_some());
+            assert_eq!(
+                converter.expired(row.row(), false, T).unwrap(),
+                why.is_some()
+            );
             why
         };
-        assert_eq!([left_out(largest), left_out(too_large)], [None, Some(LeftOut::TooLarge)], "{to}");
+        assert_eq!(
+            [left_out(largest), left_out(too_large)],
+            [None, Some(LeftOut::TooLarge)],
+            "{to}"
+        );
     }
     let one = converter(ETCD, ETCD, Layout::Raw, &etcd).unwrap();
     let row = stored(ETCD, "/a", &item(&[7; 100_000], None, ""));
     assert_eq!(one.left_out(row.row()).unwrap(), Some(LeftOut::TooLarge));
-    assert!(!one.expired(row.row(), true, T).unwrap(), "a row in the sink exists, whatever its size");
+    assert!(
+        !one.expired(row.row(), true, T).unwrap(),
+        "a row in the sink exists, whatever its size"
+    );
 }
 
 const OTHERS: [Backend; 3] = [SQLITE, POSTGRESQL, ETCD];
@@ -355,9 +528,19 @@ fn items_survive_every_dynamodb_route() {
                 let source = stored(from, key, &item(value, expires, if held { R } else { "" }));
                 let sink = carried(&*converter, &source, to);
                 let got = read(to, &sink.body);
-                assert_eq!((&got.value[..], got.expires), (value, expires), "{from} to {to}: {key}");
-                assert!(!held || got.revision == R.as_bytes(), "{from} to {to}: {key}");
-                assert!(converter.same(source.row(), sink.row()).unwrap(), "{from} to {to}: {key}");
+                assert_eq!(
+                    (&got.value[..], got.expires),
+                    (value, expires),
+                    "{from} to {to}: {key}"
+                );
+                assert!(
+                    !held || got.revision == R.as_bytes(),
+                    "{from} to {to}: {key}"
+                );
+                assert!(
+                    converter.same(source.row(), sink.row()).unwrap(),
+                    "{from} to {to}: {key}"
+                );
             }
         }
     }
@@ -368,12 +551,24 @@ fn dynamodb_expiry_is_rounded_up_to_whole_seconds() {
     let converter = route(SQLITE, DYNAMODB);
     let source = stored(SQLITE, "/a", &item(b"v", Some(E + 1), R));
     let sink = carried(&*converter, &source, DYNAMODB);
-    assert_eq!(read(DYNAMODB, &sink.body).expires, Some(E + 1_000_000_000), "an expiry is rounded up, never lost");
+    assert_eq!(
+        read(DYNAMODB, &sink.body).expires,
+        Some(E + 1_000_000_000),
+        "an expiry is rounded up, never lost"
+    );
     assert!(converter.same(source.row(), sink.row()).unwrap());
     let later = stored(DYNAMODB, "/a", &item(b"v", Some(E + 2_000_000_000), R));
     assert!(!converter.same(source.row(), later.row()).unwrap());
-    assert!(!converter.expired(sink.row(), true, (E / 1_000) as Micros).unwrap());
-    assert!(converter.expired(sink.row(), true, (E / 1_000) as Micros + 1_000_000).unwrap());
+    assert!(
+        !converter
+            .expired(sink.row(), true, (E / 1_000) as Micros)
+            .unwrap()
+    );
+    assert!(
+        converter
+            .expired(sink.row(), true, (E / 1_000) as Micros + 1_000_000)
+            .unwrap()
+    );
     // A revision of etcd is a number, and is copied as text. A blank revision stays blank.
     for (revision, held) in [("4711", "4711"), ("", ""), (NIL, "")] {
         let source = stored(SQLITE, "/a", &item(b"v", None, revision));
@@ -383,7 +578,10 @@ fn dynamodb_expiry_is_rounded_up_to_whole_seconds() {
     }
     let renewed = stored(DYNAMODB, "/a", &item(b"v", Some(E + 1), R));
     let one = route(DYNAMODB, DYNAMODB);
-    assert!(!one.same(renewed.row(), later.row()).unwrap(), "rows with the same revision can differ in their expiry");
+    assert!(
+        !one.same(renewed.row(), later.row()).unwrap(),
+        "rows with the same revision can differ in their expiry"
+    );
 }
 
 #[test]
@@ -393,16 +591,25 @@ fn new_value_keeps_other_dynamodb_attributes() {
     assert_eq!(bodies.value(source.row()).unwrap().unwrap(), &b"old"[..]);
     assert_eq!(bodies.expires(source.row()).unwrap(), Some(true));
     let mut out = Vec::new();
-    assert!(bodies.rewrite(source.row(), Some(b"/b"), Some(b"new"), &mut out).unwrap());
+    assert!(
+        bodies
+            .rewrite(source.row(), Some(b"/b"), Some(b"new"), &mut out)
+            .unwrap()
+    );
     assert_eq!(read(DYNAMODB, &out), item(b"new", Some(E), R));
     assert!(
-        !bodies.rewrite(source.row(), Some(b"/b"), None, &mut Vec::new()).unwrap(),
+        !bodies
+            .rewrite(source.row(), Some(b"/b"), None, &mut Vec::new())
+            .unwrap(),
         "the body does not contain the key, so a new key changes nothing"
     );
 }
 
 fn registration(backend: Backend) -> &'static Registration {
-    super::ALL.iter().find(|one| one.backend == backend).unwrap()
+    super::ALL
+        .iter()
+        .find(|one| one.backend == backend)
+        .unwrap()
 }
 
 fn converter(

@@ -13,7 +13,11 @@ fn gaps(site: &Site) -> u64 {
 }
 
 fn item(key: &str, value: &str) -> Item {
-    Item { key: key.into(), value: Some(value.as_bytes().to_vec()), ..items(1)[0].clone() }
+    Item {
+        key: key.into(),
+        value: Some(value.as_bytes().to_vec()),
+        ..items(1)[0].clone()
+    }
 }
 
 /// Whether driftless has released the source's log up to `at`.
@@ -40,12 +44,19 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
     assert!(program.stop(PATIENCE).success());
 
     let capture = site.capture();
-    site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
+    site.wait("the capture has begun", PATIENCE, || {
+        site.log().contains("capturing into the journal")
+    });
     for n in 0..200 {
-        source.put(&item(&format!("/apps/captured-{}", n % 50), &format!("planted-{n}")));
+        source.put(&item(
+            &format!("/apps/captured-{}", n % 50),
+            &format!("planted-{n}"),
+        ));
     }
     source.delete("/apps/captured-7");
-    site.wait("the journal has the change", PATIENCE, || crate::history::count(&site, "/") == 201);
+    site.wait("the journal has the change", PATIENCE, || {
+        crate::history::count(&site, "/") == 201
+    });
     assert!(capture.stop(PATIENCE).success());
     // Teleport trims its log, which no longer reaches back to the sink's checkpoint.
     source.run("delete from events where id < (select max(id) from events)");
@@ -69,21 +80,33 @@ fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
     let site = Site::new("capture-pg", &(yaml + JOURNAL));
     let capture = site.capture();
     site.wait("the slot exists", PATIENCE, || {
-        source.run("select count(*) from pg_replication_slots where database = current_database()") == "1"
+        source.run("select count(*) from pg_replication_slots where database = current_database()")
+            == "1"
     });
     source.put(&item("/apps/one", "planted-one"));
     let at = source.run("select pg_current_wal_lsn()");
-    site.wait("the source may forget the first change", PATIENCE, || may_forget(&source, &at));
+    site.wait("the source may forget the first change", PATIENCE, || {
+        may_forget(&source, &at)
+    });
     let second = site.capture();
-    site.wait("a second process stands by", PATIENCE, || site.log().contains("another process of this machine"));
+    site.wait("a second process stands by", PATIENCE, || {
+        site.log().contains("another process of this machine")
+    });
     assert!(second.stop(PATIENCE).success());
     capture.kill();
     source.put(&item("/apps/two", "planted-two"));
     let at = source.run("select pg_current_wal_lsn()");
     let capture = site.capture();
-    site.wait("the source may forget the second change, too", PATIENCE, || may_forget(&source, &at));
+    site.wait(
+        "the source may forget the second change, too",
+        PATIENCE,
+        || may_forget(&source, &at),
+    );
     assert!(capture.stop(PATIENCE).success());
-    assert!(!folder.path().join("dst").exists(), "a capture must not touch the destination");
+    assert!(
+        !folder.path().join("dst").exists(),
+        "a capture must not touch the destination"
+    );
     site.done("drop-slot", &[]);
 }
 
@@ -98,18 +121,29 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
         source.url(),
         sink.folder
     );
-    let site = Site::new("capture-later", &format!("{yaml}journal: {{ enabled: false }}"));
+    let site = Site::new(
+        "capture-later",
+        &format!("{yaml}journal: {{ enabled: false }}"),
+    );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     source.put(&item("/apps/between", "planted-between"));
-    assert_eq!(site.capture().ended(PATIENCE).code(), Some(2), "`run` would not read this journal");
+    assert_eq!(
+        site.capture().ended(PATIENCE).code(),
+        Some(2),
+        "`run` would not read this journal"
+    );
     site.configure(&(yaml + JOURNAL));
     let capture = site.capture();
-    site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
+    site.wait("the capture has begun", PATIENCE, || {
+        site.log().contains("capturing into the journal")
+    });
     source.put(&item("/apps/behind", "planted-behind"));
     let at = source.run("select pg_current_wal_lsn()");
-    site.wait("the journal has the change", PATIENCE, || may_forget(&source, &at));
+    site.wait("the journal has the change", PATIENCE, || {
+        may_forget(&source, &at)
+    });
     assert!(capture.stop(PATIENCE).success());
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -122,8 +156,10 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
 #[test]
 #[ignore = "make test-long"]
 fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
-    let (shared, own) =
-        (PgDb::create(pg::primary(), "slots", &items(5)), PgDb::create(pg::primary(), "slots", &items(5)));
+    let (shared, own) = (
+        PgDb::create(pg::primary(), "slots", &items(5)),
+        PgDb::create(pg::primary(), "slots", &items(5)),
+    );
     let folder = tempfile::tempdir().unwrap();
     let yaml = |more: &str| {
         let pipeline = |name: &str, source: &PgDb, more: &str| {
@@ -141,10 +177,13 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
         )
     };
     let site = Site::new("slots", &yaml(""));
-    let slots =
-        |source: &PgDb| source.run("select count(*) from pg_replication_slots where database = current_database()");
+    let slots = |source: &PgDb| {
+        source.run("select count(*) from pg_replication_slots where database = current_database()")
+    };
     let program = site.start("run", &[]);
-    site.wait("both slots exist", PATIENCE, || slots(&shared) == "1" && slots(&own) == "1");
+    site.wait("both slots exist", PATIENCE, || {
+        slots(&shared) == "1" && slots(&own) == "1"
+    });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let refused = |arguments: &[&str], why: &str| {
         let refused = site.run("drop-slot", arguments);
@@ -153,19 +192,33 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     };
     refused(&[], "choose one with `-p`");
     refused(&["-p", "slots-b"], "other pipelines also use it: slots-a;");
-    refused(&["-p", "slots-b"], "name all its pipelines: `-p slots-a -p slots-b`");
+    refused(
+        &["-p", "slots-b"],
+        "name all its pipelines: `-p slots-a -p slots-b`",
+    );
     // Here, the operator has to remove the slot. The command prints how, and its exit code is not 0.
     site.configure(&yaml(", manage: { slot: false }"));
     let theirs = site.run("drop-slot", &["-p", "slots-c"]);
     assert_eq!(theirs.code, Some(1), "{}", theirs.stdout);
-    for said in ["`manage` does not let driftless remove", "select pg_drop_replication_slot('driftless_slots_c"] {
+    for said in [
+        "`manage` does not let driftless remove",
+        "select pg_drop_replication_slot('driftless_slots_c",
+    ] {
         assert!(theirs.stdout.contains(said), "{}", theirs.stdout);
     }
     assert_eq!((slots(&shared), slots(&own)), ("1".into(), "1".into()));
     site.configure(&yaml(""));
-    assert!(site.run("drop-slot", &["-p", "slots-c"]).stdout.contains("is removed"));
+    assert!(
+        site.run("drop-slot", &["-p", "slots-c"])
+            .stdout
+            .contains("is removed")
+    );
     assert_eq!((slots(&shared), slots(&own)), ("1".into(), "0".into()));
-    assert!(site.run("drop-slot", &["-p", "slots-a", "-p", "slots-b"]).stdout.contains("is removed"));
+    assert!(
+        site.run("drop-slot", &["-p", "slots-a", "-p", "slots-b"])
+            .stdout
+            .contains("is removed")
+    );
     assert_eq!(slots(&shared), "0");
 }
 
@@ -175,6 +228,11 @@ fn a_capture_without_a_journal_is_refused() {
         "capture-off",
         "src: { type: sqlite, path: /nowhere }\ndst: { type: sqlite, path: /elsewhere }\njournal: { enabled: false }\n",
     );
-    assert_eq!(site.capture().ended(PATIENCE).code(), Some(2), "{}", site.log());
+    assert_eq!(
+        site.capture().ended(PATIENCE).code(),
+        Some(2),
+        "{}",
+        site.log()
+    );
     assert!(site.log().contains("set `enabled: true`"), "{}", site.log());
 }

@@ -20,7 +20,11 @@ fn site(name: &str) -> Site {
 
 fn set_clock(site: &Site, offset: &str) {
     std::fs::write(site.folder().join("offset.new"), offset).unwrap();
-    std::fs::rename(site.folder().join("offset.new"), site.folder().join("offset")).unwrap();
+    std::fs::rename(
+        site.folder().join("offset.new"),
+        site.folder().join("offset"),
+    )
+    .unwrap();
 }
 
 /// Configures a pipeline from `src` into the SQLite backend `name`.
@@ -37,14 +41,23 @@ fn start(site: &Site, snapshot: usize) -> Running {
     site.wait("the snapshot is complete", PATIENCE, || {
         site.log().matches("the journal has a new snapshot").count() >= snapshot
     });
-    assert!(!site.log().contains("LD_PRELOAD"), "libfaketime is missing: {}", site.log());
+    assert!(
+        !site.log().contains("LD_PRELOAD"),
+        "libfaketime is missing: {}",
+        site.log()
+    );
     program
 }
 
 /// Returns an item that expires in an hour.
 fn expiring(number: u64) -> Item {
     let expires = Some((now_us() + 3_600_000_000) * 1_000);
-    Item { key: format!("/apps/expiring-{number}"), value: Some(b"{}".to_vec()), expires, revision: uuid(number) }
+    Item {
+        key: format!("/apps/expiring-{number}"),
+        value: Some(b"{}".to_vec()),
+        expires,
+        revision: uuid(number),
+    }
 }
 
 #[test]
@@ -81,7 +94,10 @@ fn items_that_a_start_in_the_future_dropped_come_back() {
 #[test]
 #[ignore = "make test-long"]
 fn moments_during_and_after_short_steps_are_restored_exactly() {
-    let (site, source) = (site("clock-moments"), EtcdDb::create(etcd::source(), "stepped", &items(20)));
+    let (site, source) = (
+        site("clock-moments"),
+        EtcdDb::create(etcd::source(), "stepped", &items(20)),
+    );
     route(&site, &source.yaml(), "dst");
     let program = start(&site, 1);
     let moments = ["+2h", "+0", "-2h", "+0m"].map(|offset| {
@@ -101,7 +117,10 @@ fn moments_during_and_after_short_steps_are_restored_exactly() {
 #[test]
 #[ignore = "make test-long"]
 fn snapshots_and_restores_go_on_after_a_start_a_year_ahead() {
-    let (site, source) = (site("clock-year"), EtcdDb::create(etcd::source(), "ahead", &items(20)));
+    let (site, source) = (
+        site("clock-year"),
+        EtcdDb::create(etcd::source(), "ahead", &items(20)),
+    );
     route(&site, &source.yaml(), "dst");
     let [before, during, after] = [(1, "+0"), (2, "+1y"), (3, "+0m")].map(|(snapshot, offset)| {
         set_clock(&site, offset);
@@ -112,12 +131,30 @@ fn snapshots_and_restores_go_on_after_a_start_a_year_ahead() {
         (rfc3339(now_us()), source.dump())
     });
     assert_eq!(snapshots(&site).len(), 3);
-    assert_says(&site.run("promote", &["--at", &during.0]), 2, &["give `restore` or `replay` the position"]);
+    assert_says(
+        &site.run("promote", &["--at", &during.0]),
+        2,
+        &["give `restore` or `replay` the position"],
+    );
     route(&site, &source.yaml(), "during");
     let refused = site.run("restore", &["--at", &during.0]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("a clock was set back"), "{}", refused.stderr);
-    let offered = refused.stderr.split("the position '").nth(1).unwrap().split('\'').next().unwrap();
-    for (name, at, expected) in [("before", offered, &before.1), ("after", &after.0, &after.1)] {
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("a clock was set back"),
+        "{}",
+        refused.stderr
+    );
+    let offered = refused
+        .stderr
+        .split("the position '")
+        .nth(1)
+        .unwrap()
+        .split('\'')
+        .next()
+        .unwrap();
+    for (name, at, expected) in [
+        ("before", offered, &before.1),
+        ("after", &after.0, &after.1),
+    ] {
         let restored = route(&site, &source.yaml(), name);
         site.done("restore", &["--at", at]);
         assert_near(expected, &lines(&restored.dump(now_us())), true);

@@ -42,8 +42,9 @@ fn parse(text: &str) -> Result<Config, String> {
 
 /// Parses text that has a valid source and destination, and returns the error.
 fn wrong(rest: &str) -> String {
-    let text =
-        format!("src: {{type: sqlite, path: /a}}\ndst: {{type: postgresql, conn_string: 'postgresql://h/d'}}\n{rest}");
+    let text = format!(
+        "src: {{type: sqlite, path: /a}}\ndst: {{type: postgresql, conn_string: 'postgresql://h/d'}}\n{rest}"
+    );
     parse(&text).unwrap_err()
 }
 
@@ -55,10 +56,18 @@ fn teleports_own_clone_yaml_is_valid() {
          parallel: 100\nforce: false\n",
     )
     .unwrap();
-    let [pipeline] = &config.pipelines[..] else { panic!("there must be one pipeline") };
+    let [pipeline] = &config.pipelines[..] else {
+        panic!("there must be one pipeline")
+    };
     assert_eq!(pipeline.name, "sqlite-to-postgresql");
-    assert_eq!((pipeline.src.backend(), pipeline.dst.backend()), (sqlite::BACKEND, postgres::BACKEND));
-    assert_eq!((pipeline.parallel, pipeline.force, pipeline.lanes), (100, false, Lanes::Auto));
+    assert_eq!(
+        (pipeline.src.backend(), pipeline.dst.backend()),
+        (sqlite::BACKEND, postgres::BACKEND)
+    );
+    assert_eq!(
+        (pipeline.parallel, pipeline.force, pipeline.lanes),
+        (100, false, Lanes::Auto)
+    );
     assert_eq!(config.listen.unwrap().to_string(), "127.0.0.1:9464");
     assert_eq!(config.memory, 256 << 20);
     assert_eq!(config.state_dir, Path::new("driftless-state"));
@@ -81,15 +90,30 @@ fn every_key_of_the_reference_is_read() {
     let pipeline = &config.pipelines[0];
     let src: &postgres::Options = settings_of(&*pipeline.src).unwrap();
     assert_eq!(src.conn_string, "postgresql://u:planted-1@h/d");
-    assert_eq!(src.change_feed_conn_string.as_deref(), Some("host=h password=planted-2"));
+    assert_eq!(
+        src.change_feed_conn_string.as_deref(),
+        Some("host=h password=planted-2")
+    );
     let dst: &sqlite::Options = settings_of(&*pipeline.dst).unwrap();
-    assert_eq!((dst.sync, dst.journal), (sqlite::Sync::Off, Some(sqlite::Journal::Wal)));
+    assert_eq!(
+        (dst.sync, dst.journal),
+        (sqlite::Sync::Off, Some(sqlite::Journal::Wal))
+    );
     assert_eq!((dst.busy_timeout.as_millis(), dst.events_off), (5000, true));
-    assert_eq!((pipeline.parallel, pipeline.lanes, pipeline.prune), (7, Lanes::Fixed(1), true));
+    assert_eq!(
+        (pipeline.parallel, pipeline.lanes, pipeline.prune),
+        (7, Lanes::Fixed(1), true)
+    );
     assert_eq!((config.memory, pipeline.max_retained), (64 << 20, 20 << 30));
-    assert_eq!((pipeline.lag_budget.as_secs(), pipeline.manage.publication), (90, false));
+    assert_eq!(
+        (pipeline.lag_budget.as_secs(), pipeline.manage.publication),
+        (90, false)
+    );
     assert_eq!(pipeline.rules.exclude, ["/nodes/", "/semaphores/"]);
-    assert!(!format!("{config:?}").contains("planted"), "the debug output shows a secret");
+    assert!(
+        !format!("{config:?}").contains("planted"),
+        "the debug output shows a secret"
+    );
 }
 
 #[test]
@@ -104,7 +128,10 @@ fn every_filter_rule_is_parsed() {
     let rules = &config.pipelines[0].rules;
     let field = |path: &[&str], json: Option<&str>| Replace {
         prefix: "/f/".into(),
-        with: Substitute::Field { path: path.iter().map(|&name| name.into()).collect(), json: json.map(str::to_owned) },
+        with: Substitute::Field {
+            path: path.iter().map(|&name| name.into()).collect(),
+            json: json.map(str::to_owned),
+        },
     };
     let value = Substitute::Value(b"postgresql://u:planted-1@h/d".to_vec());
     assert_eq!(
@@ -114,9 +141,15 @@ fn every_filter_rule_is_parsed() {
             exclude: vec!["/e/".into()],
             drop: vec![Class::Presence],
             profile: Some(Profile::TestCluster),
-            rename: vec![Rename { from: "/a/".into(), to: "/b/".into() }],
+            rename: vec![Rename {
+                from: "/a/".into(),
+                to: "/b/".into()
+            }],
             replace: vec![
-                Replace { prefix: "/v/".into(), with: value },
+                Replace {
+                    prefix: "/v/".into(),
+                    with: value
+                },
                 field(&["a", "b"], Some(r#""q\"""#)),
                 field(&["a.b", "c"], Some("true")),
                 field(&["d"], Some("-3")),
@@ -125,7 +158,10 @@ fn every_filter_rule_is_parsed() {
             pseudonyms: None,
         }
     );
-    assert!(!format!("{config:?}").contains("planted"), "the debug output shows a replacement value");
+    assert!(
+        !format!("{config:?}").contains("planted"),
+        "the debug output shows a replacement value"
+    );
 }
 
 #[test]
@@ -135,9 +171,16 @@ fn a_relative_state_dir_is_relative_to_the_configuration_file() {
     for (line, state_dir) in [
         ("", folder.path().join("driftless-state")),
         ("state_dir: own/state\n", folder.path().join("own/state")),
-        ("state_dir: /var/lib/driftless\n", "/var/lib/driftless".into()),
+        (
+            "state_dir: /var/lib/driftless\n",
+            "/var/lib/driftless".into(),
+        ),
     ] {
-        std::fs::write(&file, format!("src: {{type: dir, path: /a}}\ndst: {{type: dir, path: /b}}\n{line}")).unwrap();
+        std::fs::write(
+            &file,
+            format!("src: {{type: dir, path: /a}}\ndst: {{type: dir, path: /b}}\n{line}"),
+        )
+        .unwrap();
         assert_eq!(config::load(&file).unwrap().state_dir, state_dir);
     }
 }
@@ -149,23 +192,62 @@ fn wrong_filter_rules_name_line_and_key() {
             "exclude: [authorities/]\n",
             "line 3: `exclude` names \"authorities/\", but no key begins like that; write \"/auth",
         ),
-        ("replace:\n- {prefix: tokens/, value: x}\n", "line 4: `replace` names \"tokens/\", but no key begins"),
-        ("include: [/a/]\nexclude: [/a/]\n", "line 3: `include` names \"/a/\", and so does `exclude`"),
-        ("drop: [presense]\n", "line 3: `drop` names an unknown class; known classes are authorities, tokens,"),
-        ("profile: tests\n", "line 3: `profile` must be one of test-cluster"),
-        ("rename: /a/\n", "line 3: `rename` must be a list of maps, found text"),
-        ("rename:\n- {from: /a/}\n", "line 4: `to` is missing in `rename`; it must be the prefix at the destination"),
-        ("rename:\n- {from: /a/, too: /b/}\n", "line 4: unknown key `too` in `rename`; did you mean `to`?"),
-        ("rename:\n- {from: /a/, to: /b/, x: 1}\n", "line 4: unknown key `x` in `rename`; did you mean `to`?"),
+        (
+            "replace:\n- {prefix: tokens/, value: x}\n",
+            "line 4: `replace` names \"tokens/\", but no key begins",
+        ),
+        (
+            "include: [/a/]\nexclude: [/a/]\n",
+            "line 3: `include` names \"/a/\", and so does `exclude`",
+        ),
+        (
+            "drop: [presense]\n",
+            "line 3: `drop` names an unknown class; known classes are authorities, tokens,",
+        ),
+        (
+            "profile: tests\n",
+            "line 3: `profile` must be one of test-cluster",
+        ),
+        (
+            "rename: /a/\n",
+            "line 3: `rename` must be a list of maps, found text",
+        ),
+        (
+            "rename:\n- {from: /a/}\n",
+            "line 4: `to` is missing in `rename`; it must be the prefix at the destination",
+        ),
+        (
+            "rename:\n- {from: /a/, too: /b/}\n",
+            "line 4: unknown key `too` in `rename`; did you mean `to`?",
+        ),
+        (
+            "rename:\n- {from: /a/, to: /b/, x: 1}\n",
+            "line 4: unknown key `x` in `rename`; did you mean `to`?",
+        ),
         (
             "rename:\n- {from: /a/, to: /c/}\n- {from: /b/, to: /c/}\n",
             "line 5: `rename` turns keys into \"/c/\" and into \"/c/\", so two keys could become one",
         ),
-        ("replace: [{prefix: /a/}]\n", "line 3: `replace` needs a `value`, or `remove: true`"),
-        ("replace: [{value: x}]\n", "line 3: `prefix` is missing in `replace`"),
-        ("replace:\n- prefix: /a/\n  remove: yes\n", "line 5: `remove` in `replace` needs a `field`"),
-        ("replace: {prefix: /a/, value: 7}\n", "line 3: `value` in `replace` must be text and not empty"),
-        ("replace: {prefix: /a/, value: ''}\n", "line 3: `value` in `replace` must be text and not empty"),
+        (
+            "replace: [{prefix: /a/}]\n",
+            "line 3: `replace` needs a `value`, or `remove: true`",
+        ),
+        (
+            "replace: [{value: x}]\n",
+            "line 3: `prefix` is missing in `replace`",
+        ),
+        (
+            "replace:\n- prefix: /a/\n  remove: yes\n",
+            "line 5: `remove` in `replace` needs a `field`",
+        ),
+        (
+            "replace: {prefix: /a/, value: 7}\n",
+            "line 3: `value` in `replace` must be text and not empty",
+        ),
+        (
+            "replace: {prefix: /a/, value: ''}\n",
+            "line 3: `value` in `replace` must be text and not empty",
+        ),
         (
             "replace: {prefix: /a/, field: b, value: 1.5}\n",
             "line 3: `value` in `replace` must be text, a whole number,",
@@ -178,58 +260,124 @@ fn wrong_filter_rules_name_line_and_key() {
             "replace: {prefix: /a/, field: b..c, value: 1}\n",
             "line 3: `replace` has an empty name in the `field` for \"/a/\"",
         ),
-        ("replace: {prefix: /a/, value: '${NOT_SET}'}\n", "line 3: `value` in `replace`"),
+        (
+            "replace: {prefix: /a/, value: '${NOT_SET}'}\n",
+            "line 3: `value` in `replace`",
+        ),
     ] {
         let said = wrong(rest);
-        assert!(said.contains(error), "{rest}\n  said:     {said}\n  expected: {error}");
+        assert!(
+            said.contains(error),
+            "{rest}\n  said:     {said}\n  expected: {error}"
+        );
     }
 }
 
 #[test]
 fn unknown_keys_and_wrong_types_name_line_and_key() {
     for (rest, error) in [
-        ("paralel: 3\n", "line 3: unknown key `paralel`; did you mean `parallel`?"),
-        ("parallel: lots\n", "line 3: `parallel` must be a whole number from"),
-        ("parallel: [1]\n", "line 3: `parallel` must be a whole number from"),
+        (
+            "paralel: 3\n",
+            "line 3: unknown key `paralel`; did you mean `parallel`?",
+        ),
+        (
+            "parallel: lots\n",
+            "line 3: `parallel` must be a whole number from",
+        ),
+        (
+            "parallel: [1]\n",
+            "line 3: `parallel` must be a whole number from",
+        ),
         ("force: maybe\n", "line 3: `force` must be true or false"),
-        ("force: 1\n", "line 3: `force` must be true or false, found a number"),
-        ("\nforce: true\nforce: false\n", "line 5: the key `force` is set twice; remove one of the two"),
-        ("memory: 10K\n", "line 3: `memory` must be a size such as 256MiB, 50GiB or a number of bytes"),
+        (
+            "force: 1\n",
+            "line 3: `force` must be true or false, found a number",
+        ),
+        (
+            "\nforce: true\nforce: false\n",
+            "line 5: the key `force` is set twice; remove one of the two",
+        ),
+        (
+            "memory: 10K\n",
+            "line 3: `memory` must be a size such as 256MiB, 50GiB or a number of bytes",
+        ),
         ("memory: 1MiB\n", "line 3: `memory` must be at least 16MiB"),
         (
             "memory: {}\n",
             "line 3: `memory` must be a size such as 256MiB, 50GiB or a number of bytes, found a map of keys",
         ),
-        ("lag_budget: 5\n", "line 3: `lag_budget` must be a duration such as 500ms, 5s, 10m or 24h, found a number"),
-        ("lag_budget: soon\n", "line 3: `lag_budget` must be a duration such as 500ms, 5s, 10m or 24h"),
-        ("listen: 9464\n", "line 3: `listen` must be text, found a number; put it in quotes"),
+        (
+            "lag_budget: 5\n",
+            "line 3: `lag_budget` must be a duration such as 500ms, 5s, 10m or 24h, found a number",
+        ),
+        (
+            "lag_budget: soon\n",
+            "line 3: `lag_budget` must be a duration such as 500ms, 5s, 10m or 24h",
+        ),
+        (
+            "listen: 9464\n",
+            "line 3: `listen` must be text, found a number; put it in quotes",
+        ),
         (
             "listen: here\n",
             "line 3: `listen` must be an address and a port such as 127.0.0.1:9464, or false to serve nothing",
         ),
-        ("lanes: 0\n", "line 3: `lanes` must be `auto` or a whole number from 1 to 64"),
-        ("lanes: many\n", "line 3: `lanes` must be `auto` or a whole number from 1 to 64"),
+        (
+            "lanes: 0\n",
+            "line 3: `lanes` must be `auto` or a whole number from 1 to 64",
+        ),
+        (
+            "lanes: many\n",
+            "line 3: `lanes` must be `auto` or a whole number from 1 to 64",
+        ),
         (
             "name: 'a b'\n",
             "line 3: `name` must begin with a letter or digit, and have at most 50 characters: letters, digits, `-`, `_`, `.`; driftless names files and slots after it",
         ),
-        ("name: ../x\n", "line 3: `name` must begin with a letter or digit"),
-        ("name: 7\n", "line 3: `name` must be text, found a number; put it in quotes"),
-        ("exclude: [/a, 3]\n", "line 3: `exclude` must be a list of texts, but its list contains a number"),
-        ("exclude: ['']\n", "line 3: `exclude` holds an empty prefix, which would leave out everything"),
-        ("journal: yes\n", "line 3: `journal` must be a map of keys, found a boolean"),
+        (
+            "name: ../x\n",
+            "line 3: `name` must begin with a letter or digit",
+        ),
+        (
+            "name: 7\n",
+            "line 3: `name` must be text, found a number; put it in quotes",
+        ),
+        (
+            "exclude: [/a, 3]\n",
+            "line 3: `exclude` must be a list of texts, but its list contains a number",
+        ),
+        (
+            "exclude: ['']\n",
+            "line 3: `exclude` holds an empty prefix, which would leave out everything",
+        ),
+        (
+            "journal: yes\n",
+            "line 3: `journal` must be a map of keys, found a boolean",
+        ),
         (
             "journal: {span: 3h}\n",
             "line 3: unknown key `span` in `journal`; known keys are enabled, key, max_bytes, old_keys, retain, snapshot_every",
         ),
-        ("manage:\n  slots: true\n", "line 4: unknown key `slots` in `manage`; did you mean `slot`?"),
+        (
+            "manage:\n  slots: true\n",
+            "line 4: unknown key `slots` in `manage`; did you mean `slot`?",
+        ),
         (
             "journal: {enabled: true, key:planted-5f3c}\n",
             "line 3: `key` in `journal` is not followed by a colon and a space",
         ),
-        ("journal: {key:planted-5f3c, key:planted-5f3c}\n", "line 3: the key `key` is set twice"),
-        ("state_dir: ''\n", "line 3: `state_dir` is empty; it must be a directory"),
-        ("state_dir: ${NOWHERE}\n", "line 3: `state_dir` needs the environment variable NOWHERE, which is not set"),
+        (
+            "journal: {key:planted-5f3c, key:planted-5f3c}\n",
+            "line 3: the key `key` is set twice",
+        ),
+        (
+            "state_dir: ''\n",
+            "line 3: `state_dir` is empty; it must be a directory",
+        ),
+        (
+            "state_dir: ${NOWHERE}\n",
+            "line 3: `state_dir` needs the environment variable NOWHERE, which is not set",
+        ),
         (
             "state_dir: ${file:/nowhere}\n",
             "line 3: `state_dir` takes its value from the file /nowhere, which cannot be read: there is no such file",
@@ -239,8 +387,14 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
             "---\nsrc: {}\n",
             "line 4: a second YAML document begins; keep only one, and write several pipelines as a list under `pipelines`",
         ),
-        ("pipelines: []\n", "line 3: `pipelines` is empty; each pipeline has at least `src` and `dst`"),
-        ("pipelines: [{}]\n", "line 1: `src` cannot be set beside `pipelines`; move it into a pipeline of that list"),
+        (
+            "pipelines: []\n",
+            "line 3: `pipelines` is empty; each pipeline has at least `src` and `dst`",
+        ),
+        (
+            "pipelines: [{}]\n",
+            "line 1: `src` cannot be set beside `pipelines`; move it into a pipeline of that list",
+        ),
     ] {
         let said = wrong(rest);
         assert!(
@@ -335,23 +489,50 @@ fn every_key_of_an_etcd_side_is_read() {
     )
     .unwrap();
     let [src, dst] = etcd_sides(&config);
-    assert_eq!(src.options.peers, ["https://etcd-1:2379", "https://[2001:db8::1]:99", "http://127.0.0.1:1"]);
+    assert_eq!(
+        src.options.peers,
+        [
+            "https://etcd-1:2379",
+            "https://[2001:db8::1]:99",
+            "http://127.0.0.1:1"
+        ]
+    );
     assert_eq!(src.prefix.as_deref(), Some("/teleport/"));
-    assert_eq!((src.options.authorities.as_deref(), src.options.insecure), (Some(Path::new("/ca")), false));
+    assert_eq!(
+        (src.options.authorities.as_deref(), src.options.insecure),
+        (Some(Path::new("/ca")), false)
+    );
     assert_eq!(src.options.user, Some(("replica".to_owned(), "/pw".into())));
     assert_eq!(dst.options.identity, Some(("/c".into(), "/k".into())));
     let rest = |side: &EtcdSettings| {
-        (side.options.dial_timeout.as_secs(), side.options.max_message, side.options.lease_budget)
+        (
+            side.options.dial_timeout.as_secs(),
+            side.options.max_message,
+            side.options.lease_budget,
+        )
     };
-    assert_eq!((rest(src), rest(dst)), ((2, Some(4096), 50), (5, None, 500)));
-    assert_eq!((dst.prefix.as_deref(), dst.options.peers.len()), (Some("/t"), 1));
+    assert_eq!(
+        (rest(src), rest(dst)),
+        ((2, Some(4096), 50), (5, None, 500))
+    );
+    assert_eq!(
+        (dst.prefix.as_deref(), dst.options.peers.len()),
+        (Some("/t"), 1)
+    );
     assert_eq!(config.pipelines[0].name, "etcd-to-etcd");
     let raw = parse(
         "src: {type: etcd, peers: a, layout: raw, prefix: ''}\ndst: {type: etcd, peers: 'http://b', insecure: true, layout: raw, prefix: app}\n",
     )
     .unwrap();
     let [src, dst] = etcd_sides(&raw);
-    assert_eq!((src.prefix.as_deref(), dst.prefix.as_deref(), dst.options.insecure), (Some(""), Some("app"), true));
+    assert_eq!(
+        (
+            src.prefix.as_deref(),
+            dst.prefix.as_deref(),
+            dst.options.insecure
+        ),
+        (Some(""), Some("app"), true)
+    );
 }
 
 fn etcd_sides(config: &Config) -> [&EtcdSettings; 2] {
@@ -362,11 +543,29 @@ fn etcd_sides(config: &Config) -> [&EtcdSettings; 2] {
 #[test]
 fn several_pipelines_share_the_settings_of_the_process() {
     let two = |top: &str, first: &str, second: &str| {
-        let side = |n: u8| format!("src: {{type: sqlite, path: /s{n}}}, dst: {{type: sqlite, path: /d{n}}}");
-        parse(&format!("{top}pipelines:\n  - {{{}{first}}}\n  - {{{}{second}}}\n", side(1), side(2)))
+        let side = |n: u8| {
+            format!("src: {{type: sqlite, path: /s{n}}}, dst: {{type: sqlite, path: /d{n}}}")
+        };
+        parse(&format!(
+            "{top}pipelines:\n  - {{{}{first}}}\n  - {{{}{second}}}\n",
+            side(1),
+            side(2)
+        ))
     };
-    let config = two("parallel: 9\nmemory: 64MiB\n", ", name: a", ", name: b, parallel: 2, memory: 64MiB").unwrap();
-    assert_eq!(config.pipelines.iter().map(|p| p.parallel).collect::<Vec<_>>(), [9, 2]);
+    let config = two(
+        "parallel: 9\nmemory: 64MiB\n",
+        ", name: a",
+        ", name: b, parallel: 2, memory: 64MiB",
+    )
+    .unwrap();
+    assert_eq!(
+        config
+            .pipelines
+            .iter()
+            .map(|p| p.parallel)
+            .collect::<Vec<_>>(),
+        [9, 2]
+    );
     assert_eq!(config.memory, 64 << 20);
     for (top, first, second, error) in [
         (
@@ -411,15 +610,34 @@ fn every_key_of_a_dynamodb_side_is_read() {
     )
     .unwrap();
     let pipeline = &config.pipelines[0];
-    let [src, dst]: [&dynamodb::Options; 2] = [&pipeline.src, &pipeline.dst].map(|side| settings_of(&**side).unwrap());
-    assert_eq!((src.table.as_str(), src.region.as_deref()), ("teleport", Some("us-east-1")));
-    assert_eq!(src.endpoint.as_deref(), Some("https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com"));
-    assert_eq!((src.profile.as_deref(), src.role_arn.as_deref()), (Some("prod"), Some("arn:aws:iam::1:role/r")));
-    assert_eq!((src.read_limit, src.capacity.provisioned, src.recoverable), (Some(500), None, false));
+    let [src, dst]: [&dynamodb::Options; 2] =
+        [&pipeline.src, &pipeline.dst].map(|side| settings_of(&**side).unwrap());
+    assert_eq!(
+        (src.table.as_str(), src.region.as_deref()),
+        ("teleport", Some("us-east-1"))
+    );
+    assert_eq!(
+        src.endpoint.as_deref(),
+        Some("https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com")
+    );
+    assert_eq!(
+        (src.profile.as_deref(), src.role_arn.as_deref()),
+        (Some("prod"), Some("arn:aws:iam::1:role/r"))
+    );
+    assert_eq!(
+        (src.read_limit, src.capacity.provisioned, src.recoverable),
+        (Some(500), None, false)
+    );
     assert_eq!(src.checkpoints, "teleport_driftless");
-    assert_eq!([src, dst].map(|side| side.reader_pause.as_millis()), [2_000, 500]);
+    assert_eq!(
+        [src, dst].map(|side| side.reader_pause.as_millis()),
+        [2_000, 500]
+    );
     let capacity = &dst.capacity;
-    assert_eq!((capacity.provisioned, capacity.read, capacity.write), (Some(true), Some(20), Some(500)));
+    assert_eq!(
+        (capacity.provisioned, capacity.read, capacity.write),
+        (Some(true), Some(20), Some(500))
+    );
     assert_eq!((dst.recoverable, dst.checkpoints.as_str()), (true, "ours"));
     assert_eq!(dst.keys, Some(("a".into(), "planted-4".into())));
     assert_eq!(dst.endpoint.as_deref(), Some("http://127.0.0.1:8000"));
@@ -432,41 +650,79 @@ fn raw_dynamodb_tables_get_periodic_snapshots_only_on_request() {
     let day = std::time::Duration::from_secs(86_400);
     for (kind, rest, every) in [
         ("dynamodb, table_name: aaa, layout: raw", "", None),
-        ("dynamodb, table_name: aaa, layout: raw", "journal: { retain: 1h }\n", None),
-        ("dynamodb, table_name: aaa, layout: raw", "journal: { snapshot_every: 24h }\n", Some(day)),
+        (
+            "dynamodb, table_name: aaa, layout: raw",
+            "journal: { retain: 1h }\n",
+            None,
+        ),
+        (
+            "dynamodb, table_name: aaa, layout: raw",
+            "journal: { snapshot_every: 24h }\n",
+            Some(day),
+        ),
         ("dynamodb, table_name: aaa", "", Some(day)),
-        ("dynamodb, table_name: aaa", "journal: { snapshot_every: never }\n", None),
+        (
+            "dynamodb, table_name: aaa",
+            "journal: { snapshot_every: never }\n",
+            None,
+        ),
         ("etcd, peers: [a], prefix: /a/, layout: raw", "", Some(day)),
     ] {
         let other = kind.replace("aaa", "bbb").replace("/a/", "/b/");
-        let config = parse(&format!("src: {{ type: {kind} }}\ndst: {{ type: {other} }}\n{rest}")).unwrap();
-        assert_eq!(config.pipelines[0].journal.snapshot_every, every, "{kind} {rest}");
+        let config = parse(&format!(
+            "src: {{ type: {kind} }}\ndst: {{ type: {other} }}\n{rest}"
+        ))
+        .unwrap();
+        assert_eq!(
+            config.pipelines[0].journal.snapshot_every, every,
+            "{kind} {rest}"
+        );
     }
 }
 
 #[test]
 fn the_alias_table_is_accepted_with_a_note() {
-    let config = parse("src: {type: dynamodb, table: one}\ndst: {type: dynamodb, table: two}\n").unwrap();
+    let config =
+        parse("src: {type: dynamodb, table: one}\ndst: {type: dynamodb, table: two}\n").unwrap();
     let src: &dynamodb::Options = settings_of(&*config.pipelines[0].src).unwrap();
     assert_eq!(src.table, "one");
-    assert!(config.notes[0].contains("`table` is read as `table_name`"), "{:?}", config.notes);
+    assert!(
+        config.notes[0].contains("`table` is read as `table_name`"),
+        "{:?}",
+        config.notes
+    );
 }
 
 #[test]
 fn raw_pipelines_refuse_rules_for_teleport_keys() {
     let raw = "type: postgresql, layout: raw";
-    let config =
-        parse(&format!("src: {{{raw}, conn_string: a, tables: 'public.*'}}\ndst: {{{raw}, conn_string: b}}\n"))
-            .unwrap();
+    let config = parse(&format!(
+        "src: {{{raw}, conn_string: a, tables: 'public.*'}}\ndst: {{{raw}, conn_string: b}}\n"
+    ))
+    .unwrap();
     assert_eq!(config.pipelines[0].src.layout(), Layout::Raw);
     let error = parse(&format!(
         "src: {{{raw}, conn_string: a, tables: 'p.*'}}\ndst: {{{raw}, conn_string: b}}\nexclude: [/x]\n"
     ));
-    assert!(error.unwrap_err().contains("`exclude` works only with Teleport's keys"));
-    for rule in ["include: [/x]", "drop: tokens", "profile: test-cluster", "rename: {from: /a/, to: /b/}"] {
+    assert!(
+        error
+            .unwrap_err()
+            .contains("`exclude` works only with Teleport's keys")
+    );
+    for rule in [
+        "include: [/x]",
+        "drop: tokens",
+        "profile: test-cluster",
+        "rename: {from: /a/, to: /b/}",
+    ] {
         let yaml = format!(
             "src: {{{raw}, conn_string: a, tables: 'p.*'}}\ndst: {{{raw}, conn_string: b}}\nexclude: []\n{rule}\n"
         );
-        assert!(parse(&yaml).unwrap_err().contains("works only with Teleport's keys"), "{rule}");
+        assert!(
+            parse(&yaml)
+                .unwrap_err()
+                .contains("works only with Teleport's keys"),
+            "{rule}"
+        );
     }
 }

@@ -18,7 +18,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Harm::{BrokenFile, Empty, LostAuthority, OtherCluster, Recreated, Refuses, RolledBack, Silent, Written};
+use Harm::{
+    BrokenFile, Empty, LostAuthority, OtherCluster, Recreated, Refuses, RolledBack, Silent, Written,
+};
 use driftless_testkit::etcd::{Proxy, Release, Weather};
 use driftless_testkit::program::Site;
 use driftless_testkit::sqlite::Locked;
@@ -43,7 +45,14 @@ struct Disaster {
 }
 
 fn sh(script: &str) {
-    assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
+    assert!(
+        Command::new("sh")
+            .args(["-ec", script])
+            .status()
+            .unwrap()
+            .success(),
+        "{script}"
+    );
 }
 
 impl Disaster {
@@ -66,7 +75,13 @@ impl Disaster {
         };
         let sink = SqliteDb::at(site.folder().join("dst"));
         site.configure(&format!("name: {name}\nsrc: {src}\ndst: {}\n", sink.yaml()));
-        let disaster = Self { site, source, way, sink, backup };
+        let disaster = Self {
+            site,
+            source,
+            way,
+            sink,
+            backup,
+        };
         if harm == RolledBack {
             disaster.with_files(|data| sh(&format!("cp -a {data} {data}.backup")));
         }
@@ -95,14 +110,23 @@ impl Disaster {
     fn harm(&self, harm: Harm) -> Box<dyn Any> {
         let source = &self.source;
         let fill = |items: &[Item]| {
-            items.iter().for_each(|one| source.set(&one.key, std::str::from_utf8(one.value.as_ref().unwrap()).unwrap()))
+            items.iter().for_each(|one| {
+                source.set(
+                    &one.key,
+                    std::str::from_utf8(one.value.as_ref().unwrap()).unwrap(),
+                )
+            })
         };
         match (harm, source) {
             (Refuses, Side::Sqlite(db)) => std::fs::remove_file(db.file()).unwrap(),
-            (Silent, Side::Sqlite(db)) => return Box::new(Locked::by_another_process(&db.file(), "begin exclusive")),
-            (Refuses | Silent, _) => {
-                self.way.as_ref().unwrap().set(if harm == Silent { Weather::Silent } else { Weather::Cut })
+            (Silent, Side::Sqlite(db)) => {
+                return Box::new(Locked::by_another_process(&db.file(), "begin exclusive"));
             }
+            (Refuses | Silent, _) => self.way.as_ref().unwrap().set(if harm == Silent {
+                Weather::Silent
+            } else {
+                Weather::Cut
+            }),
             (Written, _) => {
                 let writer = Writer::start(source, Duration::from_millis(200));
                 until("the writer writes", || !source.hot().is_empty());
@@ -114,7 +138,8 @@ impl Disaster {
                 fill(&cluster_items());
                 source.set(
                     "/cluster_configuration/name",
-                    &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}).to_string(),
+                    &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}})
+                        .to_string(),
                 );
             }
             (LostAuthority, _) => source.unset(HOST),
@@ -126,16 +151,23 @@ impl Disaster {
                     .parse()
                     .unwrap();
                 let page = &mut bytes[index * 4096..];
-                page[page.windows(LOCK.len()).position(|key| key == LOCK.as_bytes()).unwrap() + 7] = b'z';
+                page[page
+                    .windows(LOCK.len())
+                    .position(|key| key == LOCK.as_bytes())
+                    .unwrap()
+                    + 7] = b'z';
                 std::fs::write(db.file(), bytes).unwrap();
             }
-            (RolledBack, _) => self.with_files(|data| sh(&format!("rm -r {data}; mv {data}.backup {data}"))),
+            (RolledBack, _) => {
+                self.with_files(|data| sh(&format!("rm -r {data}; mv {data}.backup {data}")))
+            }
             (Recreated, Side::Pg(db)) => {
                 db.run("alter table kv rename to old; create table kv (like old including all); drop table old");
                 fill(&self.backup);
             }
             (Recreated, Side::Dynamo(db, _)) => {
-                db.server.call("delete_table", &json!({"TableName": db.table}));
+                db.server
+                    .call("delete_table", &json!({"TableName": db.table}));
                 db.server.teleport(&db.table);
                 db.stream(true);
                 fill(&self.backup);
@@ -160,37 +192,76 @@ fn survives(backend: &str, harm: Harm) {
     };
     site.timing(timing);
     let both = |options: &[&str], code| {
-        let (dry, real) = (site.run("promote", &[options, &["--dry-run"]].concat()), site.run("promote", options));
-        assert_eq!((dry.code, real.code), (Some(code), Some(code)), "{backend} {harm:?}: {}", site.log());
-        assert_eq!(event(&dry, "receipt")["source"], state, "{backend} {harm:?}: {}", dry.stdout);
+        let (dry, real) = (
+            site.run("promote", &[options, &["--dry-run"]].concat()),
+            site.run("promote", options),
+        );
+        assert_eq!(
+            (dry.code, real.code),
+            (Some(code), Some(code)),
+            "{backend} {harm:?}: {}",
+            site.log()
+        );
+        assert_eq!(
+            event(&dry, "receipt")["source"],
+            state,
+            "{backend} {harm:?}: {}",
+            dry.stdout
+        );
         assert_same(&before, &sink.dump(now_us()));
         real
     };
     let refused = both(&["--json", "--servers-stopped"], 2).stderr;
-    assert!(refused.contains("--source-lost") && !refused.contains("--replace-copy"), "{refused}");
+    assert!(
+        refused.contains("--source-lost") && !refused.contains("--replace-copy"),
+        "{refused}"
+    );
     if !matches!(harm, Refuses | Silent | Written) {
-        assert_says(&site.run("verify", &["--repair"]), 2, &["promote --source-lost"]);
+        assert_says(
+            &site.run("verify", &["--repair"]),
+            2,
+            &["promote --source-lost"],
+        );
         assert_says(&site.run("clone", &[]), 2, &["promote --source-lost"]);
     }
     if matches!(harm, RolledBack | Recreated) {
         let status = site.status();
-        assert!(status["consistent"] == false && status["reason"].to_string().contains("rolled back"), "{status}");
+        assert!(
+            status["consistent"] == false && status["reason"].to_string().contains("rolled back"),
+            "{status}"
+        );
     }
     if matches!(harm, Empty | LostAuthority | RolledBack | Recreated) {
         let running = site.start("run", &[]);
         crate::brake::held(site);
         assert!(running.stop(PATIENCE).success());
     } else if harm == OtherCluster {
-        assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(2), "{}", site.log());
+        assert_eq!(
+            site.start("run", &[]).ended(PATIENCE).code(),
+            Some(2),
+            "{}",
+            site.log()
+        );
     }
     let receipt = event(&both(&["--json", "--source-lost"], 0), "receipt");
-    assert_eq!(json!([receipt["promoted"], receipt["source_used"], before.len()]), json!([true, false, 4]));
+    assert_eq!(
+        json!([receipt["promoted"], receipt["source_used"], before.len()]),
+        json!([true, false, 4])
+    );
 }
 
 fn survives_all(backend: &str, rollback: Harm) {
-    [Refuses, Silent, Written, Empty, OtherCluster, LostAuthority, rollback]
-        .into_iter()
-        .for_each(|harm| survives(backend, harm));
+    [
+        Refuses,
+        Silent,
+        Written,
+        Empty,
+        OtherCluster,
+        LostAuthority,
+        rollback,
+    ]
+    .into_iter()
+    .for_each(|harm| survives(backend, harm));
 }
 
 #[test]
@@ -236,10 +307,15 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
         Side::pg(pg::secondary(), "raw_written", None),
     );
     let (src, dst) = (
-        source.yaml().replace(" }", ", layout: raw, tables: [public.kv] }"),
+        source
+            .yaml()
+            .replace(" }", ", layout: raw, tables: [public.kv] }"),
         sink.yaml().replace(" }", ", layout: raw }"),
     );
-    let site = Site::new("raw-written", &format!("name: raw-written\nsrc: {src}\ndst: {dst}\n"));
+    let site = Site::new(
+        "raw-written",
+        &format!("name: raw-written\nsrc: {src}\ndst: {dst}\n"),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
@@ -251,15 +327,22 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
     until("the writer writes", || !source.hot().is_empty());
     late.thaw();
     assert!(
-        late.ended(PATIENCE).code() == Some(2) && site.log().contains("its stream has brought new rows"),
+        late.ended(PATIENCE).code() == Some(2)
+            && site.log().contains("its stream has brought new rows"),
         "{}",
         site.log()
     );
     site.timing("quiet=5s");
-    assert_says(&site.run("promote", &[]), 2, &["still being written: public.kv ("]);
+    assert_says(
+        &site.run("promote", &[]),
+        2,
+        &["still being written: public.kv ("],
+    );
     writer.finish();
 
-    let (Side::Pg(db), before) = (&source, sink.keys("/")) else { panic!() };
+    let (Side::Pg(db), before) = (&source, sink.keys("/")) else {
+        panic!()
+    };
     db.run("truncate kv");
     assert_says(&site.run("promote", &[]), 2, &["the source is empty"]);
     site.done("promote", &["--source-lost"]);

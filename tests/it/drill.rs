@@ -28,29 +28,44 @@ fn new_cluster(folder: &Path) -> SqliteDb {
     );
     std::fs::write(&config, text).unwrap();
     let mut server = Command::new(teleport());
-    server.args(["start", "-c"]).arg(&config).stdout(Stdio::null()).stderr(Stdio::null());
+    server
+        .args(["start", "-c"])
+        .arg(&config)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let mut server = server.spawn().unwrap();
     let heartbeats = "select count(*) from kv where key like '/authservers/%'";
     until("the auth server has made a cluster", || {
-        assert!(server.try_wait().unwrap().is_none(), "the auth server ended");
-        let is_made = path.join("sqlite.db").exists() && !backend.query("pragma table_info(kv)").is_empty();
+        assert!(
+            server.try_wait().unwrap().is_none(),
+            "the auth server ended"
+        );
+        let is_made =
+            path.join("sqlite.db").exists() && !backend.query("pragma table_info(kv)").is_empty();
         is_made && backend.query(heartbeats) != "0"
     });
     server.kill().unwrap();
     server.wait().unwrap();
     let user = json!({"kind": "user", "version": "v2", "metadata": {"name": "alice"}, "spec": {"roles": ["access"]}});
     // Older versions of Teleport have no column for the revision.
-    backend.run(&format!("insert into kv (key, modified, value) values ('/web/users/alice/params', 1, '{user}')"));
+    backend.run(&format!(
+        "insert into kv (key, modified, value) values ('/web/users/alice/params', 1, '{user}')"
+    ));
     backend
 }
 
 fn remove(backend: &SqliteDb, authority: &str) {
-    backend.run(&format!("delete from kv where key = '/authorities/{authority}/example.com'"));
+    backend.run(&format!(
+        "delete from kv where key = '/authorities/{authority}/example.com'"
+    ));
 }
 
 /// Runs `drill`, and checks that nothing of it is left.
 fn drill(site: &Site, code: i32, teleport: &Path) -> Value {
-    let done = site.run("drill", &["--json", "--teleport", teleport.to_str().unwrap()]);
+    let done = site.run(
+        "drill",
+        &["--json", "--teleport", teleport.to_str().unwrap()],
+    );
     assert_eq!(done.code, Some(code), "{}{}", done.stdout, done.stderr);
     assert!(!scratch(site).parent().unwrap().exists() && servers(site).is_empty());
     serde_json::from_str(done.stdout.lines().last().unwrap_or("null")).unwrap()
@@ -65,7 +80,12 @@ fn servers(site: &Site) -> Vec<String> {
     let listed = Command::new("ps").args(["-eo", "args"]).output().unwrap();
     let place = scratch(site).display().to_string();
     let is_there = |line: &&str| line.contains(&place) && line.contains("teleport.yaml");
-    String::from_utf8(listed.stdout).unwrap().lines().filter(is_there).map(str::to_owned).collect()
+    String::from_utf8(listed.stdout)
+        .unwrap()
+        .lines()
+        .filter(is_there)
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -80,12 +100,26 @@ fn auth_server_runs_on_a_copy_in_each_backend() {
         DynamoDb::absent_at(simulated(&json!({})), "drill").yaml(),
     ];
     for sink in sinks {
-        let site = Site::new("drill", &format!("name: drilled\nsrc: {}\ndst: {sink}\n", source.yaml()));
+        let site = Site::new(
+            "drill",
+            &format!("name: drilled\nsrc: {}\ndst: {sink}\n", source.yaml()),
+        );
         site.done("clone", &[]);
         let passed = drill(&site, 0, &teleport());
-        assert_eq!((&passed["passed"], &passed["warnings"]), (&json!(true), &json!([])), "{passed}");
-        assert_eq!((&passed["cluster"], &passed["classes"]["users"]), (&json!("example.com"), &json!(1)));
-        assert_eq!(site.done("verify", &[])["equal"], true, "a drill only reads");
+        assert_eq!(
+            (&passed["passed"], &passed["warnings"]),
+            (&json!(true), &json!([])),
+            "{passed}"
+        );
+        assert_eq!(
+            (&passed["cluster"], &passed["classes"]["users"]),
+            (&json!("example.com"), &json!(1))
+        );
+        assert_eq!(
+            site.done("verify", &[])["equal"],
+            true,
+            "a drill only reads"
+        );
     }
 }
 
@@ -94,23 +128,49 @@ fn copy_on_which_no_cluster_can_run_fails_the_drill() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("drill-refused", &format!("name: drilled\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "drill-refused",
+        &format!(
+            "name: drilled\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    );
     site.done("clone", &[]);
     let failed = drill(&site, 1, Path::new("/bin/false"));
     assert!(
-        failed["problems"][0].as_str().unwrap().starts_with("the auth server ended with exit status: 1"),
+        failed["problems"][0]
+            .as_str()
+            .unwrap()
+            .starts_with("the auth server ended with exit status: 1"),
         "{failed}"
     );
     let missing = site.run("drill", &["--teleport", "/no/such/teleport"]);
-    assert!(missing.code == Some(2) && missing.stderr.contains("`--teleport`"), "{}", missing.stderr);
+    assert!(
+        missing.code == Some(2) && missing.stderr.contains("`--teleport`"),
+        "{}",
+        missing.stderr
+    );
     remove(&source, "openssh");
     site.done("clone", &["--replace-copy"]);
     let warned = drill(&site, 0, &teleport());
-    assert!(warned["warnings"][0].as_str().unwrap().contains("which the replica lacks: openssh;"), "{warned}");
+    assert!(
+        warned["warnings"][0]
+            .as_str()
+            .unwrap()
+            .contains("which the replica lacks: openssh;"),
+        "{warned}"
+    );
     remove(&source, "user");
     site.done("clone", &["--replace-copy"]);
     let failed = drill(&site, 1, &teleport());
-    assert!(failed["problems"][0].as_str().unwrap().contains("lacks the user authority"), "{failed}");
+    assert!(
+        failed["problems"][0]
+            .as_str()
+            .unwrap()
+            .contains("lacks the user authority"),
+        "{failed}"
+    );
 }
 
 #[test]
@@ -119,7 +179,14 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("drill-killed", &format!("name: drilled\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "drill-killed",
+        &format!(
+            "name: drilled\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    );
     site.done("clone", &[]);
     let running = site.start("drill", &["--teleport", teleport().to_str().unwrap()]);
     until("the auth server runs", || !servers(&site).is_empty());
@@ -133,18 +200,27 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
 #[ignore = "make test-long"]
 fn a_drill_signs_restarts_and_knows_the_first_pins() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (new_cluster(folder.path()), SqliteDb::at(folder.path().join("dst")));
+    let (source, sink) = (
+        new_cluster(folder.path()),
+        SqliteDb::at(folder.path().join("dst")),
+    );
     let site = Site::watched(
         "drill-more",
-        &format!("name: drilled\nsrc: {}\ndst: {}\nverify_every: never", source.yaml(), sink.yaml()),
+        &format!(
+            "name: drilled\nsrc: {}\ndst: {}\nverify_every: never",
+            source.yaml(),
+            sink.yaml()
+        ),
     );
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let problem = |teleport: &Path| drill(&site, 1, teleport)["problems"].to_string();
 
     let (once, tctl) = (folder.path().join("teleport"), folder.path().join("tctl"));
-    let script =
-        format!("#!/bin/sh\n[ $1 = version ] || mkdir $3.started || exit\nexec {} \"$@\"\n", teleport().display());
+    let script = format!(
+        "#!/bin/sh\n[ $1 = version ] || mkdir $3.started || exit\nexec {} \"$@\"\n",
+        teleport().display()
+    );
     assert!(
         Command::new("sh")
             .args(["-c", "printf %s \"$1\" >\"$0\"; chmod +x \"$0\""])
@@ -161,16 +237,26 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
     let ages = || {
         site.pages()
             .lines()
-            .filter_map(|line| line.strip_prefix("driftless_drill_age_seconds{pipeline=\"drilled\"} ")?.parse().ok())
+            .filter_map(|line| {
+                line.strip_prefix("driftless_drill_age_seconds{pipeline=\"drilled\"} ")?
+                    .parse()
+                    .ok()
+            })
             .collect::<Vec<f64>>()
     };
     assert!(ages().iter().all(|age| age.is_nan()));
     let host = "/authorities/host/example.com";
-    let (known, other) =
-        (sink.query(&format!("select hex(value) from kv where key = '{host}'")), &crate::promote::cluster_items()[0]);
+    let (known, other) = (
+        sink.query(&format!("select hex(value) from kv where key = '{host}'")),
+        &crate::promote::cluster_items()[0],
+    );
     sink.put(other);
     assert!(problem(&teleport()).contains("first saw, and no rotation explains it: host;"));
-    sink.run(&format!("update kv set value = x'{known}' where key = '{host}'"));
+    sink.run(&format!(
+        "update kv set value = x'{known}' where key = '{host}'"
+    ));
     drill(&site, 0, &teleport());
-    site.wait("the metric has the age", PATIENCE, || ages().iter().any(|age| *age >= 0.0));
+    site.wait("the metric has the age", PATIENCE, || {
+        ages().iter().any(|age| *age >= 0.0)
+    });
 }

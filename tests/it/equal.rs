@@ -7,7 +7,10 @@ use driftless_testkit::until::PATIENCE;
 
 /// Two databases, the source with these tables, and a site that copies the tables that match `patterns`.
 fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, Site) {
-    let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), name),
+        PgDb::empty(pg::secondary(), name),
+    );
     source.run(tables);
     let site = Site::new(name, &yaml(name, &source.url(), &sink, patterns));
     (source, sink, site)
@@ -37,7 +40,11 @@ fn tables_whose_joined_names_look_alike_stay_separate() {
     assert_eq!(sink.run(rows), "a|1|one\na|2|new\na.b|1|two");
     sink.run(r#"delete from a."b.c""#);
     let verdict = site.run("verify", &["--json"]).json();
-    assert_eq!((&verdict["equal"], &verdict["missing"]), (&false.into(), &2.into()), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], &verdict["missing"]),
+        (&false.into(), &2.into()),
+        "{verdict}"
+    );
     assert!(program.stop(PATIENCE).success());
 }
 
@@ -61,7 +68,10 @@ fn sequences_are_usable_in_the_copy_and_compared_by_verify() {
     sink.run("select setval('t_id_seq', 7)");
     let verdict = site.run("verify", &["--json"]);
     let found = verdict.json();
-    assert_eq!((&found["equal"], &found["different"], &found["compared"]), (&false.into(), &1.into(), &5100.into()));
+    assert_eq!(
+        (&found["equal"], &found["different"], &found["compared"]),
+        (&false.into(), &1.into(), &5100.into())
+    );
     assert_eq!(site.done("verify", &["--repair"])["equal"], true);
     assert_eq!(sink.run(free), "t");
 }
@@ -78,7 +88,9 @@ fn naming_a_table_includes_the_rows_of_its_children() {
     site.until_caught_up(PATIENCE);
     let rows = "select tableoid::regclass, id, v from p order by 1, 2";
     assert_eq!(sink.run(rows), source.run(rows));
-    source.run("insert into d values (2, 'new'); update only p set v = 'changed'; delete from only c");
+    source.run(
+        "insert into d values (2, 'new'); update only p set v = 'changed'; delete from only c",
+    );
     site.until_caught_up(PATIENCE);
     assert_eq!(sink.run(rows), "p|1|changed\nd|1|d\nd|2|new");
     assert_eq!(sink.run("select to_regclass('other') is null"), "t");
@@ -89,15 +101,20 @@ fn naming_a_table_includes_the_rows_of_its_children() {
 #[test]
 #[ignore = "make test-long"]
 fn a_generated_column_must_also_be_generated_at_the_destination() {
-    let tables =
-        "create table t (a int primary key, b int generated always as (a * 2) stored); insert into t values (1)";
+    let tables = "create table t (a int primary key, b int generated always as (a * 2) stored); insert into t values (1)";
     let (_, sink, site) = route("computed", tables, "public.*");
     sink.run("create table t (a int primary key, b int)");
     let refused = site.run("clone", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("\"b\" as an ordinary column"), "{}", refused.stderr);
     assert!(
-        site.run("check", &["-v"]).stdout.contains("add column \"b\" integer generated always as ((a * 2)) stored")
+        refused.stderr.contains("\"b\" as an ordinary column"),
+        "{}",
+        refused.stderr
+    );
+    assert!(
+        site.run("check", &["-v"])
+            .stdout
+            .contains("add column \"b\" integer generated always as ((a * 2)) stored")
     );
 
     sink.run("alter table t drop column b, add column b int generated always as (a * 2) stored");
@@ -105,7 +122,11 @@ fn a_generated_column_must_also_be_generated_at_the_destination() {
     assert_eq!(site.done("verify", &[])["equal"], true);
     sink.run("alter table t alter column b drop expression; update t set b = null");
     let verdict = site.run("verify", &["--json"]).json();
-    assert_eq!((&verdict["equal"], &verdict["different"]), (&false.into(), &1.into()), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], &verdict["different"]),
+        (&false.into(), &1.into()),
+        "{verdict}"
+    );
 }
 
 #[test]
@@ -118,9 +139,21 @@ fn objects_that_are_not_copied_are_listed() {
     sink.run("alter table t add own int; drop sequence free");
     let verdict = site.done("verify", &[]);
     let checked = site.run("check", &["-v"]).stdout;
-    for what in ["1 large objects", "materialized view public.m", "public.free", "column \"own\" of table public.t"] {
-        let named = verdict["unseen"].as_array().unwrap().iter().any(|one| one.as_str().unwrap().contains(what));
-        assert!(named && checked.contains(what), "{what}: {verdict} {checked}");
+    for what in [
+        "1 large objects",
+        "materialized view public.m",
+        "public.free",
+        "column \"own\" of table public.t",
+    ] {
+        let named = verdict["unseen"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|one| one.as_str().unwrap().contains(what));
+        assert!(
+            named && checked.contains(what),
+            "{what}: {verdict} {checked}"
+        );
     }
     assert!(site.log().contains("1 large objects"), "{}", site.log());
     sink.run("create sequence free");
@@ -132,14 +165,31 @@ fn objects_that_are_not_copied_are_listed() {
     site.done("verify", &["--repair"]);
     assert_eq!(sink.run("select nextval('free') > 9"), "t");
     let slots = "select count(*) from pg_replication_slots where database = current_database()";
-    assert_eq!(source.run(slots), "0", "`clone` must not leave a slot at the source");
+    assert_eq!(
+        source.run(slots),
+        "0",
+        "`clone` must not leave a slot at the source"
+    );
     source.run("drop materialized view m; drop table t; create table last (id int primary key)");
     let verdict = site.done("verify", &[])["unseen"].to_string();
-    assert!(verdict.contains("table public.t exists only at the destination"), "{verdict}");
+    assert!(
+        verdict.contains("table public.t exists only at the destination"),
+        "{verdict}"
+    );
     source.run("create table keyless (v int)");
     let verdict = site.run("verify", &["--json"]);
-    assert_eq!(verdict.code, Some(4), "a table that `tables` selects was not compared");
-    assert!(verdict.stdout.contains("table public.keyless is not copied: it has no primary key"), "{}", verdict.stdout);
+    assert_eq!(
+        verdict.code,
+        Some(4),
+        "a table that `tables` selects was not compared"
+    );
+    assert!(
+        verdict
+            .stdout
+            .contains("table public.keyless is not copied: it has no primary key"),
+        "{}",
+        verdict.stdout
+    );
 }
 
 #[test]
@@ -149,14 +199,32 @@ fn an_unreadable_table_is_named_and_the_others_are_compared() {
     let (source, sink, site) = route("unreadable", tables, "public.*");
     site.done("clone", &[]);
     let role = format!("{}_reader", source.name);
-    source
-        .run(&format!("create role {role} login replication password '{}'; grant select on t to {role}", pg::PASSWORD));
-    site.configure(&yaml("unreadable", &source.url().replace("//postgres:", &format!("//{role}:")), &sink, "public.*"));
+    source.run(&format!(
+        "create role {role} login replication password '{}'; grant select on t to {role}",
+        pg::PASSWORD
+    ));
+    site.configure(&yaml(
+        "unreadable",
+        &source.url().replace("//postgres:", &format!("//{role}:")),
+        &sink,
+        "public.*",
+    ));
     site.done("verify", &[]);
     source.run("create table closed (id int primary key)");
     let verdict = site.run("verify", &["--json"]);
-    assert_eq!((verdict.code, &verdict.json()["compared"]), (Some(4), &1.into()), "{}", verdict.stderr);
-    assert!(verdict.stdout.contains("table public.closed was not compared"), "{}", verdict.stdout);
+    assert_eq!(
+        (verdict.code, &verdict.json()["compared"]),
+        (Some(4), &1.into()),
+        "{}",
+        verdict.stderr
+    );
+    assert!(
+        verdict
+            .stdout
+            .contains("table public.closed was not compared"),
+        "{}",
+        verdict.stdout
+    );
 }
 
 #[test]
@@ -168,6 +236,9 @@ fn a_pattern_that_matches_only_partitions_is_refused() {
         let refused = site.run(verb, &[]);
         assert_ne!(refused.code, Some(0), "{verb}");
         let said = refused.stdout + &refused.stderr;
-        assert!(said.contains("public.m1: it is a partition; name its partitioned table"), "{verb}: {said}");
+        assert!(
+            said.contains("public.m1: it is a partition; name its partitioned table"),
+            "{verb}: {said}"
+        );
     }
 }

@@ -25,10 +25,14 @@ impl Environment for Keys {
 
 #[test]
 fn each_example_is_valid_and_listed() {
-    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/config")).unwrap() {
+    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/config")).unwrap()
+    {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         driftless::config::parse(name, &std::fs::read_to_string(&path).unwrap(), &Keys).unwrap();
-        assert!(include_str!("../../examples/README.md").contains(&format!("(config/{name})")), "{name} is not listed");
+        assert!(
+            include_str!("../../examples/README.md").contains(&format!("(config/{name})")),
+            "{name} is not listed"
+        );
     }
 }

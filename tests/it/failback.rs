@@ -19,7 +19,12 @@ fn resource(kind: &str, name: &str) -> String {
 fn round_trip(name: &str, old: &Side, new: &Side) {
     let site = Site::new(name, "");
     let tapes = |side: &str| site.folder().join(side);
-    let objects = |side| format!("{{type: objects, layout: recordings, uri: 'file://{}'}}", tapes(side).display());
+    let objects = |side| {
+        format!(
+            "{{type: objects, layout: recordings, uri: 'file://{}'}}",
+            tapes(side).display()
+        )
+    };
     let yaml = format!(
         "pipelines:\n- {{name: {name}, src: {}, dst: {}}}\n- {{name: tapes, src: {}, dst: {}}}",
         old.yaml(),
@@ -46,19 +51,41 @@ fn round_trip(name: &str, old: &Side, new: &Side) {
     std::fs::write(tapes("a/last.tar"), "last").unwrap();
     std::fs::write(tapes("b/new.tar"), "new").unwrap();
 
-    site.spawn_until(site.command("failback", &[]), "failback-turned", 1).kill();
+    site.spawn_until(site.command("failback", &[]), "failback-turned", 1)
+        .kill();
     let done = site.done("failback", &[]);
-    assert_eq!(json!([done["only_old"], done["unsaved"]]), json!([["lock/lost", "access_list/lost"], {"tokens": 1}]));
-    assert!(!std::fs::read_to_string(done["file"].as_str().unwrap()).unwrap().contains("planted"));
-    assert!(tapes("b/last.tar").exists() && tapes("a/new.tar").exists(), "{}", site.log());
-    assert_eq!((old.keys("/"), site.run("gate", &[]).code), (new.keys("/"), Some(0)));
+    assert_eq!(
+        json!([done["only_old"], done["unsaved"]]),
+        json!([["lock/lost", "access_list/lost"], {"tokens": 1}])
+    );
+    assert!(
+        !std::fs::read_to_string(done["file"].as_str().unwrap())
+            .unwrap()
+            .contains("planted")
+    );
+    assert!(
+        tapes("b/last.tar").exists() && tapes("a/new.tar").exists(),
+        "{}",
+        site.log()
+    );
+    assert_eq!(
+        (old.keys("/"), site.run("gate", &[]).code),
+        (new.keys("/"), Some(0))
+    );
     // A machine that has never seen the pipeline learns its direction from the backends.
     let other = Site::new(&format!("{name}-other"), &yaml);
     follows(&other, new, old, "/second");
 
     new.set("/third", "planted");
-    assert_says(&other.run("promote", &["--json"]), 0, &[r#""failback":true"#]);
-    assert_eq!((old.keys("/"), site.run("gate", &[]).code), (new.keys("/"), Some(1)));
+    assert_says(
+        &other.run("promote", &["--json"]),
+        0,
+        &[r#""failback":true"#],
+    );
+    assert_eq!(
+        (old.keys("/"), site.run("gate", &[]).code),
+        (new.keys("/"), Some(1))
+    );
     assert_says(&site.run("promote", &[]), 0, &["is the live backend since"]);
     assert_eq!(site.done("failback", &[])["reversed"], false);
     follows(&other, old, new, "/fourth");
@@ -89,12 +116,24 @@ fn from_postgresql_to_dynamodb_and_back() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_fail_back() {
-    let (old, new) = (PgDb::empty(pg::primary(), "failback_old"), PgDb::empty(pg::primary(), "failback_new"));
+    let (old, new) = (
+        PgDb::empty(pg::primary(), "failback_old"),
+        PgDb::empty(pg::primary(), "failback_new"),
+    );
     old.run("create table t (id serial primary key); insert into t default values");
-    let side = |db: &PgDb, more| format!("{{type: postgresql, conn_string: {:?}, layout: raw{more}}}", db.url());
+    let side = |db: &PgDb, more| {
+        format!(
+            "{{type: postgresql, conn_string: {:?}, layout: raw{more}}}",
+            db.url()
+        )
+    };
     let site = Site::new(
         "failback-raw",
-        &format!("name: failback-raw\nsrc: {}\ndst: {}\n", side(&old, ", tables: [public.t]"), side(&new, "")),
+        &format!(
+            "name: failback-raw\nsrc: {}\ndst: {}\n",
+            side(&old, ", tables: [public.t]"),
+            side(&new, "")
+        ),
     );
     site.done("clone", &[]);
     site.done("promote", &[]);
@@ -103,7 +142,11 @@ fn raw_tables_fail_back() {
     site.done("promote", &[]);
     assert_eq!(old.run("select sum(id) from t"), "3");
     old.run("truncate t");
-    assert_says(&site.run("failback", &["--replace-copy"]), 2, &["the live backend is empty"]);
+    assert_says(
+        &site.run("failback", &["--replace-copy"]),
+        2,
+        &["the live backend is empty"],
+    );
     assert_eq!(new.run("select sum(id) from t"), "3");
 }
 
@@ -114,7 +157,10 @@ fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
     let reverse = || site.run("reverse", &["-o", output.to_str().unwrap()]).code;
     assert_eq!((reverse(), output.exists()), (Some(2), false));
     site.done("promote", &["--source-lost"]);
-    assert_eq!((reverse(), reverse(), output.exists()), (Some(0), Some(2), true));
+    assert_eq!(
+        (reverse(), reverse(), output.exists()),
+        (Some(0), Some(2), true)
+    );
     let refused = |code, why| {
         assert_says(&site.run("failback", &[]), code, &[why]);
         assert_eq!(site.status()["state"], "promoted");
@@ -129,7 +175,9 @@ fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
     site.done("failback", &["--replace-copy"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
 
-    [&new.folder, &site.folder().join("state")].into_iter().for_each(|lost| std::fs::remove_dir_all(lost).unwrap());
+    [&new.folder, &site.folder().join("state")]
+        .into_iter()
+        .for_each(|lost| std::fs::remove_dir_all(lost).unwrap());
     site.timing("owner_watch=100ms");
     assert_eq!(site.done("promote", &["--source-lost"])["failback"], true);
 }
@@ -140,28 +188,45 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     site.done("promote", &["--source-lost"]);
     let before = old.dump(now_us());
     let refused = |why| {
-        assert_says(&site.run("failback", &["--replace-copy"]), 2, &[why, "promote --to src --source-lost"]);
+        assert_says(
+            &site.run("failback", &["--replace-copy"]),
+            2,
+            &[why, "promote --to src --source-lost"],
+        );
         assert_same(&before, &old.dump(now_us()));
     };
     new.delete("/authorities/host/example.com");
     refused("the live backend is damaged");
     new.run("delete from kv");
     refused("the live backend is empty");
-    assert_says(&site.run("promote", &["--source-lost"]), 2, &["start no auth server", "--to src"]);
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        2,
+        &["start no auth server", "--to src"],
+    );
     assert_says(&site.run("gate", &[]), 2, &["start no auth server"]);
     cluster_items().iter().for_each(|one| new.put(one));
     new.put(&other_name());
     refused("it holds another cluster");
     site.done("promote", &["--to", "src", "--source-lost"]);
     assert_eq!(site.run("gate", &[]).code, Some(1));
-    assert_eq!(site.done("failback", &["--replace-copy"])["reversed"], false);
+    assert_eq!(
+        site.done("failback", &["--replace-copy"])["reversed"],
+        false
+    );
     assert_same(&before, &new.dump(now_us()));
 }
 
 #[test]
 fn another_cluster_in_the_old_backend_is_replaced_on_request() {
     let (site, old, new) = cloned("failback-other", &[], "");
-    let back = |why| assert_says(&site.run("promote", &["--to", "src", "--source-lost"]), 2, &[why]);
+    let back = |why| {
+        assert_says(
+            &site.run("promote", &["--to", "src", "--source-lost"]),
+            2,
+            &[why],
+        )
+    };
     back("was never promoted");
     site.done("promote", &["--source-lost"]);
     old.put(&other_name());
@@ -176,13 +241,24 @@ fn a_repeated_failback_says_only_what_is_true_now() {
     let (site, old, new) = cloned("again", &[], "");
     site.done("promote", &["--source-lost"]);
     site.done("failback", &[]);
-    assert_says(&site.run("promote", &["--to", "dst", "--source-lost"]), 0, &["is the live backend since"]);
+    assert_says(
+        &site.run("promote", &["--to", "dst", "--source-lost"]),
+        0,
+        &["is the live backend since"],
+    );
     new.put(&item("/later", &json!({})));
     site.done("failback", &["-p", "again-back"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
-    assert_says(&site.run("journal ls", &["-p", "again-back"]), 0, &["again-back"]);
     assert_says(
-        &site.run("restore", &["--at", "2096-01-01T00:00:00Z", "-p", "again-back"]),
+        &site.run("journal ls", &["-p", "again-back"]),
+        0,
+        &["again-back"],
+    );
+    assert_says(
+        &site.run(
+            "restore",
+            &["--at", "2096-01-01T00:00:00Z", "-p", "again-back"],
+        ),
         2,
         &["`name: again-back`"],
     );
@@ -197,14 +273,26 @@ fn the_first_backend_is_lost_again_just_after_the_cluster_went_back() {
         let (site, old, new) = cloned("lost-again", &[], "");
         site.done("promote", &["--source-lost"]);
         site.done("failback", &[]);
-        let away = if is_planned { new.folder.clone() } else { site.folder().join("away") };
+        let away = if is_planned {
+            new.folder.clone()
+        } else {
+            site.folder().join("away")
+        };
         std::fs::rename(&new.folder, &away).unwrap();
         site.done("promote", if is_planned { &[] } else { &["--source-lost"] });
         std::fs::rename(&away, &new.folder).unwrap();
         std::fs::remove_dir_all(&old.folder).unwrap();
         assert_eq!(site.run("gate", &[]).code, Some(1), "{is_planned}");
-        assert_says(&site.run("failback", &[]), 2, &["promote --to dst --source-lost"]);
-        assert_says(&site.run("promote", &["--to", "dst", "--source-lost"]), 0, &["PROMOTED", "no pipeline kept"]);
+        assert_says(
+            &site.run("failback", &[]),
+            2,
+            &["promote --to dst --source-lost"],
+        );
+        assert_says(
+            &site.run("promote", &["--to", "dst", "--source-lost"]),
+            0,
+            &["PROMOTED", "no pipeline kept"],
+        );
         assert_eq!(site.run("gate", &[]).code, Some(0), "{is_planned}");
         site.done("failback", &[]);
         assert_same(&new.dump(now_us()), &old.dump(now_us()));
@@ -223,7 +311,9 @@ fn the_runbook_works_as_it_is_written() {
     const RUNBOOK: &str = include_str!("../../docs/how-to/failover.md");
     const TERMINAL: &str = "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'y\\n'); \
         sys.exit(subprocess.call(sys.argv[1:], stdin=its))";
-    let commands = RUNBOOK.lines().filter_map(|line| line.trim().strip_prefix("driftless ")?.split_once(" -c "));
+    let commands = RUNBOOK
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("driftless ")?.split_once(" -c "));
     let [(promote, _), (failback, _), (again, _)] = commands.collect::<Vec<_>>()[..] else {
         panic!("it has other commands")
     };
@@ -231,9 +321,15 @@ fn the_runbook_works_as_it_is_written() {
     site.start_within(["python3", "-c", TERMINAL].map(String::from).into());
     let fail_over = |to: &SqliteDb, server| {
         let (from, running) = (site.log().len(), site.start(promote, &[]));
-        site.wait("the steps are printed", PATIENCE, || site.log()[from..].contains("Next:"));
+        site.wait("the steps are printed", PATIENCE, || {
+            site.log()[from..].contains("Next:")
+        });
         to.put(&heartbeat(server));
-        assert!(running.ended(PATIENCE).success() && site.log()[from..].contains("[y/N]"), "{}", site.log());
+        assert!(
+            running.ended(PATIENCE).success() && site.log()[from..].contains("[y/N]"),
+            "{}",
+            site.log()
+        );
     };
     for (key, kind) in [("/locks/late", "lock"), ("/roles/late/params", "role")] {
         old.put(&item(key, &resource(kind, "late").parse().unwrap()));
@@ -248,8 +344,13 @@ fn the_runbook_works_as_it_is_written() {
 
     assert_same(&old.dump(now_us()), &new.dump(now_us()));
     let log = site.log();
-    let shown = RUNBOOK.split("```").filter_map(|block| block.strip_prefix("text"));
-    for part in shown.flat_map(|block| block.split(['…', '\n'])).flat_map(|part| part.split("/var/lib/driftless")) {
+    let shown = RUNBOOK
+        .split("```")
+        .filter_map(|block| block.strip_prefix("text"));
+    for part in shown
+        .flat_map(|block| block.split(['…', '\n']))
+        .flat_map(|part| part.split("/var/lib/driftless"))
+    {
         assert!(log.contains(part.trim()), "{part} is not in {log}");
     }
     assert!(!log.contains("without an event"), "{log}");

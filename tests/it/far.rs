@@ -25,7 +25,14 @@ use crate::promote::cluster_items;
 use crate::prove::sides::Side;
 
 const PATIENCE: Duration = Duration::from_secs(900);
-const STEPS: [&str; 6] = ["check", "initial snapshot", "backlog", "verify", "promote --planned", "its downtime"];
+const STEPS: [&str; 6] = [
+    "check",
+    "initial snapshot",
+    "backlog",
+    "verify",
+    "promote --planned",
+    "its downtime",
+];
 
 /// A backend behind a link. The test's own clients go around the link.
 struct Remote {
@@ -41,34 +48,69 @@ impl Remote {
         match kind {
             "postgresql" => {
                 let server = &pg_tls::secure().pg;
-                Self { side: Side::pg(server, "far", items), link: Link::to(server.port), etcd: None }
+                Self {
+                    side: Side::pg(server, "far", items),
+                    link: Link::to(server.port),
+                    etcd: None,
+                }
             }
             "dynamodb" => {
                 let server = boto::simulated(&json!({}));
-                Self { side: Side::dynamo(server, "far", items), link: Link::to(server.service.port), etcd: None }
+                Self {
+                    side: Side::dynamo(server, "far", items),
+                    link: Link::to(server.service.port),
+                    etcd: None,
+                }
             }
             _ => Self::etcd(items.unwrap_or_default()),
         }
     }
 
     fn etcd(items: &[Item]) -> Self {
-        let (certificates, plain) = (Certificates::generate(), format!("http://127.0.0.1:{}", port::free()));
-        let options = &["--bcrypt-cost=4", "--auth-token-ttl=3600", "--quota-backend-bytes=8000000000"];
-        let setup = Setup { certificates: Some(&certificates), mutual: true, options, ..Setup::default() };
+        let (certificates, plain) = (
+            Certificates::generate(),
+            format!("http://127.0.0.1:{}", port::free()),
+        );
+        let options = &[
+            "--bcrypt-cost=4",
+            "--auth-token-ttl=3600",
+            "--quota-backend-bytes=8000000000",
+        ];
+        let setup = Setup {
+            certificates: Some(&certificates),
+            mutual: true,
+            options,
+            ..Setup::default()
+        };
         let server = Box::leak(Box::new(Etcd::start("far", Release::usual(), &setup)));
         server.replace(&server.url(), &format!("{},{plain}", server.url()));
         server.restart();
         server.ask_for_users("unused", "/", false);
         std::fs::write(certificates.file("password"), etcd::PASSWORD).unwrap();
-        let (runtime, login) = (tokio::runtime::Runtime::new().unwrap(), ConnectOptions::new());
-        let client = runtime.block_on(Client::connect([plain], Some(login.with_user("root", etcd::PASSWORD)))).unwrap();
+        let (runtime, login) = (
+            tokio::runtime::Runtime::new().unwrap(),
+            ConnectOptions::new(),
+        );
+        let client = runtime
+            .block_on(Client::connect(
+                [plain],
+                Some(login.with_user("root", etcd::PASSWORD)),
+            ))
+            .unwrap();
         let (link, side) = (Link::to(server.port), Side::etcd_with(server, "far", items));
-        Self { side, link, etcd: Some((certificates, runtime, client)) }
+        Self {
+            side,
+            link,
+            etcd: Some((certificates, runtime, client)),
+        }
     }
 
     fn conn_string(&self, db: &PgDb) -> String {
         let (port, name, certs) = (self.link.port, &db.name, pg_tls::secure().certs.display());
-        let login = format!("user=postgres password={} sslmode=verify-full sslrootcert={certs}/ca.crt", pg::PASSWORD);
+        let login = format!(
+            "user=postgres password={} sslmode=verify-full sslrootcert={certs}/ca.crt",
+            pg::PASSWORD
+        );
         format!("host=localhost hostaddr=127.0.0.1 port={port} dbname={name} {login}")
     }
 
@@ -132,19 +174,41 @@ fn source(kind: &str, rows: u64) -> Remote {
 /// Calls `done` with each cost as soon as it is known.
 fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(Cost)) {
     let (source, sink) = (source(kind, rows), Remote::new(kind, None));
-    let site = Site::new("far", &format!("name: far-{far}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "far",
+        &format!(
+            "name: far-{far}\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    );
     // With the short periods of other tests, polls would be most of the round trips.
-    let mut usual = Timing { limits: timing::timing().limits, ..Timing::default() };
+    let mut usual = Timing {
+        limits: timing::timing().limits,
+        ..Timing::default()
+    };
     usual.periods.first_verify = PATIENCE;
-    site.timing(&usual.fields().map(|(name, time)| format!("{name}={}ms", time.as_millis())).join(","));
-    let link = if far == "src" { &source.link } else { &sink.link };
+    site.timing(
+        &usual
+            .fields()
+            .map(|(name, time)| format!("{name}={}ms", time.as_millis()))
+            .join(","),
+    );
+    let link = if far == "src" {
+        &source.link
+    } else {
+        &sink.link
+    };
     link.set(round_trip);
     let command = |verb| measure(link, || drop(site.done(verb, &[])));
     let catch_up = || {
         let mut running = None;
         let cost = measure(link, || {
             running = Some(site.start("run", &[]));
-            let has_all = || site.ask_control_socket().is_some_and(|status| has_passed(&status, 1));
+            let has_all = || {
+                site.ask_control_socket()
+                    .is_some_and(|status| has_passed(&status, 1))
+            };
             site.wait("the replica has caught up", PATIENCE, has_all);
         });
         assert!(running.unwrap().stop(PATIENCE).success(), "{}", site.log());
@@ -171,7 +235,9 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
     }
     // The servers write until the moment at which they are stopped.
     source.side.set("/last", "1");
-    done(measure(link, || assert_eq!(planned.as_mut().unwrap().answer("yes")["promoted"], true)));
+    done(measure(link, || {
+        assert_eq!(planned.as_mut().unwrap().answer("yes")["promoted"], true)
+    }));
     assert_eq!(planned.unwrap().exit_code(), Some(0));
     assert_eq!(sink.side.keys("/last").len(), 1);
     if let Side::Pg(db) = &source.side {
@@ -201,28 +267,46 @@ fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
             ));
             millis.lines().map(|line| line.parse().unwrap()).collect()
         }),
-        (Side::Etcd(from, _), Side::Etcd(to, _), Some((_, runtime, writer)), Some((.., reader))) => {
-            runtime.block_on(async {
-                let below = Some(WatchOptions::new().with_prefix());
-                let mut watch = reader.watch_client().watch(to.stored("/delay/"), below).await.unwrap();
-                let (start, mut all) = (tokio::time::Instant::now() + Duration::from_secs(1), Vec::new());
-                for n in 0..CHANGES {
-                    let (mut client, key) = (writer.kv_client(), from.stored(&format!("/delay/{n}")));
-                    tokio::spawn(async move {
-                        tokio::time::sleep_until(start + Duration::from_millis(n)).await;
-                        client.put(key, "eA==", None).await.unwrap()
-                    });
+        (
+            Side::Etcd(from, _),
+            Side::Etcd(to, _),
+            Some((_, runtime, writer)),
+            Some((.., reader)),
+        ) => runtime.block_on(async {
+            let below = Some(WatchOptions::new().with_prefix());
+            let mut watch = reader
+                .watch_client()
+                .watch(to.stored("/delay/"), below)
+                .await
+                .unwrap();
+            let (start, mut all) = (
+                tokio::time::Instant::now() + Duration::from_secs(1),
+                Vec::new(),
+            );
+            for n in 0..CHANGES {
+                let (mut client, key) = (writer.kv_client(), from.stored(&format!("/delay/{n}")));
+                tokio::spawn(async move {
+                    tokio::time::sleep_until(start + Duration::from_millis(n)).await;
+                    client.put(key, "eA==", None).await.unwrap()
+                });
+            }
+            while (all.len() as u64) < CHANGES {
+                for event in watch.message().await.unwrap().unwrap().events() {
+                    let sent: f64 = event
+                        .kv()
+                        .unwrap()
+                        .key_str()
+                        .unwrap()
+                        .rsplit('/')
+                        .next()
+                        .unwrap()
+                        .parse()
+                        .unwrap();
+                    all.push(start.elapsed().as_secs_f64() * 1000.0 - sent);
                 }
-                while (all.len() as u64) < CHANGES {
-                    for event in watch.message().await.unwrap().unwrap().events() {
-                        let sent: f64 =
-                            event.kv().unwrap().key_str().unwrap().rsplit('/').next().unwrap().parse().unwrap();
-                        all.push(start.elapsed().as_secs_f64() * 1000.0 - sent);
-                    }
-                }
-                all
-            })
-        }
+            }
+            all
+        }),
         _ => unreachable!(),
     }
 }
@@ -232,8 +316,14 @@ fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
 fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
     for (far, budget) in ["src", "dst"].into_iter().zip(budgets) {
         let mut spent = Vec::new();
-        story(kind, far, Duration::from_millis(20), 100, |(_, one)| spent.push([one.connections, one.round_trips]));
-        let is_within = spent.as_flattened().iter().zip(budget.as_flattened()).all(|(spent, most)| spent <= most);
+        story(kind, far, Duration::from_millis(20), 100, |(_, one)| {
+            spent.push([one.connections, one.round_trips])
+        });
+        let is_within = spent
+            .as_flattened()
+            .iter()
+            .zip(budget.as_flattened())
+            .all(|(spent, most)| spent <= most);
         println!("{kind} with a far {far}: {spent:?}");
         assert!(is_within, "{STEPS:?} may take {budget:?}");
     }
@@ -272,13 +362,33 @@ fn dynamodb_keeps_its_budget_of_round_trips() {
     );
 }
 
-fn postgresql_peers(source: &Remote, db: &Arc<PgDb>, rows: u64) -> Vec<(&'static str, usize, Cost)> {
+fn postgresql_peers(
+    source: &Remote,
+    db: &Arc<PgDb>,
+    rows: u64,
+) -> Vec<(&'static str, usize, Cost)> {
     // By default, the server starts one worker every five seconds, which says nothing about its speed.
     let server = pg::own("subscriber", &["wal_retrieve_retry_interval=50ms"]);
-    let (native, dumped, from) = (PgDb::empty(server, "native"), PgDb::empty(server, "dump"), source.conn_string(db));
+    let (native, dumped, from) = (
+        PgDb::empty(server, "native"),
+        PgDb::empty(server, "dump"),
+        source.conn_string(db),
+    );
     let dump = measure(&source.link, || {
-        let mut dump = Command::new(server.bin.join("pg_dump")).arg(&from).stdout(Stdio::piped()).spawn().unwrap();
-        assert!(dumped.psql().stdin(dump.stdout.take().unwrap()).output().unwrap().status.success());
+        let mut dump = Command::new(server.bin.join("pg_dump"))
+            .arg(&from)
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        assert!(
+            dumped
+                .psql()
+                .stdin(dump.stdout.take().unwrap())
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
         assert!(dump.wait().unwrap().success());
     });
     db.run("create publication peers for table kv");
@@ -290,25 +400,43 @@ fn postgresql_peers(source: &Remote, db: &Arc<PgDb>, rows: u64) -> Vec<(&'static
         })
     };
     let snapshot = until(
-        &format!("create subscription s connection '{from} sslcert=none sslcrl=none' publication peers"),
+        &format!(
+            "create subscription s connection '{from} sslcert=none sslcrl=none' publication peers"
+        ),
         "select from kv",
     );
-    until("select", "select from pg_subscription_rel where srsubstate = 'r'");
+    until(
+        "select",
+        "select from pg_subscription_rel where srsubstate = 'r'",
+    );
     native.run("alter subscription s disable");
-    assert!(within(PATIENCE, || db.run("select 1 from pg_replication_slots where active").is_empty()));
+    assert!(within(PATIENCE, || db
+        .run("select 1 from pg_replication_slots where active")
+        .is_empty()));
     source.add("/nodes/", rows);
     source.side.set("/last", "1");
-    let backlog = until("alter subscription s enable", "select from kv where key = '/last'");
+    let backlog = until(
+        "alter subscription s enable",
+        "select from kv where key = '/last'",
+    );
     native.run("drop subscription s");
     server.stop();
-    vec![("pg_dump | psql", 1, dump), ("native replication", 1, snapshot), ("native replication", 2, backlog)]
+    vec![
+        ("pg_dump | psql", 1, dump),
+        ("native replication", 1, snapshot),
+        ("native replication", 2, backlog),
+    ]
 }
 
 /// Measures `etcdctl make-mirror`, which runs beside the destination. It has no position, and so no backlog.
 fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
-    let (sink, (files, runtime, _)) =
-        (Etcd::start("mirror", Release::usual(), &Setup::default()), source.etcd.as_ref().unwrap());
-    let mut client = runtime.block_on(Client::connect([sink.url()], None)).unwrap();
+    let (sink, (files, runtime, _)) = (
+        Etcd::start("mirror", Release::usual(), &Setup::default()),
+        source.etcd.as_ref().unwrap(),
+    );
+    let mut client = runtime
+        .block_on(Client::connect([sink.url()], None))
+        .unwrap();
     let mut command = Command::new("etcdctl");
     command.args([
         "--endpoints",
@@ -316,12 +444,32 @@ fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
         "--cacert",
         &files.file("ca.crt"),
     ]);
-    command.args(["--cert", &files.file("root.crt"), "--key", &files.file("root.key"), "--dial-timeout=60s"]);
-    command.args(["--user", &format!("root:{}", etcd::PASSWORD), "make-mirror", "--prefix", prefix, &sink.url()]);
+    command.args([
+        "--cert",
+        &files.file("root.crt"),
+        "--key",
+        &files.file("root.key"),
+        "--dial-timeout=60s",
+    ]);
+    command.args([
+        "--user",
+        &format!("root:{}", etcd::PASSWORD),
+        "make-mirror",
+        "--prefix",
+        prefix,
+        &sink.url(),
+    ]);
     measure(&source.link, || {
         let mut mirror = command.stdout(Stdio::null()).spawn().unwrap();
         // It writes one key a revision. Counting the keys would slow it down.
-        let mut revision = || runtime.block_on(client.get(prefix, None)).unwrap().header().unwrap().revision();
+        let mut revision = || {
+            runtime
+                .block_on(client.get(prefix, None))
+                .unwrap()
+                .header()
+                .unwrap()
+                .revision()
+        };
         let has_all = within(PATIENCE, || revision().cast_unsigned() > rows);
         mirror.kill().and_then(|()| mirror.wait()).unwrap();
         assert!(has_all);
@@ -331,14 +479,31 @@ fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
 #[test]
 #[ignore = "make test-long"]
 fn seconds_beside_the_peers() {
-    let setting = |name: &str, usual: &str| std::env::var(format!("DRIFTLESS_BENCH_{name}")).unwrap_or(usual.into());
-    let rows: u64 = setting("ROWS", scale::pick("100", "20000")).parse().unwrap();
-    for kind in ["postgresql", "etcd", "dynamodb"].into_iter().filter(|kind| kind.contains(&setting("ONLY", ""))) {
+    let setting = |name: &str, usual: &str| {
+        std::env::var(format!("DRIFTLESS_BENCH_{name}")).unwrap_or(usual.into())
+    };
+    let rows: u64 = setting("ROWS", scale::pick("100", "20000"))
+        .parse()
+        .unwrap();
+    for kind in ["postgresql", "etcd", "dynamodb"]
+        .into_iter()
+        .filter(|kind| kind.contains(&setting("ONLY", "")))
+    {
         for millis in setting("DELAYS", scale::pick("0", "0,20,100,200")).split(',') {
             let round_trip = Duration::from_millis(millis.parse().unwrap());
-            let print = |what: &str, (seconds, Spent { connections, round_trips }): Cost, more: &str| {
+            let print = |what: &str,
+                         (
+                seconds,
+                Spent {
+                    connections,
+                    round_trips,
+                },
+            ): Cost,
+                         more: &str| {
                 let counts = format!("{connections} connections, {round_trips} round trips");
-                println!("PROVE 12.1 {kind}, {rows} items, {millis} ms, {what}: {seconds:.1} s, {counts}{more}");
+                println!(
+                    "PROVE 12.1 {kind}, {rows} items, {millis} ms, {what}: {seconds:.1} s, {counts}{more}"
+                );
             };
             let side = |far| {
                 let mut costs = Vec::new();

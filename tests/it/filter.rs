@@ -35,7 +35,12 @@ impl Route {
             "s" => Side::sqlite(&folder.path().join("dst"), None),
             _ => Side::pg(pg::own("searched", &[]), &hint, None),
         };
-        Self { name: format!("{hint}_{route}"), folder, source, sink }
+        Self {
+            name: format!("{hint}_{route}"),
+            folder,
+            source,
+            sink,
+        }
     }
 
     fn yaml(&self, rest: &str) -> String {
@@ -59,11 +64,19 @@ impl Route {
 }
 
 pub fn item(key: &str, value: &str) -> Item {
-    Item { key: key.into(), value: Some(value.into()), expires: None, revision: uuid(value.len() as u64) }
+    Item {
+        key: key.into(),
+        value: Some(value.into()),
+        expires: None,
+        revision: uuid(value.len() as u64),
+    }
 }
 
 pub fn expiring(key: &str, value: &str) -> Item {
-    Item { expires: Some(FUTURE), ..item(key, value) }
+    Item {
+        expires: Some(FUTURE),
+        ..item(key, value)
+    }
 }
 
 pub fn put(side: &Side, item: &Item) {
@@ -87,10 +100,18 @@ pub fn delete(side: &Side, key: &str) {
 pub fn files_with(folder: &Path, word: &str) -> Vec<PathBuf> {
     let hex: String = word.bytes().map(|byte| format!("{byte:02x}")).collect();
     let mut grep = Command::new("grep");
-    let output = grep.args(["-r", "-l", "-a", "-F", "-i", "-e", word, "-e", &hex]).arg(folder).output().unwrap();
+    let output = grep
+        .args(["-r", "-l", "-a", "-F", "-i", "-e", word, "-e", &hex])
+        .arg(folder)
+        .output()
+        .unwrap();
     // 2: a running server removed a file during the search.
     assert!(matches!(output.status.code(), Some(0..=2)), "{output:?}");
-    String::from_utf8(output.stdout).unwrap().lines().map(PathBuf::from).collect()
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(PathBuf::from)
+        .collect()
 }
 
 /// A dump of the destination by `pg_dump` or `sqlite3`.
@@ -98,13 +119,22 @@ pub fn dumped(sink: &Side) -> String {
     let output = match sink {
         Side::Sqlite(db) => Command::new("sqlite3").arg(db.file()).arg(".dump").output(),
         Side::Pg(db) => Command::new(db.server.bin.join("pg_dump"))
-            .args(["-h", &db.server.data.parent().unwrap().display().to_string(), "-p", &db.server.port.to_string()])
+            .args([
+                "-h",
+                &db.server.data.parent().unwrap().display().to_string(),
+                "-p",
+                &db.server.port.to_string(),
+            ])
             .args(["-U", "postgres", &db.name])
             .output(),
         _ => panic!("this test does not use that backend"),
     }
     .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8_lossy(&output.stdout).to_lowercase()
 }
 
@@ -113,18 +143,33 @@ pub fn dumped(sink: &Side) -> String {
 fn assert_nowhere(route: &Route, site: &Site, word: &str) {
     let mut found = files_with(&route.bytes(), word);
     found.extend(files_with(&site.folder().join("state"), word));
-    found.retain(|path| path.parent().is_none_or(|folder| !folder.ends_with("journal")));
-    assert_eq!(found, Vec::<PathBuf>::new(), "{word} reached the destination");
+    found.retain(|path| {
+        path.parent()
+            .is_none_or(|folder| !folder.ends_with("journal"))
+    });
+    assert_eq!(
+        found,
+        Vec::<PathBuf>::new(),
+        "{word} reached the destination"
+    );
     let hex: String = word.bytes().map(|byte| format!("{byte:02x}")).collect();
     for text in [dumped(&route.sink), site.log().to_lowercase()] {
-        assert!(!text.contains(&word.to_lowercase()) && !text.contains(&hex), "{word} is in the dump or the log");
+        assert!(
+            !text.contains(&word.to_lowercase()) && !text.contains(&hex),
+            "{word} is in the dump or the log"
+        );
     }
 }
 
 /// A cluster with a secret in each class: first the hidden items, then the shown ones. Many keys are secrets
 /// themselves, as those of join tokens are.
 pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
-    let secret = |key: &str| item(key, &format!("{{\"kind\":\"x\",\"key\":\"{canary}-of-{}\"}}", key.len()));
+    let secret = |key: &str| {
+        item(
+            key,
+            &format!("{{\"kind\":\"x\",\"key\":\"{canary}-of-{}\"}}", key.len()),
+        )
+    };
     let mut hidden: Vec<Item> = [
         "/authorities/host/example.com",
         "/authorities/deactivated/user/example.com",
@@ -157,10 +202,17 @@ pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
     hidden.push(item("/web/users/gob/params", &format!("no json: {canary}")));
     // Fills more than a page, and most of the samples by which the store divides its ranges.
     for n in 0..600 {
-        hidden.push(expiring(&format!("/tokens/{canary}-{n:04}"), &format!("{{\"fill\":\"{}\"}}", "t".repeat(700))));
-        hidden.push(expiring(&format!("/web/sessions/{canary}-{n:04}"), &"s".repeat(700)));
+        hidden.push(expiring(
+            &format!("/tokens/{canary}-{n:04}"),
+            &format!("{{\"fill\":\"{}\"}}", "t".repeat(700)),
+        ));
+        hidden.push(expiring(
+            &format!("/web/sessions/{canary}-{n:04}"),
+            &"s".repeat(700),
+        ));
     }
-    let user = |extra: &str| format!("{{\"kind\":\"user\",\"spec\":{{{extra}\"roles\":[\"access\"]}}}}");
+    let user =
+        |extra: &str| format!("{{\"kind\":\"user\",\"spec\":{{{extra}\"roles\":[\"access\"]}}}}");
     let auth = format!("\"local_auth\":{{\"password_hash\":\"{canary}\"}},");
     let mut shown = vec![
         item("/cluster_configuration/networking", "{}"),
@@ -168,11 +220,19 @@ pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
         item("/namespaces/default/params", "{}"),
         item("/access_list/a", "{}"),
     ];
-    shown.extend((0..300).map(|n| item(&format!("/roles/role-{n:03}/params"), &"{\"kind\":\"role\"}".repeat(40))));
+    shown.extend((0..300).map(|n| {
+        item(
+            &format!("/roles/role-{n:03}/params"),
+            &"{\"kind\":\"role\"}".repeat(40),
+        )
+    }));
     let mut all = shown.clone();
     all.extend(hidden);
     for (list, extra) in [(&mut all, auth.as_str()), (&mut shown, "")] {
-        list.push(Item { revision: uuid(7), ..item("/web/users/alice/params", &user(extra)) });
+        list.push(Item {
+            revision: uuid(7),
+            ..item("/web/users/alice/params", &user(extra))
+        });
     }
     (all, shown)
 }
@@ -180,7 +240,10 @@ pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
 /// Fails unless the log names the unknown classes, without revealing a key.
 fn assert_told(site: &Site) {
     let log = site.log();
-    assert!(log.contains("/no/") && !log.contains("that/anybody"), "{log}");
+    assert!(
+        log.contains("/no/") && !log.contains("that/anybody"),
+        "{log}"
+    );
     assert!(log.contains("a value that is not JSON"), "{log}");
 }
 
@@ -192,7 +255,10 @@ fn a_copy_for_a_test_cluster_contains_no_secret() {
         let (all, shown) = cluster(&canary);
         let route = Route::new("copy", route, &all);
         let site = Site::watched("filter-copy", &route.yaml("profile: test-cluster\n"));
-        assert_eq!(files_with(route.folder.path(), &canary).is_empty(), matches!(route.source, Side::Pg(_)));
+        assert_eq!(
+            files_with(route.folder.path(), &canary).is_empty(),
+            matches!(route.source, Side::Pg(_))
+        );
         site.done("check", &[]);
         let copied = site.done("clone", &[]);
         assert_eq!(copied["items"], shown.len());
@@ -217,9 +283,13 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         route.assert_sink(&shown);
 
         let (later, secret) = (format!("{canary}-later"), format!("{{\"s\":\"{canary}\"}}"));
-        for key in
-            ["/authorities/host/new", "/web/users/bob/pwd", "/web/users/bob/mfa/1", "/new/class/x", "/tokens/fixed"]
-        {
+        for key in [
+            "/authorities/host/new",
+            "/web/users/bob/pwd",
+            "/web/users/bob/mfa/1",
+            "/new/class/x",
+            "/tokens/fixed",
+        ] {
             put(&route.source, &item(key, &secret));
         }
         for key in [format!("/tokens/{later}"), format!("/web/sessions/{later}")] {
@@ -231,15 +301,35 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         delete(&route.source, "/web/users/alice/pwd");
         put(
             &route.source,
-            &item("/web/users/bob/params", &format!("{{\"spec\":{{\"LOCAL_AUTH\":\"{canary}\"}},\"n\":1.0}}")),
+            &item(
+                "/web/users/bob/params",
+                &format!("{{\"spec\":{{\"LOCAL_AUTH\":\"{canary}\"}},\"n\":1.0}}"),
+            ),
         );
-        put(&route.source, &Item { revision: uuid(9), ..item("/web/users/alice/params", &format!("gob {canary}")) });
+        put(
+            &route.source,
+            &Item {
+                revision: uuid(9),
+                ..item("/web/users/alice/params", &format!("gob {canary}"))
+            },
+        );
         put(&route.source, &item("/roles/later/params", "{}"));
         delete(&route.source, "/roles/role-000/params");
-        shown.retain(|item| !matches!(item.key.as_str(), "/roles/role-000/params" | "/web/users/alice/params"));
+        shown.retain(|item| {
+            !matches!(
+                item.key.as_str(),
+                "/roles/role-000/params" | "/web/users/alice/params"
+            )
+        });
         shown.push(item("/roles/later/params", "{}"));
-        let bob = item("/web/users/bob/params", &format!("{{\"spec\":{{\"LOCAL_AUTH\":\"{canary}\"}},\"n\":1.0}}"));
-        shown.push(Item { value: Some(b"{\"spec\":{},\"n\":1.0}".to_vec()), ..bob });
+        let bob = item(
+            "/web/users/bob/params",
+            &format!("{{\"spec\":{{\"LOCAL_AUTH\":\"{canary}\"}},\"n\":1.0}}"),
+        );
+        shown.push(Item {
+            value: Some(b"{\"spec\":{},\"n\":1.0}".to_vec()),
+            ..bob
+        });
 
         site.until_caught_up(PATIENCE);
         route.assert_sink(&shown);
@@ -249,7 +339,10 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         let pages = site.pages();
         for why in ["authorities", "tokens", "unknown", "not_json"] {
             assert!(
-                pages.contains(&format!("driftless_left_out_total{{pipeline=\"{}\",why=\"{why}\"}}", route.name)),
+                pages.contains(&format!(
+                    "driftless_left_out_total{{pipeline=\"{}\",why=\"{why}\"}}",
+                    route.name
+                )),
                 "{why}"
             );
         }
@@ -270,7 +363,15 @@ const RULES: &str = "exclude: [/secret/]\ndrop: presence\nrename:\n  - { from: /
 fn ruled() -> Vec<(Item, Option<Item>)> {
     let same = |item: Item| (item.clone(), Some(item));
     let named = |from: &str, to: &str| (item(from, "{}"), Some(item(to, "{}")));
-    let masked = |old: Item, new: &str| (old.clone(), Some(Item { value: Some(new.into()), ..old }));
+    let masked = |old: Item, new: &str| {
+        (
+            old.clone(),
+            Some(Item {
+                value: Some(new.into()),
+                ..old
+            }),
+        )
+    };
     vec![
         same(item("/plain", "{}")),
         same(expiring("/tokens/short", "{}")),
@@ -283,19 +384,35 @@ fn ruled() -> Vec<(Item, Option<Item>)> {
         named("/y/1", "/x/1"),
         named("/y/2", "/x/2"),
         masked(expiring("/fixed/a", HUSH), "put in"),
-        masked(item("/json/a", r#"{"spec":{"secret":"hush-hush","n":1.50}}"#), r#"{"spec":{"n":1.50}}"#),
-        masked(item("/json/b", r#"{"owner":{"x":1},"size":null}"#), r#"{"owner":"hidden","size":7}"#),
+        masked(
+            item("/json/a", r#"{"spec":{"secret":"hush-hush","n":1.50}}"#),
+            r#"{"spec":{"n":1.50}}"#,
+        ),
+        masked(
+            item("/json/b", r#"{"owner":{"x":1},"size":null}"#),
+            r#"{"owner":"hidden","size":7}"#,
+        ),
         (item("/json/gob", HUSH), None),
     ]
 }
 
 fn start(name: &str, route: &str, rest: &str) -> (Route, Site) {
     let items = ruled();
-    let route = Route::new(name, route, &items.iter().map(|(item, _)| item.clone()).collect::<Vec<_>>());
+    let route = Route::new(
+        name,
+        route,
+        &items
+            .iter()
+            .map(|(item, _)| item.clone())
+            .collect::<Vec<_>>(),
+    );
     let value = route.folder.path().join("value");
     std::fs::write(&value, "put in\n").unwrap();
     let rules = RULES.replace("VALUE", &value.display().to_string());
-    let site = Site::new(&format!("filter-{name}"), &route.yaml(&format!("{rules}{rest}")));
+    let site = Site::new(
+        &format!("filter-{name}"),
+        &route.yaml(&format!("{rules}{rest}")),
+    );
     (route, site)
 }
 
@@ -318,17 +435,28 @@ fn renames_and_replacements_apply_to_every_change() {
         wanted.retain(|item| !matches!(item.key.as_str(), "/renamed/a/k" | "/x/2"));
         for (old, new) in [
             (item("/a/new", "1"), Some(item("/renamed/a/new", "1"))),
-            (item("/json/a", r#"{"spec":[{"secret":1},{"secret":2}]}"#), Some(item("/json/a", r#"{"spec":[{},{}]}"#))),
+            (
+                item("/json/a", r#"{"spec":[{"secret":1},{"secret":2}]}"#),
+                Some(item("/json/a", r#"{"spec":[{},{}]}"#)),
+            ),
             (item("/json/b", "not json any more"), None),
             (item("/json/gob", "[]"), Some(item("/json/gob", "[]"))),
             (expiring("/nodes/default/permanent", "{}"), None),
-            (item("/nodes/default/alive", "{}"), Some(item("/nodes/default/alive", "{}"))),
+            (
+                item("/nodes/default/alive", "{}"),
+                Some(item("/nodes/default/alive", "{}")),
+            ),
             (item("/secret/b", HUSH), None),
         ] {
             // The mask changes only the value.
-            let new = new.map(|new| Item { revision: old.revision.clone(), ..new });
+            let new = new.map(|new| Item {
+                revision: old.revision.clone(),
+                ..new
+            });
             put(&route.source, &old);
-            wanted.retain(|item| item.key != old.key && Some(&item.key) != new.as_ref().map(|new| &new.key));
+            wanted.retain(|item| {
+                item.key != old.key && Some(&item.key) != new.as_ref().map(|new| &new.key)
+            });
             wanted.extend(new);
         }
         if let Side::Pg(db) = &route.source {
@@ -373,10 +501,18 @@ fn resync_and_repair_touch_only_keys_that_the_image_can_contain() {
 
         delete(&route.sink, "/renamed/a/k");
         put(&route.sink, &item("/fixed/a", "another"));
-        for extra in ["/x/extra", "/renamed/a/extra", "/json/gob", "/nodes/default/old"] {
+        for extra in [
+            "/x/extra",
+            "/renamed/a/extra",
+            "/json/gob",
+            "/nodes/default/old",
+        ] {
             put(&route.sink, &item(extra, "{}"));
         }
-        put(&route.sink, &item("/nodes/default/alive", "it did not expire once"));
+        put(
+            &route.sink,
+            &item("/nodes/default/alive", "it did not expire once"),
+        );
         differs(&site, [1, 5, 1]);
         assert_eq!(site.done("verify", &["--repair"])["repaired"], 7);
         theirs.extend(image());
@@ -401,12 +537,16 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
         site.until_caught_up(PATIENCE);
         let theirs = item("/secret/own", "theirs");
         put(&route.sink, &theirs);
-        let Side::Pg(db) = &route.source else { panic!("PostgreSQL") };
+        let Side::Pg(db) = &route.source else {
+            panic!("PostgreSQL")
+        };
         db.run("truncate kv");
         put(&route.source, &item("/a/after", "{}"));
-        site.until("the replica is consistent after the gap", PATIENCE, |status| {
-            status["gaps"].as_u64() > Some(0) && status["consistent"] == true
-        });
+        site.until(
+            "the replica is consistent after the gap",
+            PATIENCE,
+            |status| status["gaps"].as_u64() > Some(0) && status["consistent"] == true,
+        );
         site.until_caught_up(PATIENCE);
         route.assert_sink(&[theirs, item("/renamed/a/after", "{}")]);
         assert!(program.stop(PATIENCE).success());
@@ -419,7 +559,10 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
 fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
     for route in ["ss", "pp"] {
         let route = Route::new("collide", route, &[item("/a/k", "{}")]);
-        let site = Site::new("filter-collide", &route.yaml("rename: { from: /a/, to: /b/ }\n"));
+        let site = Site::new(
+            "filter-collide",
+            &route.yaml("rename: { from: /a/, to: /b/ }\n"),
+        );
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         put(&route.source, &item("/b/planted-k", "{}"));
@@ -446,7 +589,11 @@ fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
 #[test]
 fn a_changed_filter_is_resynced_or_refused() {
     for route in ["ss", "pp"] {
-        let items = [item("/a/k", "old"), item("/out/k", "old"), item("/roles/r/params", "{}")];
+        let items = [
+            item("/a/k", "old"),
+            item("/out/k", "old"),
+            item("/roles/r/params", "{}"),
+        ];
         let route = Route::new("scope", route, &items);
         let site = Site::new("filter-scope", "");
         let follow = |rules: &str| {
@@ -459,14 +606,24 @@ fn a_changed_filter_is_resynced_or_refused() {
         route.assert_sink(&[item("/a/k", "old"), item("/roles/r/params", "{}")]);
         // Newly included items and changed masks are resynced.
         follow("replace: { prefix: /a/, value: mask }\n");
-        let masked = Item { value: Some(b"mask".to_vec()), ..item("/a/k", "old") };
+        let masked = Item {
+            value: Some(b"mask".to_vec()),
+            ..item("/a/k", "old")
+        };
         route.assert_sink(&[masked, item("/out/k", "old"), item("/roles/r/params", "{}")]);
         // A filter that would leave old items behind is refused.
-        for rules in ["profile: test-cluster\n", "rename: { from: /a/, to: /b/ }\n"] {
+        for rules in [
+            "profile: test-cluster\n",
+            "rename: { from: /a/, to: /b/ }\n",
+        ] {
             site.configure(&route.yaml(rules));
             let finished = site.run("run", &[]);
             assert_eq!(finished.code, Some(2), "{}", finished.stderr);
-            assert!(finished.stderr.contains("another name"), "{}", finished.stderr);
+            assert!(
+                finished.stderr.contains("another name"),
+                "{}",
+                finished.stderr
+            );
         }
         drop(site.run("drop-slot", &[]));
     }
@@ -475,18 +632,27 @@ fn a_changed_filter_is_resynced_or_refused() {
 /// The destination's first row may be one that no stream ever writes. So a check of that row alone is not enough.
 #[test]
 fn a_destination_with_foreign_rows_is_refused_wherever_they_are() {
-    let theirs = [item(".locks/a", "theirs"), item("/authorities/host/theirs", "theirs")];
+    let theirs = [
+        item(".locks/a", "theirs"),
+        item("/authorities/host/theirs", "theirs"),
+    ];
     let route = Route::new("foreign", "ss", &[item("/roles/r/params", "{}")]);
     let sink = Side::sqlite(&route.folder.path().join("dst"), Some(&theirs));
     let site = Site::new("filter-foreign", &route.yaml(""));
     for verb in ["clone", "run", "check"] {
         let finished = site.run(verb, &[]);
         assert_ne!(finished.code, Some(0), "{verb}");
-        assert!((finished.stdout + &finished.stderr).contains("`force: true`"), "{verb}");
+        assert!(
+            (finished.stdout + &finished.stderr).contains("`force: true`"),
+            "{verb}"
+        );
     }
     // With this profile, the stream never writes an authority, so foreign ones do not matter.
     site.configure(&route.yaml("profile: test-cluster\n"));
     site.done("clone", &[]);
-    let all: Vec<Item> = theirs.into_iter().chain([item("/roles/r/params", "{}")]).collect();
+    let all: Vec<Item> = theirs
+        .into_iter()
+        .chain([item("/roles/r/params", "{}")])
+        .collect();
     assert_same(&expected(&all, now_us()), &sink.dump(now_us()));
 }

@@ -29,7 +29,10 @@ struct Region {
 /// A cluster that can be promoted, with about `count` other items.
 fn cluster_with(count: usize) -> Vec<Item> {
     let mut all = cluster_items();
-    let others: Vec<_> = items(count).into_iter().filter(|other| all.iter().all(|one| one.key != other.key)).collect();
+    let others: Vec<_> = items(count)
+        .into_iter()
+        .filter(|other| all.iter().all(|one| one.key != other.key))
+        .collect();
     all.extend(others);
     all
 }
@@ -44,7 +47,13 @@ fn postgresql() -> Region {
            commit;
          end loop; end $$";
     let src = source.yaml_by(way.port);
-    Region { hint: "postgresql", src, way, late: 3000, write: Box::new(move || drop(source.run(write))) }
+    Region {
+        hint: "postgresql",
+        src,
+        way,
+        late: 3000,
+        write: Box::new(move || drop(source.run(write))),
+    }
 }
 
 /// Puts one key after the other.
@@ -56,42 +65,76 @@ fn etcd() -> Region {
     let source = EtcdDb::create(etcd::source(), "region", &cluster_with(5));
     let way = Proxy::to(etcd::source().port);
     let src = source.yaml().replace(&etcd::source().url(), &way.url());
-    Region { hint: "etcd", src, way, late: 200, write: each(200, move |key| source.put(key, b"planted")) }
+    Region {
+        hint: "etcd",
+        src,
+        way,
+        late: 200,
+        write: each(200, move |key| source.put(key, b"planted")),
+    }
 }
 
 fn simulated(hint: &'static str, src: fn(&Simulated, &Proxy) -> String) -> Region {
     let source = Simulated::start(&json!({"get_records_per_second": 0}), 1);
-    cluster_items().iter().for_each(|item| source.put(&item.key, item.value.as_deref().unwrap(), None));
+    cluster_items()
+        .iter()
+        .for_each(|item| source.put(&item.key, item.value.as_deref().unwrap(), None));
     let way = Proxy::to(source.service.port);
     let src = src(&source, &way);
-    Region { hint, src, way, late: 200, write: each(200, move |key| source.put(key, b"planted", None)) }
+    Region {
+        hint,
+        src,
+        way,
+        late: 200,
+        write: each(200, move |key| source.put(key, b"planted", None)),
+    }
 }
 
 fn dynamodb() -> Region {
-    simulated("dynamodb", |source, way| source.source("100ms").replace(&source.service.url(), &way.url()))
+    simulated("dynamodb", |source, way| {
+        source
+            .source("100ms")
+            .replace(&source.service.url(), &way.url())
+    })
 }
 
 /// Only the streams of this region fail, which have a separate address.
 fn streams() -> Region {
     simulated("streams", |source, way| {
-        source.yaml(&format!(", stream_settle: 100ms, reader_budget: 20, streams_endpoint: '{}'", way.url()))
+        source.yaml(&format!(
+            ", stream_settle: 100ms, reader_budget: 20, streams_endpoint: '{}'",
+            way.url()
+        ))
     })
 }
 
 fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: bool) {
-    let Region { hint, src, way, late, write } = region;
+    let Region {
+        hint,
+        src,
+        way,
+        late,
+        write,
+    } = region;
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let name = format!("gone-{hint}-{weather:?}-{restarted}-{}", std::process::id()).to_lowercase();
-    let site =
-        Site::new(&name, &format!("name: {name}\nsrc: {src}\ndst: {}\njournal: {{ enabled: true }}\n", sink.yaml()));
+    let site = Site::new(
+        &name,
+        &format!(
+            "name: {name}\nsrc: {src}\ndst: {}\njournal: {{ enabled: true }}\n",
+            sink.yaml()
+        ),
+    );
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
     // This lock blocks all writes to the destination while the last changes arrive.
     let lock = Locked::by_another_process(&sink.file(), "begin immediate");
     write();
-    site.wait("the journal has all changes", PATIENCE, || crate::history::count(&site, "/late/") >= *late);
+    site.wait("the journal has all changes", PATIENCE, || {
+        crate::history::count(&site, "/late/") >= *late
+    });
     way.set(weather);
     if restarted {
         running.kill();
@@ -104,7 +147,8 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
         std::thread::sleep(4 * timing().periods.tick + timing().periods.linger);
     }
     drop(lock);
-    let arrived = || sink.query("select count(*) from kv where key like '/late/%'") == late.to_string();
+    let arrived =
+        || sink.query("select count(*) from kv where key like '/late/%'") == late.to_string();
     site.wait("the replica has all changes", PATIENCE, arrived);
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
 }
@@ -135,9 +179,18 @@ fn a_restart_delivers_the_journal_while_the_source_is_silent() {
 }
 
 /// Starts a pipeline from `src` into `sink`, and waits until it has caught up.
-fn following(name: &str, src: &str, sink: &SqliteDb, has_journal: bool, timing: &str) -> (Site, Running) {
+fn following(
+    name: &str,
+    src: &str,
+    sink: &SqliteDb,
+    has_journal: bool,
+    timing: &str,
+) -> (Site, Running) {
     let journal = format!("journal: {{ enabled: {has_journal} }}\n");
-    let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {}\n{journal}", sink.yaml()));
+    let site = Site::new(
+        name,
+        &format!("name: {name}\nsrc: {src}\ndst: {}\n{journal}", sink.yaml()),
+    );
     site.timing(timing);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -147,14 +200,23 @@ fn following(name: &str, src: &str, sink: &SqliteDb, has_journal: bool, timing: 
 /// The running process has lost its connections, and waits for new ones. No timeout helps it within the test.
 fn promote_does_not_wait(region: &Region, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
-    let (sink, name) = (SqliteDb::at(folder.path()), format!("silent-{}-{has_journal}", region.hint));
+    let (sink, name) = (
+        SqliteDb::at(folder.path()),
+        format!("silent-{}-{has_journal}", region.hint),
+    );
     let endless = "login=1h,connect=1h,request=1h,watch=1h,leave=1h,facts=1h,answer=1h";
     let (site, running) = following(&name, &region.src, &sink, has_journal, endless);
     let epoch = site.status()["epoch"].as_u64();
     region.way.set(Weather::Cut);
-    site.until("the process has begun another session", PATIENCE, |status| status["epoch"].as_u64() > epoch);
+    site.until(
+        "the process has begun another session",
+        PATIENCE,
+        |status| status["epoch"].as_u64() > epoch,
+    );
     region.way.set(Weather::Silent);
-    site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
+    site.wait("the process waits for the source", PATIENCE, || {
+        region.way.has_client()
+    });
     site.timing("answer=2s");
     let done = site.run("promote", &["--source-lost", "--json"]);
     assert_eq!(receipt(&done)["promoted"], true);
@@ -185,13 +247,28 @@ fn promote_does_not_wait_for_a_silent_dynamodb() {
 
 fn outage(region: &Region, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
-    let (sink, name) = (SqliteDb::at(folder.path()), format!("outage-{}", region.hint));
-    let (site, running) = following(&name, &region.src, &sink, has_journal, "retry=50ms,linger=100ms,watch=2s");
-    let epoch = || sink.query("select max(epoch) from driftless_lane").parse::<u64>().unwrap();
+    let (sink, name) = (
+        SqliteDb::at(folder.path()),
+        format!("outage-{}", region.hint),
+    );
+    let (site, running) = following(
+        &name,
+        &region.src,
+        &sink,
+        has_journal,
+        "retry=50ms,linger=100ms,watch=2s",
+    );
+    let epoch = || {
+        sink.query("select max(epoch) from driftless_lane")
+            .parse::<u64>()
+            .unwrap()
+    };
     let before = epoch();
     region.way.set(Weather::Cut);
     // The log has the first failures, and then every twelfth.
-    site.wait("a dozen attempts have failed", PATIENCE, || site.log().matches("was interrupted").count() >= 5);
+    site.wait("a dozen attempts have failed", PATIENCE, || {
+        site.log().matches("was interrupted").count() >= 5
+    });
     assert!(epoch() <= before + 2, "{}", site.log());
     region.way.set(Weather::Fair);
     (region.write)();
@@ -220,7 +297,10 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
 
     fn seconds(source: &str, moment: u64) -> f64 {
         let folder = tempfile::tempdir().unwrap();
-        let (sink, name) = (SqliteDb::at(folder.path().join("dst")), format!("dropped-{source}-{moment}"));
+        let (sink, name) = (
+            SqliteDb::at(folder.path().join("dst")),
+            format!("dropped-{source}-{moment}"),
+        );
         let file = SqliteDb::create(folder.path().join("src"), &cluster_items());
         let region = match source {
             "postgresql" | "postgresql-journal" => Some(postgresql()),
@@ -228,7 +308,9 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
             "dynamodb" => Some(dynamodb()),
             _ => None,
         };
-        let src = region.as_ref().map_or_else(|| file.yaml(), |region| region.src.clone());
+        let src = region
+            .as_ref()
+            .map_or_else(|| file.yaml(), |region| region.src.clone());
         let (site, running) = following(&name, &src, &sink, source.ends_with("journal"), "tick=1s");
         region.iter().for_each(|region| region.way.drop_packets());
         let _lock = Locked::by_another_process(&file.file(), "begin exclusive");
@@ -236,25 +318,44 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
         let begun = Instant::now();
         let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
         let seconds = begun.elapsed().as_secs_f64();
-        assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("silent")), "{name}");
+        assert_eq!(
+            (&done["promoted"], &done["source"]),
+            (&json!(true), &json!("silent")),
+            "{name}"
+        );
         assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
         seconds
     }
 
     const MOMENTS: [u64; 10] = [1, 5, 12, 17, 25, 40, 70, 150, 300, 600];
-    const SOURCES: [&str; 5] = ["postgresql", "postgresql-journal", "etcd", "dynamodb", "sqlite"];
+    const SOURCES: [&str; 5] = [
+        "postgresql",
+        "postgresql-journal",
+        "etcd",
+        "dynamodb",
+        "sqlite",
+    ];
     let all = std::thread::scope(|scope| {
         // Start the longest waits first, and one at a time, so that no measurement meets fifty starting servers.
         let start = |source, moment| {
             std::thread::sleep(Duration::from_secs(2));
             (source, moment, scope.spawn(move || seconds(source, moment)))
         };
-        let all: Vec<_> =
-            MOMENTS.iter().rev().flat_map(|&moment| SOURCES.map(|source| start(source, moment))).collect();
-        all.into_iter().rev().map(|(source, moment, one)| (source, moment, one.join().unwrap())).collect::<Vec<_>>()
+        let all: Vec<_> = MOMENTS
+            .iter()
+            .rev()
+            .flat_map(|&moment| SOURCES.map(|source| start(source, moment)))
+            .collect();
+        all.into_iter()
+            .rev()
+            .map(|(source, moment, one)| (source, moment, one.join().unwrap()))
+            .collect::<Vec<_>>()
     });
     for source in SOURCES {
-        let each = all.iter().filter(|one| one.0 == source).map(|(_, moment, took)| format!("{moment} s: {took:.1} s"));
+        let each = all
+            .iter()
+            .filter(|one| one.0 == source)
+            .map(|(_, moment, took)| format!("{moment} s: {took:.1} s"));
         driftless_testkit::scale::figure("7.2", source, each.collect::<Vec<_>>().join(", "));
     }
     assert!(all.iter().all(|(_, _, took)| *took < 10.0), "{all:?}");
@@ -263,14 +364,26 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
 #[test]
 fn clone_stops_while_it_connects_to_a_silent_source() {
     let (region, folder) = (postgresql(), tempfile::tempdir().unwrap());
-    let site =
-        Site::new("silent-clone", &format!("src: {}\ndst: {}\n", region.src, SqliteDb::at(folder.path()).yaml()));
+    let site = Site::new(
+        "silent-clone",
+        &format!(
+            "src: {}\ndst: {}\n",
+            region.src,
+            SqliteDb::at(folder.path()).yaml()
+        ),
+    );
     site.timing("login=1h");
     region.way.set(Weather::Silent);
     let running = site.start("clone", &[]);
-    site.wait("the process waits for the source", PATIENCE, || region.way.has_client());
+    site.wait("the process waits for the source", PATIENCE, || {
+        region.way.has_client()
+    });
     assert_eq!(running.stop(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("stopped before the copy was complete"), "{}", site.log());
+    assert!(
+        site.log().contains("stopped before the copy was complete"),
+        "{}",
+        site.log()
+    );
 }
 
 /// The pipeline's start alone takes longer than `progress`, as it does with the usual limits at 200 ms.
@@ -279,21 +392,38 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
 fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
     for (name, options) in [("far_lost", &["--source-lost"][..]), ("far_planned", &[])] {
         let link = driftless_testkit::link::Link::to(pg::primary().port);
-        let (site, sink, way) = (Site::new(name, ""), PgDb::empty(pg::primary(), name), Proxy::to(link.port));
+        let (site, sink, way) = (
+            Site::new(name, ""),
+            PgDb::empty(pg::primary(), name),
+            Proxy::to(link.port),
+        );
         let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
-        site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml_by(way.port)));
+        site.configure(&format!(
+            "name: {name}\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml_by(way.port)
+        ));
         let running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         way.set(Weather::Silent);
         for n in 1..=3 {
             source.set(&format!("/late/{n}"), "{}");
-            site.wait("the journal has it", PATIENCE, || crate::history::count(&site, "/late/") == n);
+            site.wait("the journal has it", PATIENCE, || {
+                crate::history::count(&site, "/late/") == n
+            });
         }
         running.kill();
-        [Weather::Cut, Weather::Fair].into_iter().for_each(|weather| way.set(weather));
+        [Weather::Cut, Weather::Fair]
+            .into_iter()
+            .for_each(|weather| way.set(weather));
         link.set(std::time::Duration::from_millis(40));
         site.timing("progress=3s");
         site.done("promote", options);
-        assert_eq!(sink.run("select count(*) from kv where key like '/late/%'"), "3", "{}", site.log());
+        assert_eq!(
+            sink.run("select count(*) from kv where key like '/late/%'"),
+            "3",
+            "{}",
+            site.log()
+        );
     }
 }

@@ -13,26 +13,43 @@ use serde_json::{Value, json};
 /// The stdout of a command that succeeds. It goes to no log, so it may hold secrets.
 fn output(site: &Site, verb: &str, options: &[&str]) -> Vec<u8> {
     let output = site.command(verb, options).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     output.stdout
 }
 
 fn objects(stdout: &[u8]) -> Vec<Value> {
-    serde_json::Deserializer::from_slice(stdout).into_iter().map(Result::unwrap).collect()
+    serde_json::Deserializer::from_slice(stdout)
+        .into_iter()
+        .map(Result::unwrap)
+        .collect()
 }
 
 /// The changes that `history --json` lists.
 fn changes(site: &Site, options: &[&str]) -> Vec<Value> {
-    objects(&output(site, "history --json", options)).into_iter().filter(|line| line["event"] == "change").collect()
+    objects(&output(site, "history --json", options))
+        .into_iter()
+        .filter(|line| line["event"] == "change")
+        .collect()
 }
 
 /// How many changes of keys under `prefix` the journal has; 0 while there is no journal.
 pub(crate) fn count(site: &Site, prefix: &str) -> usize {
-    site.run("history", &["--json", prefix]).stdout.matches("\"event\":\"change\"").count()
+    site.run("history", &["--json", prefix])
+        .stdout
+        .matches("\"event\":\"change\"")
+        .count()
 }
 
 fn listed(site: &Site, options: &[&str]) -> Vec<String> {
-    let told = |change: &Value| ["action", "name"].map(|field| change[field].as_str().unwrap()).join(" ");
+    let told = |change: &Value| {
+        ["action", "name"]
+            .map(|field| change[field].as_str().unwrap())
+            .join(" ")
+    };
     changes(site, options).iter().map(told).collect()
 }
 
@@ -42,8 +59,17 @@ fn show(site: &Site, options: &[&str]) -> Vec<Value> {
 
 fn refused(site: &Site, options: &[&str], why: &str) -> String {
     let finished = site.run("show", options);
-    assert_eq!((finished.code, finished.stdout.as_str()), (Some(2), ""), "{}", finished.stderr);
-    assert!(finished.stderr.contains(why) && !finished.stderr.contains("planted"), "{}", finished.stderr);
+    assert_eq!(
+        (finished.code, finished.stdout.as_str()),
+        (Some(2), ""),
+        "{}",
+        finished.stderr
+    );
+    assert!(
+        finished.stderr.contains(why) && !finished.stderr.contains("planted"),
+        "{}",
+        finished.stderr
+    );
     finished.stderr
 }
 
@@ -51,15 +77,27 @@ fn refused(site: &Site, options: &[&str], why: &str) -> String {
 fn last_version(site: &Site, name: &str) -> Value {
     let said = refused(site, &[name], "it was deleted at 20");
     let command = format!("\"$0\" {}", said.split_once("run: driftless ").unwrap().1);
-    let output =
-        Command::new("sh").args(["-c", &command]).arg(site.command("show", &[]).get_program()).output().unwrap();
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("sh")
+        .args(["-c", &command])
+        .arg(site.command("show", &[]).get_program())
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{said}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 fn item(key: &str, value: impl ToString) -> Item {
     let value = value.to_string().into_bytes();
-    Item { key: key.into(), revision: uuid(value.len() as u64), value: Some(value), expires: None }
+    Item {
+        key: key.into(),
+        revision: uuid(value.len() as u64),
+        value: Some(value),
+        expires: None,
+    }
 }
 
 fn role(name: &str, login: &str) -> Value {
@@ -76,7 +114,9 @@ fn now() -> String {
 
 fn configure(site: &Site, src: &str, snapshot_every: &str) {
     let dst = SqliteDb::at(site.folder().join("dst")).yaml();
-    site.configure(&format!("name: history\nsrc: {src}\ndst: {dst}\njournal: {{ snapshot_every: {snapshot_every} }}"));
+    site.configure(&format!(
+        "name: history\nsrc: {src}\ndst: {dst}\njournal: {{ snapshot_every: {snapshot_every} }}"
+    ));
 }
 
 fn sqlite(name: &str, items: &[Item]) -> (Site, SqliteDb) {
@@ -92,7 +132,11 @@ fn start(site: &Site, snapshots: usize) -> Running {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     site.wait("a snapshot is complete", PATIENCE, || {
-        site.done("journal ls", &[])["snapshots"].as_array().unwrap().len() >= snapshots
+        site.done("journal ls", &[])["snapshots"]
+            .as_array()
+            .unwrap()
+            .len()
+            >= snapshots
     });
     running
 }
@@ -108,33 +152,58 @@ fn a_node_that_was_registered_by_hand_is_no_heartbeat() {
 
 #[test]
 fn a_deleted_role_is_listed_and_shown_as_it_was() {
-    let (site, source) = sqlite("history-role", &[stored("dev", "old"), stored("devops", "ops")]);
+    let (site, source) = sqlite(
+        "history-role",
+        &[stored("dev", "old"), stored("devops", "ops")],
+    );
     let _running = start(&site, 1);
     let before = now();
     source.put(&stored("dev", "newer"));
     source.put(&stored("it's", "qa"));
-    source.put(&Item { key: "/nodes/default/n1".into(), ..crate::promote::heartbeat("n1") });
+    source.put(&Item {
+        key: "/nodes/default/n1".into(),
+        ..crate::promote::heartbeat("n1")
+    });
     site.until_caught_up(PATIENCE);
     source.delete("/roles/dev/params");
     source.delete("/roles/it's/params");
     site.until_caught_up(PATIENCE);
 
-    let all = ["updated role/dev", "created role/it's", "deleted role/dev", "deleted role/it's"];
+    let all = [
+        "updated role/dev",
+        "created role/it's",
+        "deleted role/dev",
+        "deleted role/it's",
+    ];
     assert_eq!(listed(&site, &["--since", "1h", "--until", "now"]), all);
-    assert_eq!(listed(&site, &["--since", &before, "roles/dev"]), [all[0], all[2]]);
+    assert_eq!(
+        listed(&site, &["--since", &before, "roles/dev"]),
+        [all[0], all[2]]
+    );
     assert_eq!(listed(&site, &["node"]), ["created node/n1"]);
     let text = site.run("history", &["--diff"]).stdout;
-    for said in
-        ["  -        \"old\"\n  +        \"newer\"\n", "4 changes, 1 heartbeat hidden; the history reaches from"]
-    {
+    for said in [
+        "  -        \"old\"\n  +        \"newer\"\n",
+        "4 changes, 1 heartbeat hidden; the history reaches from",
+    ] {
         assert!(text.contains(said), "{text}");
     }
-    assert_eq!(show(&site, &["role/dev", "--at", &before]), [role("dev", "old")]);
-    assert_eq!(show(&site, &["role", "--at", &before]), [role("dev", "old"), role("devops", "ops")]);
+    assert_eq!(
+        show(&site, &["role/dev", "--at", &before]),
+        [role("dev", "old")]
+    );
+    assert_eq!(
+        show(&site, &["role", "--at", &before]),
+        [role("dev", "old"), role("devops", "ops")]
+    );
     assert_eq!(last_version(&site, "role/dev"), role("dev", "newer"));
     assert_eq!(last_version(&site, "role/it's"), role("it's", "qa"));
     refused(&site, &["role/none"], "it did not exist");
-    refused(&site, &["role/dev", "--at", "1h"], "the history reaches from 20");
+    refused(
+        &site,
+        &["role/dev", "--at", "1h"],
+        "the history reaches from 20",
+    );
     refused(&site, &["rule/dev"], " role, ");
 }
 
@@ -147,28 +216,47 @@ fn secrets_are_printed_only_on_request_and_never_redacted() {
     let keys = [
         ("/authorities/db/leaf", "cert_authority/db/leaf"),
         ("/web/connectors/oidc/connectors/okta", "oidc/okta"),
-        ("/web/connectors/oidc/requests/planted-1", "/web/connectors/… #"),
+        (
+            "/web/connectors/oidc/requests/planted-1",
+            "/web/connectors/… #",
+        ),
         ("/web/users/alice/pwd", "/web/users/alice/pwd"),
-        ("/web/users/alice/sessions/planted-2/params", "/web/users/… #"),
+        (
+            "/web/users/alice/sessions/planted-2/params",
+            "/web/users/… #",
+        ),
         ("/web/sessions/planted-3", "web_session/#"),
         ("/appServers/default/host/wiki", "app_server/host/wiki"),
         ("/tokens/planted-4", "token/#"),
         ("/unknown/planted-5", "/unknown/… #"),
     ];
-    keys.iter().for_each(|(key, _)| source.put(&item(key, &secret)));
-    source.put(&Item { value: Some(vec![0xff, 0, 0x1b]), ..item("/binary", "") });
+    keys.iter()
+        .for_each(|(key, _)| source.put(&item(key, &secret)));
+    source.put(&Item {
+        value: Some(vec![0xff, 0, 0x1b]),
+        ..item("/binary", "")
+    });
     site.until_caught_up(PATIENCE);
-    let [hidden, whole] = [&["/", "--diff"][..], &["/", "--diff", "--with-secrets"]].map(|how| changes(&site, how));
+    let [hidden, whole] =
+        [&["/", "--diff"][..], &["/", "--diff", "--with-secrets"]].map(|how| changes(&site, how));
     assert!(!json!(hidden).to_string().contains("planted"));
     assert_eq!(whole[7]["name"], "token/planted-4");
     for (index, (key, begins)) in keys.into_iter().enumerate() {
         let name = hidden[index]["name"].as_str().unwrap();
         assert!(name.starts_with(begins), "{name}");
-        assert!(whole[index]["diff"].as_str().unwrap().contains("planted-value"));
+        assert!(
+            whole[index]["diff"]
+                .as_str()
+                .unwrap()
+                .contains("planted-value")
+        );
         refused(&site, &[key], "add --with-secrets");
         assert_eq!(show(&site, &[name, "--with-secrets"])[0], secret);
     }
-    assert_eq!(output(&site, "show", &["/binary", "--with-secrets"]), [0xff, 0, 0x1b]);
+    assert_eq!(
+        output(&site, "show", &["/binary", "--with-secrets"]),
+        [0xff, 0, 0x1b]
+    );
     source.delete("/tokens/planted-4");
     site.until_caught_up(PATIENCE);
     assert_eq!(last_version(&site, "token/planted-4"), secret);
@@ -177,7 +265,14 @@ fn secrets_are_printed_only_on_request_and_never_redacted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_gap_is_listed_and_no_version_is_carried_across_it() {
-    let (site, source) = sqlite("history-gap", &[stored("dev", "old"), stored("ops", "old"), stored("qa", "old")]);
+    let (site, source) = sqlite(
+        "history-gap",
+        &[
+            stored("dev", "old"),
+            stored("ops", "old"),
+            stored("qa", "old"),
+        ],
+    );
     let running = start(&site, 1);
     source.delete("/roles/qa/params");
     site.until_caught_up(PATIENCE);
@@ -193,23 +288,38 @@ fn a_gap_is_listed_and_no_version_is_carried_across_it() {
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
 
-    assert_eq!(listed(&site, &["role"]), ["deleted role/qa", "written role/ops"]);
+    assert_eq!(
+        listed(&site, &["role"]),
+        ["deleted role/qa", "written role/ops"]
+    );
     assert_eq!(show(&site, &["role/ops"]), [role("ops", "later")]);
     refused(&site, &["role/dev"], "no snapshot reaches that moment");
-    refused(&site, &["role/dev", "--at", &within], "captured nothing between");
+    refused(
+        &site,
+        &["role/dev", "--at", &within],
+        "captured nothing between",
+    );
 
     configure(&site, &source.yaml(), "1h");
     let _running = start(&site, 2);
     assert_eq!(show(&site, &["role/dev"]), [role("dev", "missed")]);
     assert_eq!(last_version(&site, "role/qa"), role("qa", "old"));
-    let text = site.run("history", &["role/dev", "--since", &within, "--until", &within]).stdout;
+    let text = site
+        .run(
+            "history",
+            &["role/dev", "--since", &within, "--until", &within],
+        )
+        .stdout;
     assert!(text.contains("GAP      changes since 20"), "{text}");
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
-    let (site, source) = (Site::new("history-pg", ""), PgDb::create(pg::primary(), "history", &[]));
+    let (site, source) = (
+        Site::new("history-pg", ""),
+        PgDb::create(pg::primary(), "history", &[]),
+    );
     source.run("alter table kv replica identity default, alter value set storage external");
     let large = "x".repeat(20_000);
     source.put(&stored("dev", &large));
@@ -220,21 +330,29 @@ fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
     source.run("update kv set revision = gen_random_uuid()");
     source.run("truncate kv");
     site.wait("the journal has both", PATIENCE, || count(&site, "/") == 2);
-    assert_eq!(listed(&site, &["role/dev"]), ["updated role/dev", "truncated everything"]);
-    assert_eq!(changes(&site, &["--diff"])[0]["no_diff"], "the value is the same");
+    assert_eq!(
+        listed(&site, &["role/dev"]),
+        ["updated role/dev", "truncated everything"]
+    );
+    assert_eq!(
+        changes(&site, &["--diff"])[0]["no_diff"],
+        "the value is the same"
+    );
     assert_eq!(last_version(&site, "role/dev"), role("dev", &large));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_raw_row_is_followed_through_patches_new_keys_and_a_truncate() {
-    let [source, sink] = [pg::primary(), pg::secondary()].map(|server| PgDb::empty(server, "history"));
+    let [source, sink] =
+        [pg::primary(), pg::secondary()].map(|server| PgDb::empty(server, "history"));
     source.run(
         "create table t (id serial primary key, v text, big text); alter table t alter big set storage external;
          create table tt (id int primary key); insert into tt values (1);
          insert into t values (1, 'planted-a', repeat('x', 20000))",
     );
-    let [src, dst] = [&source, &sink].map(|db| format!("type: postgresql, conn_string: {:?}, layout: raw", db.url()));
+    let [src, dst] = [&source, &sink]
+        .map(|db| format!("type: postgresql, conn_string: {:?}, layout: raw", db.url()));
     let yaml = format!(
         "name: history_raw\nsrc: {{ {src}, tables: ['public.*'] }}\ndst: {{ {dst} }}\n\
          journal: {{ enabled: true, snapshot_every: 1h }}"
@@ -244,20 +362,48 @@ fn a_raw_row_is_followed_through_patches_new_keys_and_a_truncate() {
     let mut states = Vec::new();
     for change in ["v = 'planted-b'", "id = 2", "id = 3"] {
         source.run(&format!("update t set {change}"));
-        states.push((now(), objects(source.run("select to_json(t) from t").as_bytes())));
+        states.push((
+            now(),
+            objects(source.run("select to_json(t) from t").as_bytes()),
+        ));
     }
     source.run("truncate t");
     site.until_caught_up(PATIENCE);
     for (at, rows) in &states {
-        assert_eq!(show(&site, &["public.t", "--at", at, "--with-secrets"]), *rows);
+        assert_eq!(
+            show(&site, &["public.t", "--at", at, "--with-secrets"]),
+            *rows
+        );
     }
-    let first = ["updated public.t/1", "deleted public.t/1", "truncated public.t"];
+    let first = [
+        "updated public.t/1",
+        "deleted public.t/1",
+        "truncated public.t",
+    ];
     assert_eq!(listed(&site, &["public.t/1", "--with-secrets"]), first);
-    assert!(!json!(changes(&site, &["--diff"])).to_string().contains("planted"));
+    assert!(
+        !json!(changes(&site, &["--diff"]))
+            .to_string()
+            .contains("planted")
+    );
     let position = changes(&site, &[])[0]["position"].clone();
-    assert_eq!(show(&site, &["public.t/1", "--at", position.as_str().unwrap(), "--with-secrets"]), states[0].1);
+    assert_eq!(
+        show(
+            &site,
+            &[
+                "public.t/1",
+                "--at",
+                position.as_str().unwrap(),
+                "--with-secrets"
+            ]
+        ),
+        states[0].1
+    );
     assert_eq!(last_version(&site, "public.t/3"), states[2].1[0]);
-    assert_eq!(show(&site, &["public.tt", "--with-secrets"]), [json!({ "id": 1 })]);
+    assert_eq!(
+        show(&site, &["public.tt", "--with-secrets"]),
+        [json!({ "id": 1 })]
+    );
 }
 
 #[test]
@@ -272,19 +418,29 @@ fn items_beyond_the_memory_limit_are_refused_but_hide_no_other() {
     source.put(&stored("zed", "newer"));
     site.until_caught_up(PATIENCE);
     refused(&site, &["role"], "cannot show that many items");
-    assert!(changes(&site, &["--diff"])[0]["diff"].as_str().unwrap().contains("\"old\""));
+    assert!(
+        changes(&site, &["--diff"])[0]["diff"]
+            .as_str()
+            .unwrap()
+            .contains("\"old\"")
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_role_that_dynamodb_held_for_less_than_a_second_is_found() {
-    let (site, source) = (Site::new("history-dynamodb", ""), DynamoDb::create("history", &[stored("dev", "old")]));
+    let (site, source) = (
+        Site::new("history-dynamodb", ""),
+        DynamoDb::create("history", &[stored("dev", "old")]),
+    );
     source.stream(true);
     configure(&site, &source.yaml(), "1h");
     let _running = start(&site, 1);
     source.fill(&[stored("dev", "newer")]);
     source.delete("/roles/dev/params");
-    site.wait("the journal has both", PATIENCE, || count(&site, "/roles/") == 2);
+    site.wait("the journal has both", PATIENCE, || {
+        count(&site, "/roles/") == 2
+    });
     assert_eq!(listed(&site, &[]), ["updated role/dev", "deleted role/dev"]);
     assert_eq!(last_version(&site, "role/dev"), role("dev", "newer"));
 }
@@ -292,7 +448,8 @@ fn a_role_that_dynamodb_held_for_less_than_a_second_is_found() {
 #[test]
 #[ignore = "make test-long"]
 fn a_raw_key_of_etcd_is_shown_without_a_snapshot() {
-    let [source, sink] = [etcd::source(), etcd::sink()].map(|server| EtcdDb::empty(server, "history"));
+    let [source, sink] =
+        [etcd::source(), etcd::sink()].map(|server| EtcdDb::empty(server, "history"));
     let [src, dst] = [&source, &sink].map(|db| db.yaml().replace(" }", ", layout: raw }"));
     let site = Site::new("history-etcd", &format!("src: {src}\ndst: {dst}"));
     let _running = start(&site, 0);

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use driftless::config::{Backup, Keyring, Lanes};
 use driftless::{
-    CancellationToken, Config, Fault, Level, Permissions, Pipeline, Replicator, State, VerifyOptions, sqlite,
+    CancellationToken, Config, Fault, Level, Permissions, Pipeline, Replicator, State,
+    VerifyOptions, sqlite,
 };
 use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 use driftless_testkit::timing::timing;
@@ -24,14 +25,40 @@ fn config(folder: &Path) -> Config {
 
 #[test]
 fn a_program_checks_copies_runs_verifies_and_promotes() {
-    let (folder, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
-    let source = SqliteDb::create(folder.path().join("src"), &[items(5), cluster_items()].concat());
-    let (replicator, stop) = (Replicator::new(config(folder.path())).unwrap(), CancellationToken::new());
-    let state = || runtime.block_on(replicator.status()).remove(0).unwrap().state;
-    assert!(runtime.block_on(replicator.check()).iter().all(|finding| finding.severity != Level::Error));
+    let (folder, runtime) = (
+        tempfile::tempdir().unwrap(),
+        tokio::runtime::Runtime::new().unwrap(),
+    );
+    let source = SqliteDb::create(
+        folder.path().join("src"),
+        &[items(5), cluster_items()].concat(),
+    );
+    let (replicator, stop) = (
+        Replicator::new(config(folder.path())).unwrap(),
+        CancellationToken::new(),
+    );
+    let state = || {
+        runtime
+            .block_on(replicator.status())
+            .remove(0)
+            .unwrap()
+            .state
+    };
+    assert!(
+        runtime
+            .block_on(replicator.check())
+            .iter()
+            .all(|finding| finding.severity != Level::Error)
+    );
     runtime.block_on(replicator.copy(&stop)).unwrap();
     source.delete("/apps/foo");
-    assert_eq!(runtime.block_on(replicator.verify(VerifyOptions::default())).unwrap()[0].extra, 1);
+    assert_eq!(
+        runtime
+            .block_on(replicator.verify(VerifyOptions::default()))
+            .unwrap()[0]
+            .extra,
+        1
+    );
 
     let follower = replicator.clone();
     let running = runtime.spawn(async move { follower.run(&stop).await });
@@ -39,7 +66,10 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     let last = source.dump(now_us());
     std::fs::remove_dir_all(folder.path().join("src")).unwrap();
     let promote = |source_lost| {
-        let confirmed = Permissions { source_lost, ..Permissions::default() };
+        let confirmed = Permissions {
+            source_lost,
+            ..Permissions::default()
+        };
         runtime.block_on(async {
             replicator
                 .prepare_failover(driftless::FailoverOptions::default())
@@ -51,24 +81,55 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     };
     assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);
     promote(true).unwrap();
-    assert_eq!((runtime.block_on(running).unwrap().unwrap_err().fault(), state()), (Fault::Transient, State::Promoted));
-    assert_same(&last, &SqliteDb::at(folder.path().join("dst")).dump(now_us()));
+    assert_eq!(
+        (
+            runtime.block_on(running).unwrap().unwrap_err().fault(),
+            state()
+        ),
+        (Fault::Transient, State::Promoted)
+    );
+    assert_same(
+        &last,
+        &SqliteDb::at(folder.path().join("dst")).dump(now_us()),
+    );
 }
 
 #[test]
 fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
-    let (folder, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    let (folder, runtime) = (
+        tempfile::tempdir().unwrap(),
+        tokio::runtime::Runtime::new().unwrap(),
+    );
     SqliteDb::create(folder.path().join("src"), &cluster_items());
-    let mut alone = Pipeline::with_defaults("alone", Arc::new(sqlite::Options::new(folder.path().join("other"))), None);
+    let mut alone = Pipeline::with_defaults(
+        "alone",
+        Arc::new(sqlite::Options::new(folder.path().join("other"))),
+        None,
+    );
     let keys = Keyring::of_recipients(&[Keyring::generate().1.reveal().to_owned()]).unwrap();
     alone.backup = Some(Backup::new("file:///nowhere", keys).unwrap());
     let mut config = config(folder.path());
     config.backup_pipelines.push(alone);
     let replicator = Replicator::new(config).unwrap();
-    assert_eq!(runtime.block_on(replicator.copy(&CancellationToken::new())).unwrap().len(), 1);
-    assert_eq!(runtime.block_on(replicator.verify(VerifyOptions::default())).unwrap().len(), 1);
+    assert_eq!(
+        runtime
+            .block_on(replicator.copy(&CancellationToken::new()))
+            .unwrap()
+            .len(),
+        1
+    );
+    assert_eq!(
+        runtime
+            .block_on(replicator.verify(VerifyOptions::default()))
+            .unwrap()
+            .len(),
+        1
+    );
     std::fs::create_dir(folder.path().join("state/alone")).unwrap();
-    assert_eq!(runtime.block_on(replicator.resume()).unwrap(), [("alone".to_owned(), None)]);
+    assert_eq!(
+        runtime.block_on(replicator.resume()).unwrap(),
+        [("alone".to_owned(), None)]
+    );
 }
 
 #[test]
@@ -88,10 +149,20 @@ struct Example(Child);
 
 impl Example {
     fn start(name: &str, folder: &Path) -> Self {
-        let mut command =
-            Command::new(Path::new(env!("CARGO_BIN_EXE_driftless")).with_file_name("examples").join(name));
-        command.args(["src", "dst"]).current_dir(folder).stdout(std::fs::File::create(folder.join("out")).unwrap());
-        Self(command.spawn().expect("`cargo test` builds the examples, unless it is given `--test`"))
+        let mut command = Command::new(
+            Path::new(env!("CARGO_BIN_EXE_driftless"))
+                .with_file_name("examples")
+                .join(name),
+        );
+        command
+            .args(["src", "dst"])
+            .current_dir(folder)
+            .stdout(std::fs::File::create(folder.join("out")).unwrap());
+        Self(
+            command
+                .spawn()
+                .expect("`cargo test` builds the examples, unless it is given `--test`"),
+        )
     }
 }
 
@@ -104,12 +175,21 @@ impl Drop for Example {
 #[test]
 fn the_first_example_replicates_until_it_is_interrupted() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) =
-        (SqliteDb::create(folder.path().join("src"), &items(5)), SqliteDb::at(folder.path().join("dst")));
+    let (source, sink) = (
+        SqliteDb::create(folder.path().join("src"), &items(5)),
+        SqliteDb::at(folder.path().join("dst")),
+    );
     let mut example = Example::start("replicate", folder.path());
-    until("the replica is complete", || folder.path().join("driftless-state/cluster/complete").exists());
+    until("the replica is complete", || {
+        folder
+            .path()
+            .join("driftless-state/cluster/complete")
+            .exists()
+    });
     source.delete("/apps/foo");
-    until("the change arrives", || source.dump(now_us()) == sink.dump(now_us()));
+    until("the change arrives", || {
+        source.dump(now_us()) == sink.dump(now_us())
+    });
     kill_process(Pid::from_child(&example.0), Signal::INT).unwrap();
     assert!(example.0.wait().unwrap().success());
 }
@@ -119,7 +199,11 @@ fn the_own_sink_receives_rows_and_changes() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let _example = Example::start("own_sink", folder.path());
-    let printed = |what| std::fs::read_to_string(folder.path().join("out")).unwrap().contains(what);
+    let printed = |what| {
+        std::fs::read_to_string(folder.path().join("out"))
+            .unwrap()
+            .contains(what)
+    };
     until("the rows arrive", || printed("put /apps/"));
     source.delete("/apps/foo");
     until("the change arrives", || printed("delete /apps/"));

@@ -18,7 +18,11 @@ impl Planned {
     /// Returns when it asks for the servers to be stopped.
     pub fn start(site: &Site) -> Self {
         let mut command = site.command("promote", &["--planned", "--json"]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut planned = Self(child, lines);
         assert_eq!(planned.next()["event"], "stop_servers");
@@ -26,7 +30,9 @@ impl Planned {
     }
 
     fn next(&mut self) -> Value {
-        self.1.next().map_or(Value::Null, |line| serde_json::from_str(&line.unwrap()).unwrap())
+        self.1.next().map_or(Value::Null, |line| {
+            serde_json::from_str(&line.unwrap()).unwrap()
+        })
     }
 
     /// Returns the next event; null if there is none.
@@ -56,7 +62,10 @@ fn replicated(name: &str) -> (Site, Side, Side) {
 fn the_cluster_runs_during_the_comparison_and_loses_no_change() {
     let (site, source, sink) = replicated("planned");
     site.timing("quiet=3s");
-    let (_running, writer) = (site.start("run", &[]), Writer::start(&source, Duration::from_millis(20)));
+    let (_running, writer) = (
+        site.start("run", &[]),
+        Writer::start(&source, Duration::from_millis(20)),
+    );
     let mut planned = Planned::start(&site);
     assert_eq!(planned.answer("yes")["still_written"], true);
     assert_eq!(site.run("gate", &[]).code, Some(1));
@@ -78,6 +87,10 @@ fn nothing_is_promoted_without_a_yes_and_no_server_is_stopped_for_a_wrong_replic
     sink.set("/roles/planted", "1");
     assert_eq!(asking.exit_code(), Some(2));
     let refused = site.run("promote", &["--planned"]);
-    assert!(refused.stderr.contains("differs from the source") && refused.stdout.is_empty(), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("differs from the source") && refused.stdout.is_empty(),
+        "{}",
+        refused.stderr
+    );
     assert_eq!(site.run("gate", &[]).code, Some(1));
 }

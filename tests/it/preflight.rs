@@ -23,21 +23,39 @@ fn said(finished: &Finished) -> String {
 
 /// Runs `check` and `run` once over all pipelines. Both must fail, and both must give each pipeline's reason.
 fn assert_both_refuse(name: &str, all: &[Refused]) {
-    let pipelines = all.iter().map(|one| format!("  - {{ name: {}, {} }}\n", one.name, one.yaml));
-    let site = Site::new(name, &format!("pipelines:\n{}", pipelines.collect::<String>()));
+    let pipelines = all
+        .iter()
+        .map(|one| format!("  - {{ name: {}, {} }}\n", one.name, one.yaml));
+    let site = Site::new(
+        name,
+        &format!("pipelines:\n{}", pipelines.collect::<String>()),
+    );
     let (checked, ran) = (site.run("check", &["--json"]), site.run("run", &[]));
-    assert_eq!((checked.code, ran.code), (Some(1), Some(2)), "{}\n{}", said(&checked), said(&ran));
+    assert_eq!(
+        (checked.code, ran.code),
+        (Some(1), Some(2)),
+        "{}\n{}",
+        said(&checked),
+        said(&ran)
+    );
     for one in all {
         let of_it = |finding: &&str| finding.contains(&format!("\"name\":\"{}\"", one.name));
         let findings: Vec<&str> = checked.stdout.lines().filter(of_it).collect();
         let named = |text: &str| text.replace('\\', "").contains(one.says);
         assert!(
-            findings.iter().any(|finding| finding.contains("\"error\"") && named(finding)),
+            findings
+                .iter()
+                .any(|finding| finding.contains("\"error\"") && named(finding)),
             "{}: {findings:#?}",
             one.name
         );
         let of_it = |line: &&str| line.contains(&one.name) && named(line);
-        assert!(ran.stderr.lines().any(|line| of_it(&line)), "{}: {}", one.name, ran.stderr);
+        assert!(
+            ran.stderr.lines().any(|line| of_it(&line)),
+            "{}: {}",
+            one.name,
+            ran.stderr
+        );
     }
 }
 
@@ -86,7 +104,12 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 10] = [
         "create unlogged table l.t (id int primary key)",
         "is unlogged, so a crash of its server empties it",
     ),
-    ("v", "create table v.t (id int primary key)", "create view v.t as select 1 as id", "that name is not a table"),
+    (
+        "v",
+        "create table v.t (id int primary key)",
+        "create view v.t as select 1 as id",
+        "that name is not a table",
+    ),
     (
         "d",
         "create table d.t (id int primary key)",
@@ -100,7 +123,10 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 10] = [
 #[test]
 #[ignore = "make test-long"]
 fn check_names_every_table_that_run_refuses() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "refused"), PgDb::empty(pg::secondary(), "refused"));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "refused"),
+        PgDb::empty(pg::secondary(), "refused"),
+    );
     let mut all = Vec::new();
     for (schema, there, here, says) in REFUSED_TABLES {
         source.run(&format!("create schema {schema}; {there}"));
@@ -108,14 +134,20 @@ fn check_names_every_table_that_run_refuses() {
             sink.run(&format!("create schema {schema}; {here}"));
         }
         let yaml = raw(&source.url(), &sink.url(), &format!("{schema}.*"));
-        all.push(Refused { name: format!("refused-{schema}"), yaml, says });
+        all.push(Refused {
+            name: format!("refused-{schema}"),
+            yaml,
+            says,
+        });
     }
-    let tables =
-        "select count(*) from pg_tables where schemaname not in ('pg_catalog', 'information_schema', 'driftless')";
+    let tables = "select count(*) from pg_tables where schemaname not in ('pg_catalog', 'information_schema', 'driftless')";
     let before = sink.run(tables);
     assert_both_refuse("refused-tables", &all);
     assert_eq!(sink.run(tables), before, "a refusal must create no table");
-    let slots = format!("select count(*) from pg_replication_slots where database = '{}'", source.name);
+    let slots = format!(
+        "select count(*) from pg_replication_slots where database = '{}'",
+        source.name
+    );
     assert_eq!(source.run(&slots), "0", "a refusal must create no slot");
 }
 
@@ -139,7 +171,12 @@ fn check_names_what_each_backend_refuses() {
     };
     let mut followed = plain("followed", "id");
     followed["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
-    for description in [plain("events", "id"), followed, plain("other", "key"), teleport_table("free")] {
+    for description in [
+        plain("events", "id"),
+        followed,
+        plain("other", "key"),
+        teleport_table("free"),
+    ] {
         assert_eq!(service.call("CreateTable", &description).status, 200);
     }
     let newer = PgDb::create(pg::secondary(), "refused_newer", &[]);
@@ -147,37 +184,83 @@ fn check_names_what_each_backend_refuses() {
     let strange = PgDb::empty(pg::secondary(), "refused_strange");
     strange.run("create table kv (key bytea primary key)");
     let etcd = EtcdDb::empty(etcd::sink(), "refused");
-    let within = EtcdDb { server: etcd.server, prefix: format!("{}/empty/", etcd.prefix) };
+    let within = EtcdDb {
+        server: etcd.server,
+        prefix: format!("{}/empty/", etcd.prefix),
+    };
     let from = |dst: String| format!("reader: shared, src: {}, dst: {dst}", sqlite.yaml());
-    let postgresql = |db: &PgDb| from(format!("{{ type: postgresql, conn_string: {:?} }}", db.url()));
-    Site::new("refused-first", &format!("name: holder\nsrc: {}\ndst: {}\n", sqlite.yaml(), etcd.yaml()))
-        .done("clone", &[]);
+    let postgresql = |db: &PgDb| {
+        from(format!(
+            "{{ type: postgresql, conn_string: {:?} }}",
+            db.url()
+        ))
+    };
+    Site::new(
+        "refused-first",
+        &format!(
+            "name: holder\nsrc: {}\ndst: {}\n",
+            sqlite.yaml(),
+            etcd.yaml()
+        ),
+    )
+    .done("clone", &[]);
 
-    let refused = |name: &str, yaml: String, says| Refused { name: format!("refused-{name}"), yaml, says };
-    let raw =
-        |from: &str, to: &str| format!("src: {}, dst: {}", table(&service, "raw", from), table(&service, "raw", to));
+    let refused = |name: &str, yaml: String, says| Refused {
+        name: format!("refused-{name}"),
+        yaml,
+        says,
+    };
+    let raw = |from: &str, to: &str| {
+        format!(
+            "src: {}, dst: {}",
+            table(&service, "raw", from),
+            table(&service, "raw", to)
+        )
+    };
     assert_both_refuse(
         "refused-kinds",
         &[
             refused("streamless", raw("events", "copy"), "it has no stream"),
             refused("key", raw("followed", "other"), "but the source's is"),
-            refused("layout", from(table(&service, "teleport", "other")), "to copy any other table, set `layout: raw`"),
-            refused("newer", postgresql(&newer), "Teleport's tables there have version 3"),
-            refused("strange", postgresql(&strange), "column value is missing or has another type"),
-            refused("neighbour", from(within.yaml()), "belongs to pipeline holder"),
+            refused(
+                "layout",
+                from(table(&service, "teleport", "other")),
+                "to copy any other table, set `layout: raw`",
+            ),
+            refused(
+                "newer",
+                postgresql(&newer),
+                "Teleport's tables there have version 3",
+            ),
+            refused(
+                "strange",
+                postgresql(&strange),
+                "column value is missing or has another type",
+            ),
+            refused(
+                "neighbour",
+                from(within.yaml()),
+                "belongs to pipeline holder",
+            ),
         ],
     );
 }
 
 /// The source, the sink and the site of a copy of all tables in the schema `public`.
 fn route(name: &str) -> (PgDb, PgDb, Site) {
-    let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), name),
+        PgDb::empty(pg::secondary(), name),
+    );
     let site = Site::new(name, &yaml(name, &source, &sink));
     (source, sink, site)
 }
 
 fn yaml(name: &str, source: &PgDb, sink: &PgDb) -> String {
-    let (name, both) = (name.replace('_', "-"), raw(&source.url(), &sink.url(), "public.*"));
+    let (name, both) = (
+        name.replace('_', "-"),
+        raw(&source.url(), &sink.url(), "public.*"),
+    );
     format!("name: {name}\n{}\n", both.replace("}, dst:", "}\ndst:"))
 }
 
@@ -192,10 +275,22 @@ fn extensions_that_tables_need_are_created_at_the_destination() {
          insert into t (v) select i from generate_series(1, 50) i",
     );
     assert_eq!(site.done("check", &[])["errors"], 0);
-    assert_eq!(sink.run("select count(*) from pg_extension"), "1", "`check` must not create the extension");
+    assert_eq!(
+        sink.run("select count(*) from pg_extension"),
+        "1",
+        "`check` must not create the extension"
+    );
     site.done("clone", &[]);
-    assert_eq!(sink.run("insert into t (v) values ('new'); select count(distinct id) from t"), "51");
-    assert_eq!(sink.run("select indexdef like '%gin_trgm_ops%' from pg_indexes where indexname = 't_trgm'"), "t");
+    assert_eq!(
+        sink.run("insert into t (v) values ('new'); select count(distinct id) from t"),
+        "51"
+    );
+    assert_eq!(
+        sink.run(
+            "select indexdef like '%gin_trgm_ops%' from pg_indexes where indexname = 't_trgm'"
+        ),
+        "t"
+    );
 }
 
 #[test]
@@ -219,17 +314,32 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     let lacks = "1 foreign key (public.child.child_p_fkey), 1 function (public.f()), 1 partitioned table (public.parts), \
                  1 trigger (public.child.touched), 1 view (public.seen)";
     let checked = site.run("check", &["-v"]);
-    assert!(checked.code == Some(0) && checked.stdout.contains(lacks), "{}", said(&checked));
+    assert!(
+        checked.code == Some(0) && checked.stdout.contains(lacks),
+        "{}",
+        said(&checked)
+    );
     let cloned = site.run("clone", &[]);
-    assert!(cloned.code == Some(0) && cloned.stderr.contains(lacks), "{}", said(&cloned));
+    assert!(
+        cloned.code == Some(0) && cloned.stderr.contains(lacks),
+        "{}",
+        said(&cloned)
+    );
 
     let whole = PgDb::empty(pg::secondary(), "lacks_nothing");
     load_schema(source.server, &source, &whole);
     site.configure(&yaml("lacks_nothing", &source, &whole));
     let checked = site.run("check", &["-v"]);
-    assert!(checked.code == Some(0) && !checked.stdout.contains("destination lacks"), "{}", said(&checked));
+    assert!(
+        checked.code == Some(0) && !checked.stdout.contains("destination lacks"),
+        "{}",
+        said(&checked)
+    );
     site.done("clone", &[]);
-    assert_eq!(whole.run("select (select count(*) from seen) + (select count(*) from part_1)"), "2");
+    assert_eq!(
+        whole.run("select (select count(*) from seen) + (select count(*) from part_1)"),
+        "2"
+    );
 
     // Only one side got each of these changes.
     let later = "CREATE INDEX later ON public.child USING btree (p)";
@@ -238,27 +348,50 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
     let loosen = "alter table \"public\".\"child\" alter column \"p\" drop not null";
     let checked = site.run("check", &["-v"]);
     assert!(
-        checked.code == Some(0) && [later, loosen].iter().all(|fix| checked.stdout.contains(fix)),
+        checked.code == Some(0)
+            && [later, loosen]
+                .iter()
+                .all(|fix| checked.stdout.contains(fix)),
         "{}",
         said(&checked)
     );
     whole.run(&format!("{later}; {loosen}"));
     let checked = site.run("check", &["-v"]);
-    assert!(checked.code == Some(0) && !checked.stdout.contains("public.child"), "{}", said(&checked));
+    assert!(
+        checked.code == Some(0) && !checked.stdout.contains("public.child"),
+        "{}",
+        said(&checked)
+    );
     drop(sink);
 }
 
 /// Loads the schema as the advice says: `pg_dump --schema-only`, then `psql`.
 fn load_schema(server: &Pg, source: &PgDb, sink: &PgDb) {
     let dump = std::process::Command::new(server.bin.join("pg_dump"))
-        .args(["--schema-only", "--no-publications", "-U", "postgres", "-p", &server.port.to_string(), "-h"])
+        .args([
+            "--schema-only",
+            "--no-publications",
+            "-U",
+            "postgres",
+            "-p",
+            &server.port.to_string(),
+            "-h",
+        ])
         .arg(server.data.parent().unwrap())
         .arg(&source.name)
         .output()
         .unwrap();
-    assert!(dump.status.success(), "{}", String::from_utf8_lossy(&dump.stderr));
+    assert!(
+        dump.status.success(),
+        "{}",
+        String::from_utf8_lossy(&dump.stderr)
+    );
     let mut psql = sink.psql();
-    let mut loading = psql.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::null()).spawn().unwrap();
+    let mut loading = psql
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
     std::io::Write::write_all(&mut loading.stdin.take().unwrap(), &dump.stdout).unwrap();
     assert!(loading.wait().unwrap().success());
 }
@@ -267,13 +400,22 @@ fn load_schema(server: &Pg, source: &PgDb, sink: &PgDb) {
 #[ignore = "make test-long"]
 fn a_destination_with_unrelated_data_is_refused() {
     let (source, sink, site) = route("other_data");
-    source.run("create table users (id int primary key, v text); insert into users values (1, 'a')");
+    source
+        .run("create table users (id int primary key, v text); insert into users values (1, 'a')");
     sink.run("create table users (id int primary key, v text); insert into users select i, i from generate_series(10, 509) i");
-    site.configure(&format!("{}snapshot: diff\n", yaml("other_data", &source, &sink)));
-    let why = "of 500 rows that were compared there, 500 are not in the source and would be removed";
+    site.configure(&format!(
+        "{}snapshot: diff\n",
+        yaml("other_data", &source, &sink)
+    ));
+    let why =
+        "of 500 rows that were compared there, 500 are not in the source and would be removed";
     for (verb, code) in [("check", 1), ("clone", 2), ("run", 2)] {
         let refused = site.run(verb, &[]);
-        assert!(refused.code == Some(code) && said(&refused).contains(why), "{verb}: {}", said(&refused));
+        assert!(
+            refused.code == Some(code) && said(&refused).contains(why),
+            "{verb}: {}",
+            said(&refused)
+        );
     }
     assert_eq!(sink.run("select count(*) from users"), "500");
     assert_eq!(site.run("clone", &["--replace-copy"]).code, Some(0));
@@ -284,7 +426,13 @@ fn a_destination_with_unrelated_data_is_refused() {
 fn ascii(server: &'static Pg, hint: &str) -> PgDb {
     let db = PgDb::empty(server, hint);
     server.psql("postgres", &format!("drop database {}", db.name));
-    server.psql("postgres", &format!("create database {} encoding 'SQL_ASCII' locale 'C' template template0", db.name));
+    server.psql(
+        "postgres",
+        &format!(
+            "create database {} encoding 'SQL_ASCII' locale 'C' template template0",
+            db.name
+        ),
+    );
     db
 }
 
@@ -298,15 +446,33 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
     let bytes = "select id, encode(convert_to(v, 'SQL_ASCII'), 'hex') from t order by id";
 
     let sink = PgDb::empty(pg::secondary(), "ascii_refused");
-    sink.run(&format!("alter database {} set log_min_messages = fatal", sink.name));
+    sink.run(&format!(
+        "alter database {} set log_min_messages = fatal",
+        sink.name
+    ));
     let site = Site::new("ascii-refused", &yaml("ascii_refused", &source, &sink));
     let checked = site.run("check", &["-v"]);
-    assert!(checked.code == Some(0) && checked.stdout.contains("encoding is SQL_ASCII"), "{}", said(&checked));
+    assert!(
+        checked.code == Some(0) && checked.stdout.contains("encoding is SQL_ASCII"),
+        "{}",
+        said(&checked)
+    );
     let refused = site.run("clone", &[]);
     assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-    assert!(refused.stderr.contains("column \"v\" of row public.t #"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("column \"v\" of row public.t #"),
+        "{}",
+        refused.stderr
+    );
     assert!(!refused.stderr.contains("planted"), "{}", refused.stderr);
-    let query = refused.stderr.split("at the source: ").nth(1).unwrap().lines().next().unwrap();
+    let query = refused
+        .stderr
+        .split("at the source: ")
+        .nth(1)
+        .unwrap()
+        .lines()
+        .next()
+        .unwrap();
     assert_eq!(source.run(query), "2", "{query}");
 
     let sink = ascii(pg::secondary(), "ascii_taken");
@@ -330,10 +496,19 @@ fn a_wrong_clock_is_reported_before_anything_expires() {
     assert_eq!(service.call("CreateTable", &teleport).status, 200);
     let mut item = driftless_testkit::dynamodb::teleport_key("/nodes/x");
     item["Value"] = json!({"B": "dg=="});
-    assert_eq!(service.call("PutItem", &json!({"TableName": "clocked", "Item": item})).status, 200);
+    assert_eq!(
+        service
+            .call("PutItem", &json!({"TableName": "clocked", "Item": item}))
+            .status,
+        200
+    );
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let yaml = format!("src: {}\ndst: {}\n", table(&service, "teleport", "clocked"), sink.yaml());
+    let yaml = format!(
+        "src: {}\ndst: {}\n",
+        table(&service, "teleport", "clocked"),
+        sink.yaml()
+    );
     let site = Site::new("clocked", &yaml);
     assert!(!site.run("check", &["-v"]).stdout.contains("clock is"));
     service.advance(1200);
@@ -363,24 +538,42 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
     std::fs::write(site.config(), yaml).unwrap();
     for (verb, code) in [("check", 1), ("clone", 2)] {
         let found = site.run(verb, &[]);
-        assert!(found.code == Some(code) && said(&found).contains("choose another `state_dir`"), "{}", said(&found));
+        assert!(
+            found.code == Some(code) && said(&found).contains("choose another `state_dir`"),
+            "{}",
+            said(&found)
+        );
     }
 }
 
 #[test]
 fn a_wrong_source_creates_no_database() {
-    let (there, site) = (PgDb::empty(pg::primary(), "uncreated"), Site::new("uncreated", ""));
-    let dst = there.yaml_by(there.server.port).replace(&there.name, "never_created");
-    site.configure(&format!("src: {}\ndst: {dst}\n", SqliteDb::at(site.folder().join("typo")).yaml()));
+    let (there, site) = (
+        PgDb::empty(pg::primary(), "uncreated"),
+        Site::new("uncreated", ""),
+    );
+    let dst = there
+        .yaml_by(there.server.port)
+        .replace(&there.name, "never_created");
+    site.configure(&format!(
+        "src: {}\ndst: {dst}\n",
+        SqliteDb::at(site.folder().join("typo")).yaml()
+    ));
     assert_eq!(site.run("clone", &[]).code, Some(2), "{}", site.log());
-    assert_eq!(there.run("select count(*) from pg_database where datname = 'never_created'"), "0");
+    assert_eq!(
+        there.run("select count(*) from pg_database where datname = 'never_created'"),
+        "0"
+    );
 }
 
 #[test]
 fn a_refused_takeover_does_not_fence_the_owner() {
     let (owner, stranger) = (Site::new("rightful", ""), Site::new("mistaken", ""));
     let sink = SqliteDb::at(owner.folder().join("dst"));
-    for (site, items) in [(&owner, crate::promote::cluster_items()), (&stranger, items(5))] {
+    for (site, items) in [
+        (&owner, crate::promote::cluster_items()),
+        (&stranger, items(5)),
+    ] {
         site.configure(&format!(
             "src: {}\ndst: {}\n",
             SqliteDb::create(site.folder().join("src"), &items).yaml(),
@@ -391,7 +584,14 @@ fn a_refused_takeover_does_not_fence_the_owner() {
     let before = std::fs::read(sink.file()).unwrap();
     for verb in ["run", "clone"] {
         let refused = stranger.run(verb, &["--takeover"]);
-        assert!(refused.code == Some(2) && refused.stderr.contains("changed nothing"), "{}", refused.stderr);
-        assert!(std::fs::read(sink.file()).unwrap() == before, "{verb} has written to the destination");
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains("changed nothing"),
+            "{}",
+            refused.stderr
+        );
+        assert!(
+            std::fs::read(sink.file()).unwrap() == before,
+            "{verb} has written to the destination"
+        );
     }
 }

@@ -8,26 +8,45 @@ use driftless_testkit::etcd::{self, Proxy, Weather};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::pg;
 use driftless_testkit::program::{Finished, Site};
-use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time};
+use driftless_testkit::teleport::{
+    Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time,
+};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 const CLUSTER: &str = "example.com";
 
 pub fn item(key: &str, value: &Value) -> Item {
-    Item { key: key.into(), value: Some(value.to_string().into_bytes()), expires: None, revision: REVISION.into() }
+    Item {
+        key: key.into(),
+        value: Some(value.to_string().into_bytes()),
+        expires: None,
+        revision: REVISION.into(),
+    }
 }
 
 /// A certificate in the form of Teleport's authorities, and its pin as `tctl status` would print it.
 fn certificate() -> (String, String) {
     let folder = tempfile::tempdir().unwrap();
     let sh = |script: &str| {
-        let done = Command::new("sh").args(["-c", script]).current_dir(folder.path()).output().unwrap();
-        assert!(done.status.success(), "{script}: {}", String::from_utf8_lossy(&done.stderr));
+        let done = Command::new("sh")
+            .args(["-c", script])
+            .current_dir(folder.path())
+            .output()
+            .unwrap();
+        assert!(
+            done.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         String::from_utf8(done.stdout).unwrap().trim().to_owned()
     };
-    sh("openssl req -x509 -newkey rsa:2048 -nodes -subj /O=example.com -keyout key -out cert -days 9 2>/dev/null");
-    let pin = sh("openssl x509 -in cert -noout -pubkey | openssl pkey -pubin -outform der | sha256sum | cut -c1-64");
+    sh(
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /O=example.com -keyout key -out cert -days 9 2>/dev/null",
+    );
+    let pin = sh(
+        "openssl x509 -in cert -noout -pubkey | openssl pkey -pubin -outform der | sha256sum | cut -c1-64",
+    );
     (sh("base64 -w0 cert"), format!("sha256:{pin}"))
 }
 
@@ -36,10 +55,17 @@ fn cluster(certificate: &str) -> Vec<Item> {
     let authority = |kind: &str| {
         let pair = json!({"cert": certificate, "key": "cGxhbnRlZC1rZXk="});
         let spec = json!({"type": kind, "cluster_name": CLUSTER, "active_keys": {"tls": [pair]}});
-        item(&format!("/authorities/{kind}/{CLUSTER}"), &json!({"kind": "cert_authority", "spec": spec}))
+        item(
+            &format!("/authorities/{kind}/{CLUSTER}"),
+            &json!({"kind": "cert_authority", "spec": spec}),
+        )
     };
     let name = json!({"kind": "cluster_name", "spec": {"cluster_name": CLUSTER, "cluster_id": "planted-id"}});
-    vec![authority("host"), authority("user"), item("/cluster_configuration/name", &name)]
+    vec![
+        authority("host"),
+        authority("user"),
+        item("/cluster_configuration/name", &name),
+    ]
 }
 
 /// The items without which a cluster cannot start, with a certificate of their own.
@@ -50,10 +76,14 @@ pub fn cluster_items() -> Vec<Item> {
 /// The heartbeat that an auth server wrote a moment ago.
 pub fn heartbeat(server: &str) -> Item {
     let expires = (now_us() + 600_000_000) * 1_000;
-    let time = sqlite_time(expires).replace(' ', "T").replace("+00:00", "Z");
-    let value =
-        json!({"kind": "auth_server", "metadata": {"name": server, "expires": time}, "spec": {"hostname": "h"}});
-    Item { expires: Some(expires), ..item(&format!("/authservers/{server}"), &value) }
+    let time = sqlite_time(expires)
+        .replace(' ', "T")
+        .replace("+00:00", "Z");
+    let value = json!({"kind": "auth_server", "metadata": {"name": server, "expires": time}, "spec": {"hostname": "h"}});
+    Item {
+        expires: Some(expires),
+        ..item(&format!("/authservers/{server}"), &value)
+    }
 }
 
 /// Returns the receipt that `promote --json` has printed. Fails unless the command has succeeded.
@@ -64,8 +94,13 @@ pub fn receipt(done: &Finished) -> Value {
 
 /// Returns the last event with this name that a command has printed with `--json`.
 pub fn event(done: &Finished, name: &str) -> Value {
-    let mut events = done.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    events.rfind(|event| event["event"] == name).unwrap_or_else(|| panic!("no {name}: {}{}", done.stdout, done.stderr))
+    let mut events = done
+        .stdout
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap());
+    events
+        .rfind(|event| event["event"] == name)
+        .unwrap_or_else(|| panic!("no {name}: {}{}", done.stdout, done.stderr))
 }
 
 /// Fails unless a command has exited with `code`, and has printed all `texts`.
@@ -83,10 +118,21 @@ pub fn assert_says(done: &Finished, code: i32, texts: &[&str]) {
 fn no_configuration_writes(site: &Site, name: &str, there: &str) {
     for setting in ["", "snapshot: diff\n", "force: true\nprune: true\n"] {
         for other in ["", "-other"] {
-            site.configure(&format!("{}{setting}", there.replace(name, &format!("{name}{other}"))));
-            for (verb, options) in [("run", &[][..]), ("clone", &["--takeover"]), ("verify", &["--repair"])] {
+            site.configure(&format!(
+                "{}{setting}",
+                there.replace(name, &format!("{name}{other}"))
+            ));
+            for (verb, options) in [
+                ("run", &[][..]),
+                ("clone", &["--takeover"]),
+                ("verify", &["--repair"]),
+            ] {
                 let refused = site.run(verb, options);
-                assert!(refused.code == Some(2) && refused.stderr.contains("it was promoted at"), "{}", refused.stderr);
+                assert!(
+                    refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
+                    "{}",
+                    refused.stderr
+                );
             }
         }
     }
@@ -112,18 +158,40 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     running.freeze_between_transactions();
     let other = Site::new(&format!("{name}-b"), &there);
     other.timing("owner_watch=500ms");
-    assert_eq!(other.run("gate", &[]).code, Some(1), "the replica is no live backend yet");
+    assert_eq!(
+        other.run("gate", &[]).code,
+        Some(1),
+        "the replica is no live backend yet"
+    );
     let refused = other.run("reverse", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("still a replica"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("still a replica"),
+        "{}",
+        refused.stderr
+    );
     let refused = other.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("--source-lost"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("--source-lost"),
+        "{}",
+        refused.stderr
+    );
     let looked = receipt(&other.run("promote", &["--dry-run", "--source-lost", "--json"]));
-    assert_eq!((&looked["promoted"], &looked["source"]), (&json!(false), &json!("silent")));
+    assert_eq!(
+        (&looked["promoted"], &looked["source"]),
+        (&json!(false), &json!("silent"))
+    );
     let done = receipt(&other.run("promote", &["--source-lost", "--json"]));
-    assert_eq!((&done["promoted"], &done["cluster"]), (&json!(true), &json!(CLUSTER)));
+    assert_eq!(
+        (&done["promoted"], &done["cluster"]),
+        (&json!(true), &json!(CLUSTER))
+    );
     assert_eq!(done["authorities"][0]["pins"], json!([pin]));
     assert!(has("/late"));
-    assert_eq!(receipt(&other.run("promote", &["--json"]))["promoted"], true, "a second time changes nothing");
+    assert_eq!(
+        receipt(&other.run("promote", &["--json"]))["promoted"],
+        true,
+        "a second time changes nothing"
+    );
     assert_eq!(site.run("gate", &[]).code, Some(0));
     running.thaw();
     let code = running.ended(PATIENCE).code();
@@ -139,26 +207,50 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
 
     site.configure(&there);
     let back = site.run("reverse", &[]).stdout;
-    let home =
-        Site::new(&format!("{name}-back"), &back.replace("state_dir", "# state_dir").replace("listen", "# listen"));
+    let home = Site::new(
+        &format!("{name}-back"),
+        &back
+            .replace("state_dir", "# state_dir")
+            .replace("listen", "# listen"),
+    );
     let running = home.start("run", &[]);
     home.until_caught_up(PATIENCE);
     let dump = source.dump(now_us());
-    assert!(dump.iter().any(|line| line.starts_with(&hex(b"/new"))), "{dump:?}");
-    assert!(!dump.iter().any(|line| line.starts_with(&hex(b"/roles/stray"))));
-    let replaced = home.folder().join(format!("state/{name}-back/replaced.jsonl"));
+    assert!(
+        dump.iter().any(|line| line.starts_with(&hex(b"/new"))),
+        "{dump:?}"
+    );
+    assert!(
+        !dump
+            .iter()
+            .any(|line| line.starts_with(&hex(b"/roles/stray")))
+    );
+    let replaced = home
+        .folder()
+        .join(format!("state/{name}-back/replaced.jsonl"));
     let saved = std::fs::read_to_string(&replaced).unwrap();
-    assert!(saved.contains("planted-stray") && !saved.contains("planted-new"), "{saved}");
-    assert!(saved.contains("/web/users/stray/pwd") && !saved.contains("planted-hash"), "{saved}");
+    assert!(
+        saved.contains("planted-stray") && !saved.contains("planted-new"),
+        "{saved}"
+    );
+    assert!(
+        saved.contains("/web/users/stray/pwd") && !saved.contains("planted-hash"),
+        "{saved}"
+    );
     // Only the takeover of the old store saves items.
     let complete = home.folder().join(format!("state/{name}-back/complete"));
-    home.wait("the note that the replica is complete", PATIENCE, || complete.exists());
+    home.wait("the note that the replica is complete", PATIENCE, || {
+        complete.exists()
+    });
     source.put(&item("/roles/later", &json!("planted-later")));
     assert_eq!(home.done("verify", &["--repair"])["repaired"], 1);
     assert_eq!(std::fs::read_to_string(&replaced).unwrap(), saved);
     // The cluster moves home, while both stores answer.
     let done = receipt(&home.run("promote", &["--json"]));
-    assert_eq!((&done["promoted"], &done["source"]), (&json!(true), &json!("healthy")));
+    assert_eq!(
+        (&done["promoted"], &done["source"]),
+        (&json!(true), &json!("healthy"))
+    );
     assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", home.log());
     // The first configuration works again.
     source.put(&item("/home", &json!("planted-home")));
@@ -170,8 +262,14 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     std::fs::rename(folder.path().join("src"), &away).unwrap();
     assert_eq!(site.run("gate", &[]).code, Some(1));
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
-    assert_eq!((&done["source"], &done["promoted_at"]), (&json!("silent"), &Value::Null));
-    assert!(done["data_at_risk_seconds"].as_f64().unwrap() < 60.0, "{done}");
+    assert_eq!(
+        (&done["source"], &done["promoted_at"]),
+        (&json!("silent"), &Value::Null)
+    );
+    assert!(
+        done["data_at_risk_seconds"].as_f64().unwrap() < 60.0,
+        "{done}"
+    );
     assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
     assert_eq!(site.run("gate", &[]).code, Some(0));
 }
@@ -181,7 +279,11 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
 fn sqlite_is_promoted_and_the_cluster_goes_home() {
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path());
-    let has = |key: &str| sink.dump(now_us()).iter().any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))));
+    let has = |key: &str| {
+        sink.dump(now_us())
+            .iter()
+            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
+    };
     there_and_back("promote-sqlite", &sink.yaml(), |item| sink.put(item), has);
 }
 
@@ -189,8 +291,17 @@ fn sqlite_is_promoted_and_the_cluster_goes_home() {
 #[ignore = "make test-long"]
 fn postgresql_is_promoted_and_the_cluster_goes_home() {
     let sink = PgDb::empty(pg::secondary(), "promote");
-    let has = |key: &str| sink.dump(now_us()).iter().any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))));
-    there_and_back("promote-postgresql", &sink.yaml_by(sink.server.port), |item| sink.put(item), has);
+    let has = |key: &str| {
+        sink.dump(now_us())
+            .iter()
+            .any(|line| line.starts_with(&format!("{} ", hex(key.as_bytes()))))
+    };
+    there_and_back(
+        "promote-postgresql",
+        &sink.yaml_by(sink.server.port),
+        |item| sink.put(item),
+        has,
+    );
 }
 
 #[test]
@@ -198,7 +309,9 @@ fn postgresql_is_promoted_and_the_cluster_goes_home() {
 fn etcd_is_promoted_and_the_cluster_goes_home() {
     let sink = EtcdDb::empty(etcd::sink(), "promote");
     let put = |item: &Item| sink.put(&item.key, item.value.as_deref().unwrap());
-    there_and_back("promote-etcd", &sink.yaml(), put, |key| sink.dump().contains_key(&hex(key.as_bytes())));
+    there_and_back("promote-etcd", &sink.yaml(), put, |key| {
+        sink.dump().contains_key(&hex(key.as_bytes()))
+    });
 }
 
 #[test]
@@ -216,17 +329,26 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
     let (certificate, _) = certificate();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("promote-refused", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "promote-refused",
+        &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+    );
     let refused = |why: &str| {
         let refused = site.run("promote", &["--servers-stopped"]);
-        assert!(refused.code == Some(2) && refused.stderr.contains(why), "{why}: {}", refused.stderr);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains(why),
+            "{why}: {}",
+            refused.stderr
+        );
         assert_eq!(site.run("gate", &[]).code, Some(1));
     };
     refused("the replica is not complete: nothing was copied yet");
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     refused("the replica has no cluster name");
-    let [host, user, name] = &cluster(&certificate)[..] else { panic!() };
+    let [host, user, name] = &cluster(&certificate)[..] else {
+        panic!()
+    };
     source.put(name);
     source.put(host);
     site.until_caught_up(PATIENCE);
@@ -236,13 +358,26 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
     site.until_caught_up(PATIENCE);
     let asked = site.run("promote", &[]);
     let told = "an auth server may still write to the source: h (auth-1), alive at";
-    assert!(asked.code == Some(2) && asked.stderr.contains(told), "{}", asked.stderr);
-    assert!(site.run("status", &[]).stdout.contains("following"), "a refusal stops nothing");
-    assert_eq!(receipt(&site.run("promote", &["--servers-stopped", "--json"]))["source"], "healthy");
+    assert!(
+        asked.code == Some(2) && asked.stderr.contains(told),
+        "{}",
+        asked.stderr
+    );
+    assert!(
+        site.run("status", &[]).stdout.contains("following"),
+        "a refusal stops nothing"
+    );
+    assert_eq!(
+        receipt(&site.run("promote", &["--servers-stopped", "--json"]))["source"],
+        "healthy"
+    );
     assert_eq!(running.ended(PATIENCE).code(), Some(1));
     let steps = site.run("promote", &[]).stdout;
     let path = format!("path: {:?}\n", folder.path().join("dst"));
-    assert!(steps.contains("keep all others") && !steps.contains("rm -rf") && steps.contains(&path), "{steps}");
+    assert!(
+        steps.contains("keep all others") && !steps.contains("rm -rf") && steps.contains(&path),
+        "{steps}"
+    );
 }
 
 /// Makes a complete copy, and then a change of the key `/captured` that only the journal gets.
@@ -252,7 +387,9 @@ fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
     assert!(running.stop(PATIENCE).success());
     let capturing = site.capture();
     put(&item("/captured", &json!("planted")));
-    site.wait("the journal to have the change", PATIENCE, || crate::history::count(site, "/captured") > 0);
+    site.wait("the journal to have the change", PATIENCE, || {
+        crate::history::count(site, "/captured") > 0
+    });
     assert!(capturing.stop(PATIENCE).success());
 }
 
@@ -263,16 +400,31 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let all: Vec<Item> = items(5).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let yaml = format!("name: captured\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml());
+    let yaml = format!(
+        "name: captured\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    );
     let site = Site::new("promote-journal", &yaml);
     capture_one_change(&site, |item| source.put(item));
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
     site.configure(&format!("{yaml}journal: {{ enabled: false }}\n"));
     let refused = site.run("promote", &["--source-lost"]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("set `enabled: true`"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("set `enabled: true`"),
+        "{}",
+        refused.stderr
+    );
     site.configure(&yaml);
-    assert_eq!(receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"], true);
-    assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))));
+    assert_eq!(
+        receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"],
+        true
+    );
+    assert!(
+        sink.dump(now_us())
+            .iter()
+            .any(|line| line.starts_with(&hex(b"/captured")))
+    );
 }
 
 #[test]
@@ -288,7 +440,11 @@ fn last_changes_remove_the_authorities(brake: bool) {
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new(
         "promote-wiped",
-        &format!("name: captured\nsrc: {}\ndst: {}\nbrake: {{ enabled: {brake} }}", source.yaml(), sink.yaml()),
+        &format!(
+            "name: captured\nsrc: {}\ndst: {}\nbrake: {{ enabled: {brake} }}",
+            source.yaml(),
+            sink.yaml()
+        ),
     );
     capture_one_change(&site, |item| {
         cluster_items()
@@ -298,11 +454,22 @@ fn last_changes_remove_the_authorities(brake: bool) {
         source.put(item);
     });
     if brake {
-        assert_says(&site.run("promote", &["--source-lost"]), 0, &["these changes are left out"]);
-        return assert_eq!(sink.query("select count(*) from kv where key like '/authorities/%'"), "2");
+        assert_says(
+            &site.run("promote", &["--source-lost"]),
+            0,
+            &["these changes are left out"],
+        );
+        return assert_eq!(
+            sink.query("select count(*) from kv where key like '/authorities/%'"),
+            "2"
+        );
     }
     let refused = site.run("promote", &["--source-lost"]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("after the source's last"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("after the source's last"),
+        "{}",
+        refused.stderr
+    );
     assert_ne!(site.run("gate", &[]).code, Some(0));
 }
 
@@ -311,16 +478,28 @@ fn last_changes_remove_the_authorities(brake: bool) {
 #[ignore = "make test-long"]
 fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, way) =
-        (PgDb::create(pg::primary(), "promote_silent", &cluster_items()), Proxy::to(pg::primary().port));
+    let (source, way) = (
+        PgDb::create(pg::primary(), "promote_silent", &cluster_items()),
+        Proxy::to(pg::primary().port),
+    );
     let sink = SqliteDb::at(folder.path());
-    let yaml = format!("src: {}\ndst: {}\njournal: {{ enabled: true }}\n", source.yaml_by(way.port), sink.yaml());
+    let yaml = format!(
+        "src: {}\ndst: {}\njournal: {{ enabled: true }}\n",
+        source.yaml_by(way.port),
+        sink.yaml()
+    );
     let site = Site::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
     capture_one_change(&site, |item| source.put(item));
     way.set(Weather::Silent);
     site.timing("answer=2s,leave=1s");
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
-    assert!(sink.dump(now_us()).iter().any(|line| line.starts_with(&hex(b"/captured"))), "{}", site.log());
+    assert!(
+        sink.dump(now_us())
+            .iter()
+            .any(|line| line.starts_with(&hex(b"/captured"))),
+        "{}",
+        site.log()
+    );
     assert!(done["seconds"].as_f64().unwrap() < 30.0, "{}", site.log());
 }
 
@@ -329,7 +508,10 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
 #[ignore = "make test-long"]
 fn copies_of_tables_are_promoted_although_their_source_is_lost() {
     let server = pg::own("promote-raw", &[]);
-    let (source, sink) = (PgDb::empty(server, "promote_raw"), PgDb::empty(pg::secondary(), "promote_raw"));
+    let (source, sink) = (
+        PgDb::empty(server, "promote_raw"),
+        PgDb::empty(pg::secondary(), "promote_raw"),
+    );
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(
         "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -341,10 +523,17 @@ fn copies_of_tables_are_promoted_although_their_source_is_lost() {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     server.kill();
-    assert_eq!(receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"], true);
+    assert_eq!(
+        receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"],
+        true
+    );
     assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
     let refused = site.run("run", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("it was promoted at"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
+        "{}",
+        refused.stderr
+    );
     assert_eq!(sink.run("select * from t"), "1|a");
 }
 
@@ -353,24 +542,49 @@ fn a_forgotten_pipeline_leaves_only_data() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let yaml = |sink: &SqliteDb| format!("name: given-up\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml());
+    let yaml = |sink: &SqliteDb| {
+        format!(
+            "name: given-up\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        )
+    };
     let site = Site::new("forget", &yaml(&sink));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let refused = site.run("forget", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("stop it first"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("stop it first"),
+        "{}",
+        refused.stderr
+    );
     assert!(running.stop(PATIENCE).success());
     let state = site.folder().join("state/given-up");
     site.configure(&yaml(&SqliteDb::at(folder.path().join("other"))));
     let refused = site.run("forget", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("another `name`"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("another `name`"),
+        "{}",
+        refused.stderr
+    );
     assert!(state.join("journal").is_dir());
     site.configure(&yaml(&sink));
     std::fs::write(state.join("replaced.jsonl"), "{}\n").unwrap();
-    assert!(site.done("forget", &[])["what"].as_str().unwrap().contains("except replaced.jsonl"));
-    let left: Vec<_> = std::fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert!(
+        site.done("forget", &[])["what"]
+            .as_str()
+            .unwrap()
+            .contains("except replaced.jsonl")
+    );
+    let left: Vec<_> = std::fs::read_dir(&state)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     assert_eq!(left, ["replaced.jsonl"], "the journal holds private keys");
-    assert_eq!(sink.query("select name from sqlite_schema where name like 'driftless%'"), "");
+    assert_eq!(
+        sink.query("select name from sqlite_schema where name like 'driftless%'"),
+        ""
+    );
     assert!(sink.dump(now_us()) == source.dump(now_us()));
 }
 
@@ -380,16 +594,30 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let to = |name: &str| {
         let sink = SqliteDb::at(folder.path().join(name));
-        format!("- {{ name: {name}, src: {}, dst: {} }}\n", source.yaml(), sink.yaml())
+        format!(
+            "- {{ name: {name}, src: {}, dst: {} }}\n",
+            source.yaml(),
+            sink.yaml()
+        )
     };
-    let site = Site::new("forget-shared", &format!("reader: one\npipelines:\n{}{}", to("one"), to("two")));
+    let site = Site::new(
+        "forget-shared",
+        &format!("reader: one\npipelines:\n{}{}", to("one"), to("two")),
+    );
     let running = site.start("run", &["-p", "two"]);
     site.wait("the second replica is complete", PATIENCE, || {
         site.done("status", &["-p", "two"])["pipelines"][0]["consistent"] == true
     });
-    let (one, two) = (site.folder().join("state/one"), site.folder().join("state/two"));
+    let (one, two) = (
+        site.folder().join("state/one"),
+        site.folder().join("state/two"),
+    );
     let refused = site.run("forget", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("stop it first"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("stop it first"),
+        "{}",
+        refused.stderr
+    );
     site.done("forget", &["-p", "one"]);
     assert!(one.join("journal").is_dir() && two.is_dir());
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
@@ -399,7 +627,11 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
 
 /// Copies a folder and everything in it.
 fn copy(from: &std::path::Path, to: &std::path::Path) {
-    let done = Command::new("cp").arg("-a").args([from, to]).status().unwrap();
+    let done = Command::new("cp")
+        .arg("-a")
+        .args([from, to])
+        .status()
+        .unwrap();
     assert!(done.success(), "copy {}", from.display());
 }
 
@@ -409,9 +641,19 @@ fn copied(name: &str) -> (tempfile::TempDir, Site) {
     let (certificate, _) = certificate();
     // Items that expire would change the copy by themselves.
     let lasting = items(50).into_iter().filter(|item| item.expires.is_none());
-    let source = SqliteDb::create(folder.path().join("src"), &lasting.chain(cluster(&certificate)).collect::<Vec<_>>());
+    let source = SqliteDb::create(
+        folder.path().join("src"),
+        &lasting.chain(cluster(&certificate)).collect::<Vec<_>>(),
+    );
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(name, &format!("name: {name}\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        name,
+        &format!(
+            "name: {name}\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
@@ -427,9 +669,16 @@ fn lost_source(name: &str) -> (tempfile::TempDir, Site) {
 
 /// Promotes a copy in each of several rounds, after `disturb`, which gets the round's number. Every round must end
 /// like an undisturbed one.
-fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: usize, disturb: impl Fn(&Site, usize)) {
+fn promote_disturbed(
+    (folder, site): (tempfile::TempDir, Site),
+    rounds: usize,
+    disturb: impl Fn(&Site, usize),
+) {
     let (state, sink) = (site.folder().join("state"), folder.path().join("dst"));
-    let (old_state, old_sink) = (folder.path().join("old-state"), folder.path().join("old-dst"));
+    let (old_state, old_sink) = (
+        folder.path().join("old-state"),
+        folder.path().join("old-dst"),
+    );
     copy(&state, &old_state);
     copy(&sink, &old_sink);
     let mut expected = None;
@@ -445,20 +694,34 @@ fn promote_disturbed((folder, site): (tempfile::TempDir, Site), rounds: usize, d
         assert_eq!(done["promoted"], true, "round {round}");
         assert_eq!(site.run("gate", &[]).code, Some(0));
         let db = SqliteDb::at(&sink);
-        let end = (db.dump(now_us()), db.query("select name from sqlite_schema order by name"));
-        assert_eq!(*expected.get_or_insert_with(|| end.clone()), end, "round {round}");
+        let end = (
+            db.dump(now_us()),
+            db.query("select name from sqlite_schema order by name"),
+        );
+        assert_eq!(
+            *expected.get_or_insert_with(|| end.clone()),
+            end,
+            "round {round}"
+        );
     }
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_promotion_that_was_killed_is_finished_by_the_next_one() {
-    const STEPS: [&str; 4] = ["promote-confirmed", "promote-fenced", "promote-marked", "promote-releasing"];
-    for (copy, options) in
-        [(lost_source("promote-killed"), &["--source-lost"][..]), (copied("promote-killed-source"), &[])]
-    {
+    const STEPS: [&str; 4] = [
+        "promote-confirmed",
+        "promote-fenced",
+        "promote-marked",
+        "promote-releasing",
+    ];
+    for (copy, options) in [
+        (lost_source("promote-killed"), &["--source-lost"][..]),
+        (copied("promote-killed-source"), &[]),
+    ] {
         promote_disturbed(copy, STEPS.len(), |site, round| {
-            site.spawn_until(site.command("promote", options), STEPS[round - 1], 1).kill();
+            site.spawn_until(site.command("promote", options), STEPS[round - 1], 1)
+                .kill();
         });
     }
 }
@@ -469,20 +732,34 @@ fn a_copy_that_differs_is_refused_and_remembered() {
     let (folder, site) = copied("promote-differs");
     SqliteDb::at(folder.path().join("dst")).delete("/apps/foo");
     let refused = site.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("(items: 1)"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("(items: 1)"),
+        "{}",
+        refused.stderr
+    );
     assert_says(&site.run("promote", &["--dry-run"]), 2, &["(items: 1)"]);
     let found = "found that the replica differs from the source (rows: 1)";
-    assert!(site.status()["reason"].to_string().contains(found), "{}", site.log());
+    assert!(
+        site.status()["reason"].to_string().contains(found),
+        "{}",
+        site.log()
+    );
     let (source, away) = (folder.path().join("src"), folder.path().join("away"));
     std::fs::rename(&source, &away).unwrap();
     assert!(
-        site.done("promote", &["--dry-run", "--source-lost"])["warnings"].to_string().contains(found),
+        site.done("promote", &["--dry-run", "--source-lost"])["warnings"]
+            .to_string()
+            .contains(found),
         "{}",
         site.log()
     );
     std::fs::rename(&away, &source).unwrap();
     site.done("verify", &["--repair"]);
-    assert!(!site.status()["reason"].to_string().contains(found), "{}", site.log());
+    assert!(
+        !site.status()["reason"].to_string().contains(found),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
@@ -491,8 +768,13 @@ fn a_process_that_waits_for_its_lost_source_is_stopped() {
     let (_folder, site) = lost_source("promote-waiting");
     let waiting = site.start("run", &[]);
     let owner = site.folder().join("state/promote-waiting/control.sock");
-    site.wait("the process to wait for its source", PATIENCE, || owner.exists());
-    assert_eq!(receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"], true);
+    site.wait("the process to wait for its source", PATIENCE, || {
+        owner.exists()
+    });
+    assert_eq!(
+        receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"],
+        true
+    );
     assert_eq!(waiting.ended(PATIENCE).code(), Some(1), "{}", site.log());
 }
 
@@ -508,7 +790,11 @@ fn two_operators_promote_at_once() {
 #[test]
 fn the_slower_of_two_operators_keeps_the_first_receipt() {
     let (_folder, site) = lost_source("promote-slower");
-    let slower = site.spawn_until(site.command("promote", &["--source-lost"]), "promote-confirmed", 1);
+    let slower = site.spawn_until(
+        site.command("promote", &["--source-lost"]),
+        "promote-confirmed",
+        1,
+    );
     site.done("promote", &["--source-lost"]);
     let first = site.done("promote", &["--dry-run"]);
     slower.thaw();

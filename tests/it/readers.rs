@@ -8,21 +8,40 @@ use driftless_testkit::{etcd, pg};
 
 #[test]
 fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
-    let (source, site) = (PgDb::create(pg::primary(), "reader", &items(5)), Site::new("reader", ""));
-    let (state, sink) = (site.folder().join("state"), |name: &str| SqliteDb::at(site.folder().join(name)));
+    let (source, site) = (
+        PgDb::create(pg::primary(), "reader", &items(5)),
+        Site::new("reader", ""),
+    );
+    let (state, sink) = (site.folder().join("state"), |name: &str| {
+        SqliteDb::at(site.folder().join(name))
+    });
     let configure = |top: &str, names: &[&str]| {
         let src = source.yaml_by(source.server.port);
-        let one = |name: &&str| format!("- {{ name: {name}, src: {src}, dst: {} }}\n", sink(name).yaml());
-        site.configure(&format!("{top}pipelines:\n{}", names.iter().map(one).collect::<String>()));
+        let one = |name: &&str| {
+            format!(
+                "- {{ name: {name}, src: {src}, dst: {} }}\n",
+                sink(name).yaml()
+            )
+        };
+        site.configure(&format!(
+            "{top}pipelines:\n{}",
+            names.iter().map(one).collect::<String>()
+        ));
     };
     let run = || {
         let running = site.start("run", &["--takeover"]);
         site.wait("all pipelines follow", PATIENCE, || {
-            site.done("status", &[])["pipelines"].as_array().unwrap().iter().all(|one| one["state"] == "following")
+            site.done("status", &[])["pipelines"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|one| one["state"] == "following")
         });
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
     };
-    let slots = || source.run("select slot_name from pg_replication_slots where database = current_database()");
+    let slots = || {
+        source.run("select slot_name from pg_replication_slots where database = current_database()")
+    };
     configure("", &["old"]);
     run();
     let slot = slots();
@@ -31,7 +50,11 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
 
     configure("", &["new", "old"]);
     let refused = site.run("check", &["-v"]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("`reader: old`"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("`reader: old`"),
+        "{}",
+        refused.stderr
+    );
     configure("reader: old\n", &["new", "old"]);
     run();
     assert_eq!(slots(), slot);
@@ -48,7 +71,10 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
     configure("reader: old\n", &["new"]);
     site.done("forget", &[]);
     assert_eq!(slots(), slot);
-    assert!(!has_cursor(), "the journal must not keep changes for a removed pipeline");
+    assert!(
+        !has_cursor(),
+        "the journal must not keep changes for a removed pipeline"
+    );
 
     // The reader outlives the pipeline that gave it its name, and goes with its last one.
     configure("reader: old\n", &["old", "third"]);
@@ -64,11 +90,19 @@ fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
     let site = Site::new("old-reader", "");
     let src = SqliteDb::create(site.folder().join("src"), &items(5)).yaml();
     let one = |name: &str| {
-        format!("- {{ name: {name}, src: {src}, dst: {} }}\n", SqliteDb::at(site.folder().join(name)).yaml())
+        format!(
+            "- {{ name: {name}, src: {src}, dst: {} }}\n",
+            SqliteDb::at(site.folder().join(name)).yaml()
+        )
     };
     site.configure(&format!("reader: a\npipelines:\n{}{}", one("a"), one("b")));
-    let (running, journal) = (site.start("run", &[]), site.folder().join("state/a/journal"));
-    site.wait("the journal knows its readers", PATIENCE, || journal.join("b.reader").exists());
+    let (running, journal) = (
+        site.start("run", &[]),
+        site.folder().join("state/a/journal"),
+    );
+    site.wait("the journal knows its readers", PATIENCE, || {
+        journal.join("b.reader").exists()
+    });
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
     site.configure(&format!("reader: new\npipelines:\n{}", one("a")));
     site.done("forget", &[]);
@@ -78,14 +112,26 @@ fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
 #[test]
 fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
     let site = Site::new("relaned", "");
-    let (source, away) = (SqliteDb::create(site.folder().join("src"), &items(50)), site.folder().join("away"));
+    let (source, away) = (
+        SqliteDb::create(site.folder().join("src"), &items(50)),
+        site.folder().join("away"),
+    );
     let sink = EtcdDb::empty(etcd::sink(), "relaned");
     let start = |lanes: u16| {
-        site.configure(&format!("name: relaned\nsrc: {}\ndst: {}\nlanes: {lanes}\n", source.yaml(), sink.yaml()));
+        site.configure(&format!(
+            "name: relaned\nsrc: {}\ndst: {}\nlanes: {lanes}\n",
+            source.yaml(),
+            sink.yaml()
+        ));
         site.start("run", &[])
     };
-    let lanes =
-        || sink.server.dump("/driftless/lane/relaned/").iter().filter(|row| row.key.ends_with(b"epoch")).count();
+    let lanes = || {
+        sink.server
+            .dump("/driftless/lane/relaned/")
+            .iter()
+            .filter(|row| row.key.ends_with(b"epoch"))
+            .count()
+    };
     let running = start(3);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
@@ -93,9 +139,14 @@ fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
     source.delete("/apps/foo");
     std::fs::rename(&source.folder, &away).unwrap();
     let running = start(2);
-    site.wait("the pipeline is claimed", PATIENCE, || site.log().contains("keeping the old `lanes`"));
+    site.wait("the pipeline is claimed", PATIENCE, || {
+        site.log().contains("keeping the old `lanes`")
+    });
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
-    assert_eq!((lanes(), &site.status()["was_consistent"]), (3, &true.into()));
+    assert_eq!(
+        (lanes(), &site.status()["was_consistent"]),
+        (3, &true.into())
+    );
     std::fs::rename(&away, &source.folder).unwrap();
     let running = start(2);
     site.until_caught_up(PATIENCE);
@@ -107,10 +158,19 @@ fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
 fn differences_belong_to_the_sides_that_were_compared() {
     let site = Site::new("compared", "");
     let source = SqliteDb::create(site.folder().join("src"), &items(5));
-    let (replica, other) =
-        (SqliteDb::at(site.folder().join("replica")), SqliteDb::create(site.folder().join("other"), &[]));
-    let to = |sink: &SqliteDb| site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
-    let warns = || site.status()["reason"].as_str().unwrap().contains("differs");
+    let (replica, other) = (
+        SqliteDb::at(site.folder().join("replica")),
+        SqliteDb::create(site.folder().join("other"), &[]),
+    );
+    let to = |sink: &SqliteDb| {
+        site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()))
+    };
+    let warns = || {
+        site.status()["reason"]
+            .as_str()
+            .unwrap()
+            .contains("differs")
+    };
     to(&replica);
     site.done("clone", &[]);
     to(&other);

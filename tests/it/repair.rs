@@ -25,23 +25,44 @@ fn a_repair_returns_only_when_it_is_durable() {
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    sink.put(&Item { key: "/apps/extra".into(), ..items(1)[0].clone() });
+    sink.put(&Item {
+        key: "/apps/extra".into(),
+        ..items(1)[0].clone()
+    });
 
     // This lock allows reads but blocks writes.
-    let mut holder = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut holder = sink
+        .psql()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
     let mut input = holder.stdin.take().unwrap();
     writeln!(input, "begin; lock table kv in share mode;").unwrap();
-    let locks = "select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'";
-    site.wait("a session holds the lock", PATIENCE, || sink.run(locks) == "1");
+    let locks =
+        "select count(*) from pg_locks where relation = 'kv'::regclass and mode = 'ShareLock'";
+    site.wait("a session holds the lock", PATIENCE, || {
+        sink.run(locks) == "1"
+    });
     let verdict = std::thread::scope(|scope| {
         let repair = scope.spawn(|| site.done("verify", &["--repair"]));
-        let waiting = "select count(*) from pg_locks where relation = 'kv'::regclass and not granted";
-        site.wait("the repair waits for the lock", PATIENCE, || sink.run(waiting) != "0");
-        assert!(!repair.is_finished(), "the repair has returned before its commit");
+        let waiting =
+            "select count(*) from pg_locks where relation = 'kv'::regclass and not granted";
+        site.wait("the repair waits for the lock", PATIENCE, || {
+            sink.run(waiting) != "0"
+        });
+        assert!(
+            !repair.is_finished(),
+            "the repair has returned before its commit"
+        );
         drop(input);
         repair.join().unwrap()
     });
-    assert_eq!((&verdict["equal"], &verdict["repaired"]), (&true.into(), &1.into()), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], &verdict["repaired"]),
+        (&true.into(), &1.into()),
+        "{verdict}"
+    );
     assert!(holder.wait().unwrap().success());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(program.stop(PATIENCE).success());
@@ -51,7 +72,10 @@ fn a_repair_returns_only_when_it_is_durable() {
 #[test]
 #[ignore = "make test-long"]
 fn a_partial_update_of_a_missing_row_names_the_repair() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "missing"), PgDb::empty(pg::secondary(), "missing"));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "missing"),
+        PgDb::empty(pg::secondary(), "missing"),
+    );
     // PostgreSQL stores a large value outside its row if it does not compress. An update of another column
     // does not include it.
     source.run("create table big (id int primary key, small int, large text)");
@@ -72,11 +96,24 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     sink.run("delete from big where id = 3");
     source.run("update big set small = 1");
     assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    assert!(site.log().contains("has written to the destination; run `driftless verify --repair`"), "{}", site.log());
-    assert_eq!(site.run("run", &[]).code, Some(1), "without a repair, the next start fails, too");
+    assert!(
+        site.log()
+            .contains("has written to the destination; run `driftless verify --repair`"),
+        "{}",
+        site.log()
+    );
+    assert_eq!(
+        site.run("run", &[]).code,
+        Some(1),
+        "without a repair, the next start fails, too"
+    );
 
     let verdict = site.done("verify", &["--repair"]);
-    assert_eq!((&verdict["equal"], &verdict["live"]), (&true.into(), &false.into()), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], &verdict["live"]),
+        (&true.into(), &false.into()),
+        "{verdict}"
+    );
     let program = site.start("run", &[]);
     source.run("update big set small = 2 where id > 2");
     site.until_caught_up(PATIENCE);
@@ -91,11 +128,24 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
 fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
-    let theirs = Item { key: "/theirs/one".into(), ..items(1)[0].clone() };
+    let theirs = Item {
+        key: "/theirs/one".into(),
+        ..items(1)[0].clone()
+    };
     let sink = SqliteDb::create(folder.path().join("dst"), &[theirs]);
-    let yaml = |more: &str| format!("src: {}\ndst: {}\nforce: true\n{more}", source.yaml(), sink.yaml());
+    let yaml = |more: &str| {
+        format!(
+            "src: {}\ndst: {}\nforce: true\n{more}",
+            source.yaml(),
+            sink.yaml()
+        )
+    };
     let site = Site::new("kept", &yaml(""));
-    let told = || site.log().matches("driftless kept rows that only the destination has").count();
+    let told = || {
+        site.log()
+            .matches("driftless kept rows that only the destination has")
+            .count()
+    };
     // A changed filter is resynced as after a gap.
     for (more, times) in [("", 0), ("exclude: [/none/]\n", 1)] {
         site.configure(&yaml(more));
@@ -109,7 +159,10 @@ fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
 #[test]
 #[ignore = "make test-long"]
 fn tables_with_a_locale_key_order_are_resynced_during_writes() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "collated"), PgDb::empty(pg::secondary(), "collated"));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "collated"),
+        PgDb::empty(pg::secondary(), "collated"),
+    );
     source.run(
         "create table t (k text collate \"en-x-icu\" primary key, n int not null, v text);
          insert into t select (array['a', 'B', 'ä', 'Ö'])[i % 4 + 1] || md5(i::text), i, repeat(md5(i::text), 10)
@@ -149,12 +202,20 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
         if round > 20 && site.status()["consistent"] == true {
             break;
         }
-        assert!(Instant::now() < deadline, "the replica is not complete again\n{}", site.log());
+        assert!(
+            Instant::now() < deadline,
+            "the replica is not complete again\n{}",
+            site.log()
+        );
     }
     site.until_caught_up(PATIENCE);
     let sum = "select count(*), sum(hashtextextended(t::text, 0)) from t";
     assert_eq!(source.run(sum), sink.run(sum));
-    assert!(site.log().contains("gap: the replica lacks changes"), "{}", site.log());
+    assert!(
+        site.log().contains("gap: the replica lacks changes"),
+        "{}",
+        site.log()
+    );
     assert_eq!(site.done("verify", &[])["equal"], true);
 
     // The same scans find and repair foreign changes to the copy.

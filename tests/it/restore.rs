@@ -26,7 +26,10 @@ impl Db {
     fn gone(&self) -> String {
         match self {
             Self::Sqlite(_) => "{ type: sqlite, path: /nowhere/at/all }".to_owned(),
-            Self::Pg(_) => "{ type: postgresql, conn_string: \"postgresql://user@127.0.0.1:1/none\" }".to_owned(),
+            Self::Pg(_) => {
+                "{ type: postgresql, conn_string: \"postgresql://user@127.0.0.1:1/none\" }"
+                    .to_owned()
+            }
         }
     }
 
@@ -60,9 +63,16 @@ impl Db {
                 _ => format!("/tokens/{PLANTED}{:07}", n % 30),
             };
             let value = Some(format!("planted-{n}").into_bytes());
-            self.put(&Item { key, value, expires: None, revision: uuid(n) });
+            self.put(&Item {
+                key,
+                value,
+                expires: None,
+                revision: uuid(n),
+            });
         }
-        let Some(last) = round.checked_sub(1) else { return 6 };
+        let Some(last) = round.checked_sub(1) else {
+            return 6;
+        };
         self.delete(&format!("/apps/{PLANTED}{:07}-new", last * 6 + 1));
         7
     }
@@ -77,7 +87,8 @@ impl Db {
     /// The records that driftless has left in the backend.
     pub fn residue(&self) -> String {
         match self {
-            Self::Sqlite(db) => db.query("select group_concat(name) from sqlite_schema where name like 'driftless%'"),
+            Self::Sqlite(db) => db
+                .query("select group_concat(name) from sqlite_schema where name like 'driftless%'"),
             Self::Pg(db) => db.run("select nspname from pg_namespace where nspname = 'driftless'"),
         }
     }
@@ -99,11 +110,16 @@ pub struct Past {
 }
 
 pub fn rfc3339(now_us: i128) -> String {
-    jiff::Timestamp::from_microsecond(i64::try_from(now_us).unwrap()).unwrap().to_string()
+    jiff::Timestamp::from_microsecond(i64::try_from(now_us).unwrap())
+        .unwrap()
+        .to_string()
 }
 
 pub fn snapshots(site: &Site) -> Vec<Value> {
-    site.done("journal ls", &[])["snapshots"].as_array().unwrap().clone()
+    site.done("journal ls", &[])["snapshots"]
+        .as_array()
+        .unwrap()
+        .clone()
 }
 
 impl Past {
@@ -113,37 +129,67 @@ impl Past {
     }
 
     /// The same with or without a destination.
-    pub fn made_with(has_replica: bool, name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
+    pub fn made_with(
+        has_replica: bool,
+        name: &str,
+        source: Db,
+        count: u64,
+        work: impl Fn(&Db, u64) -> u64,
+    ) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let site = Site::new(name, "");
         let sink = SqliteDb::at(folder.path().join("live"));
         let dst = Db::Sqlite(SqliteDb::at(&sink.folder)).yaml();
         let journal = "{ enabled: true, snapshot_every: 2s }";
-        site.configure(&format!("name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n", source.yaml()));
-        let program = if has_replica { site.start("run", &[]) } else { site.capture() };
+        site.configure(&format!(
+            "name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n",
+            source.yaml()
+        ));
+        let program = if has_replica {
+            site.start("run", &[])
+        } else {
+            site.capture()
+        };
         let journal = site.folder().join("state/s/journal");
-        site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+        site.wait("a snapshot is complete", PATIENCE, || {
+            journal.is_dir() && !snapshots(&site).is_empty()
+        });
         let mut moments = Vec::new();
         let mut changes = shown(&site);
         for round in 0..count {
             if round == count / 2 {
                 // Ensures that there are moments before and after a snapshot, however fast the rounds pass.
                 let known = snapshots(&site).len();
-                site.wait("another snapshot is complete", PATIENCE, || snapshots(&site).len() > known);
+                site.wait("another snapshot is complete", PATIENCE, || {
+                    snapshots(&site).len() > known
+                });
             }
             changes += work(&source, round);
             // driftless captures each read of SQLite's log as one transaction, so such a transaction must end here.
-            site.wait("the changes are captured", PATIENCE, || shown(&site) >= changes);
-            moments.push(Moment { lines: source.dump(now_us()), at: rfc3339(now_us()) });
+            site.wait("the changes are captured", PATIENCE, || {
+                shown(&site) >= changes
+            });
+            moments.push(Moment {
+                lines: source.dump(now_us()),
+                at: rfc3339(now_us()),
+            });
         }
         changes += work(&source, count);
-        site.wait("the last changes are captured", PATIENCE, || shown(&site) >= changes);
+        site.wait("the last changes are captured", PATIENCE, || {
+            shown(&site) >= changes
+        });
         if has_replica {
             site.until_caught_up(PATIENCE);
         }
         assert!(program.stop(PATIENCE).success());
         let gone = source.gone();
-        let past = Self { site, source, moments, folder, gone };
+        let past = Self {
+            site,
+            source,
+            moments,
+            folder,
+            gone,
+        };
         if let Db::Pg(_) = past.source {
             past.site.done("drop-slot", &[]);
         }
@@ -163,7 +209,10 @@ impl Past {
     /// The same with a value for `dst:`.
     pub fn aim_at(&self, dst: &str, rest: &str) {
         let journal = "{ enabled: true, snapshot_every: 2s }";
-        let yaml = format!("name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n{rest}\n", self.gone);
+        let yaml = format!(
+            "name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n{rest}\n",
+            self.gone
+        );
         self.site.configure(&yaml);
     }
 
@@ -176,7 +225,9 @@ impl Past {
 
 /// The number of changes in the journal.
 pub fn shown(site: &Site) -> u64 {
-    site.done("journal verify", &[])["changes"].as_u64().unwrap()
+    site.done("journal verify", &[])["changes"]
+        .as_u64()
+        .unwrap()
 }
 
 fn every_instant(past: &Past, to_pg: bool) {
@@ -187,7 +238,11 @@ fn every_instant(past: &Past, to_pg: bool) {
         };
         past.aim(&dst, "");
         let done = past.site.done("restore", &["--at", &moment.at]);
-        assert_eq!((done["event"].as_str(), done["at"].as_str()), (Some("done"), Some(moment.at.as_str())), "{done}");
+        assert_eq!(
+            (done["event"].as_str(), done["at"].as_str()),
+            (Some("done"), Some(moment.at.as_str())),
+            "{done}"
+        );
         assert_eq!(done["later"], true, "{done}");
         assert!(done["items"].as_u64() > Some(0), "{done}");
         past.assert_is(&dst, moment);
@@ -201,13 +256,20 @@ fn any_moment_of_sqlite_can_be_restored_without_its_source() {
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
     let past = Past::made("restore-sqlite", source, 8, Db::write);
     every_instant(&past, false);
-    assert!(snapshots(&past.site).len() > 1, "for some moments, the newest snapshot must be too new");
+    assert!(
+        snapshots(&past.site).len() > 1,
+        "for some moments, the newest snapshot must be too new"
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn any_moment_of_postgresql_can_be_restored_into_either_backend() {
-    let source = Db::Pg(PgDb::create(pg::own("restore", &[]), "restore", &items(200)));
+    let source = Db::Pg(PgDb::create(
+        pg::own("restore", &[]),
+        "restore",
+        &items(200),
+    ));
     every_instant(&Past::made("restore-pg", source, 6, Db::write), true);
 }
 
@@ -224,12 +286,22 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
         let finished = past.site.run("restore", options);
         assert_eq!(finished.code, Some(2), "{options:?}: {}", finished.stderr);
         for words in says {
-            assert!(finished.stderr.contains(words), "{options:?}: {}", finished.stderr);
+            assert!(
+                finished.stderr.contains(words),
+                "{options:?}: {}",
+                finished.stderr
+            );
         }
         assert!(!folder.path().join("dst").exists());
     };
-    let oldest = snapshots(&past.site)[0]["ended"].as_str().unwrap().to_owned();
-    refused(&["--at", &before], &["can restore any moment from", &oldest]);
+    let oldest = snapshots(&past.site)[0]["ended"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    refused(
+        &["--at", &before],
+        &["can restore any moment from", &oldest],
+    );
     refused(&["--at", "2999-01-01T00:00:00Z"], &["is in the future"]);
     refused(&["--at", "yesterday"], &["neither a time"]);
 
@@ -237,7 +309,10 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
     let at = &past.moments[0];
     past.site.done("restore", &["--at", &at.at]);
     past.assert_is(&dst, at);
-    dst.put(&Item { key: "/apps/foreign".into(), ..items(1)[0].clone() });
+    dst.put(&Item {
+        key: "/apps/foreign".into(),
+        ..items(1)[0].clone()
+    });
     let held = dst.dump(now_us());
     let finished = past.site.run("restore", &["--at", &at.at]);
     assert_eq!(finished.code, Some(2), "{}", finished.stderr);
@@ -249,8 +324,13 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
     assert_same(&held, &dst.dump(now_us()));
     past.aim(&dst, "");
     let readers = past.site.done("journal ls", &[])["readers"].clone();
-    assert_eq!(readers.as_array().unwrap().len(), 1, "a refused restore must not leave a reader behind: {readers}");
-    past.site.done("restore", &["--at", &past.moments[1].at, "--force"]);
+    assert_eq!(
+        readers.as_array().unwrap().len(),
+        1,
+        "a refused restore must not leave a reader behind: {readers}"
+    );
+    past.site
+        .done("restore", &["--at", &past.moments[1].at, "--force"]);
     let now = dst.dump(now_us());
     assert!(past.moments[1].lines.iter().all(|line| now.contains(line)));
     assert_eq!(dst.residue(), "");
@@ -259,27 +339,49 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
 #[test]
 fn a_killed_restore_continues_only_to_the_same_moment() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(pick(2_000, 100_000))));
+    let source = Db::Sqlite(SqliteDb::create(
+        folder.path().join("src"),
+        &items(pick(2_000, 100_000)),
+    ));
     let past = Past::made("restore-killed", source, 2, Db::write);
     let (first, second) = (&past.moments[0], &past.moments[1]);
     let dst = past.empty("dst");
     past.aim(&dst, "");
-    past.site.spawn_until(past.site.command("restore", &["--at", &first.at]), "commit-landed", 1).kill();
+    past.site
+        .spawn_until(
+            past.site.command("restore", &["--at", &first.at]),
+            "commit-landed",
+            1,
+        )
+        .kill();
     dst.recover();
     assert_ne!(dst.residue(), "", "the restore has not ended");
     let refused = past.site.run("restore", &["--at", &second.at]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains(&format!("restore --at {}", first.at)), "{}", refused.stderr);
+    assert!(
+        refused
+            .stderr
+            .contains(&format!("restore --at {}", first.at)),
+        "{}",
+        refused.stderr
+    );
     // The destination already has items that the new filter would leave out.
     past.aim(&dst, "exclude: [/apps/]");
     let refused = past.site.run("restore", &["--at", &first.at, "--force"]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("the current filters leave"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("the current filters leave"),
+        "{}",
+        refused.stderr
+    );
     past.aim(&dst, "");
     past.site.done("restore", &["--at", &first.at]);
     past.assert_is(&dst, first);
     assert_eq!(
-        past.site.done("journal ls", &[])["readers"].as_array().unwrap().len(),
+        past.site.done("journal ls", &[])["readers"]
+            .as_array()
+            .unwrap()
+            .len(),
         1,
         "a killed restore must not leave a reader behind"
     );
@@ -309,14 +411,20 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
     );
     let site = Site::new("restore-raw", "");
     let yaml = |src: &str, dst: &str| {
-        let side = |url: &str, rest: &str| format!("{{ type: postgresql, conn_string: {url:?}, layout: raw{rest} }}");
+        let side = |url: &str, rest: &str| {
+            format!("{{ type: postgresql, conn_string: {url:?}, layout: raw{rest} }}")
+        };
         let (src, dst) = (side(src, ", tables: [\"public.*\"]"), side(dst, ""));
-        format!("name: r\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1s }}\n")
+        format!(
+            "name: r\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1s }}\n"
+        )
     };
     site.configure(&yaml(&source.url(), "postgresql://user@127.0.0.1:1/none"));
     let capture = site.capture();
     let journal = site.folder().join("state/r/journal");
-    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || {
+        journal.is_dir() && !snapshots(&site).is_empty()
+    });
     let mut moments = Vec::new();
     for round in 0..6 {
         // An account's large value stays the same, so no change contains it. The keys of pairs change.
@@ -331,9 +439,14 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
             new = 100 + round,
             large = 30 + round
         ));
-        moments.push(Moment { lines: vec![raw(&source)], at: rfc3339(now_us()) });
+        moments.push(Moment {
+            lines: vec![raw(&source)],
+            at: rfc3339(now_us()),
+        });
         let taken = snapshots(&site).len();
-        site.wait("another snapshot is complete", PATIENCE, || round % 2 == 0 || snapshots(&site).len() > taken);
+        site.wait("another snapshot is complete", PATIENCE, || {
+            round % 2 == 0 || snapshots(&site).len() > taken
+        });
     }
     source.run("delete from pairs");
     site.wait("the last change is captured", PATIENCE, || {
@@ -359,13 +472,23 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
             "4",
             "the restore must create all indexes"
         );
-        assert_eq!(Db::Pg(PgDb { server: dst.server, name: dst.name.clone() }).residue(), "");
+        assert_eq!(
+            Db::Pg(PgDb {
+                server: dst.server,
+                name: dst.name.clone()
+            })
+            .residue(),
+            ""
+        );
         first.get_or_insert(dst);
     }
     let dst = first.unwrap();
     site.configure(&yaml("postgresql://user@127.0.0.1:1/none", &dst.url()));
     for (from, until) in [(0, 3), (3, 5)] {
-        let done = site.done("replay", &["--since", &moments[from].at, "--until", &moments[until].at]);
+        let done = site.done(
+            "replay",
+            &["--since", &moments[from].at, "--until", &moments[until].at],
+        );
         assert_eq!(raw(&dst), moments[until].lines[0], "{done}");
     }
 }
@@ -395,7 +518,11 @@ fn a_flipped_bit_in_the_journal_is_named_and_nothing_is_written() {
             continue;
         }
         assert_eq!(finished.code, Some(1), "byte {place}: {}", finished.stderr);
-        assert!(finished.stderr.contains(file.trim_start_matches('0')), "byte {place}: {}", finished.stderr);
+        assert!(
+            finished.stderr.contains(file.trim_start_matches('0')),
+            "byte {place}: {}",
+            finished.stderr
+        );
         assert!(!db.folder.exists(), "byte {place}");
         refused += 1;
     }
@@ -420,20 +547,36 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
     let site = Site::new("unnamed", &yaml(&one, "copy"));
     let program = site.start("run", &[]);
     site.wait("there is a snapshot", PATIENCE, || {
-        site.folder().join("state/sqlite-to-sqlite/journal").is_dir() && !snapshots(&site).is_empty()
+        site.folder()
+            .join("state/sqlite-to-sqlite/journal")
+            .is_dir()
+            && !snapshots(&site).is_empty()
     });
     site.configure(&yaml(&other, "restored"));
     let status = site.run("status", &[]);
     assert!(
-        status.code == Some(2) && status.stdout.replace("\n ", "").contains("its pipeline copies sqlite"),
+        status.code == Some(2)
+            && status
+                .stdout
+                .replace("\n ", "")
+                .contains("its pipeline copies sqlite"),
         "{}{}",
         status.stdout,
         status.stderr
     );
     assert!(program.stop(PATIENCE).success());
     let now = rfc3339(now_us());
-    for command in ["restore", "restore --to postgresql://localhost:1/none", "promote --dry-run", "show role"] {
-        crate::promote::assert_says(&site.run(command, &["--at", &now]), 2, &["the journal belongs to sqlite"]);
+    for command in [
+        "restore",
+        "restore --to postgresql://localhost:1/none",
+        "promote --dry-run",
+        "show role",
+    ] {
+        crate::promote::assert_says(
+            &site.run(command, &["--at", &now]),
+            2,
+            &["the journal belongs to sqlite"],
+        );
     }
     site.configure(&yaml(&one, "restored"));
     site.done("restore", &["--at", &now]);

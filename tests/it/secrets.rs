@@ -30,7 +30,12 @@ fn assert_private(folder: &Path) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
         let mode = entry.metadata().unwrap().permissions().mode();
-        assert_eq!(mode & 0o077, 0, "{} can be read by others: {mode:o}", entry.path().display());
+        assert_eq!(
+            mode & 0o077,
+            0,
+            "{} can be read by others: {mode:o}",
+            entry.path().display()
+        );
     }
 }
 
@@ -38,26 +43,42 @@ fn assert_private(folder: &Path) {
 fn no_secret_leaks_from_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(1_500)));
-    route("sp", &source, &Side::pg(pg::secondary(), "secrets_sp", None));
+    route(
+        "sp",
+        &source,
+        &Side::pg(pg::secondary(), "secrets_sp", None),
+    );
 }
 
 #[test]
 fn no_secret_leaks_from_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "secrets_ps", Some(&items(1_500)));
-    route("ps", &source, &Side::sqlite(&folder.path().join("dst"), None));
+    route(
+        "ps",
+        &source,
+        &Side::sqlite(&folder.path().join("dst"), None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn no_secret_leaks_from_postgresql_to_postgresql() {
     let source = Side::pg(pg::primary(), "secrets_pp", Some(&items(1_500)));
-    route("pp", &source, &Side::pg(pg::secondary(), "secrets_pp", None));
+    route(
+        "pp",
+        &source,
+        &Side::pg(pg::secondary(), "secrets_pp", None),
+    );
 }
 
 /// A whole life cycle: check, copy, follow, verify, repair, a gap, a resync, the end.
 fn route(route: &str, source: &Side, sink: &Side) {
-    let yaml = format!("name: {CANARY}-{route}\nsrc: {}\ndst: {}\nparallel: 4", source.yaml(), sink.yaml());
+    let yaml = format!(
+        "name: {CANARY}-{route}\nsrc: {}\ndst: {}\nparallel: 4",
+        source.yaml(),
+        sink.yaml()
+    );
     let site = Site::watched(&format!("secrets-{route}"), &yaml);
     site.done("check", &[]);
     let program = site.start("run", &["--log-format", "json"]);
@@ -93,18 +114,29 @@ fn route(route: &str, source: &Side, sink: &Side) {
 
     let (log, pages) = (site.log(), site.pages());
     for said in ["TRACE", "commit landed", "gap: the replica lacks changes"] {
-        assert!(log.contains(said), "the log must be complete, but lacks {said:?}:\n{log}");
+        assert!(
+            log.contains(said),
+            "the log must be complete, but lacks {said:?}:\n{log}"
+        );
     }
     for page in ["GET /metrics", "GET /status.json", "GET /readyz"] {
         assert!(pages.contains(page), "the saved pages lack {page}");
     }
-    assert!(pages.contains(&format!("driftless_state{{pipeline=\"{CANARY}-{route}\"")), "{pages}");
+    assert!(
+        pages.contains(&format!("driftless_state{{pipeline=\"{CANARY}-{route}\"")),
+        "{pages}"
+    );
     assert_silent(&site, &[pg::primary(), pg::secondary()]);
 }
 
 fn put(side: &Side, key: &str, n: u64) {
     let value = Some(format!("planted-{n}").into_bytes());
-    let item = Item { key: key.into(), value, expires: None, revision: uuid(n) };
+    let item = Item {
+        key: key.into(),
+        value,
+        expires: None,
+        revision: uuid(n),
+    };
     match side {
         Side::Sqlite(db) => db.put(&item),
         Side::Pg(db) => db.put(&item),
@@ -126,7 +158,10 @@ fn refused_rows_are_reported_without_their_values() {
     let source = PgDb::empty(pg::primary(), "secrets_raw");
     let sink = PgDb::empty(pg::secondary(), "secrets_raw");
     // For raw tables, the server's own log is the operator's business.
-    sink.run(&format!("alter database {} set log_min_messages = fatal", sink.name));
+    sink.run(&format!(
+        "alter database {} set log_min_messages = fatal",
+        sink.name
+    ));
     source.run("create table t (id text primary key, mail text not null unique, v text)");
     source
         .run("insert into t select 'planted-' || i, 'planted-mail-' || i, 'planted-v' from generate_series(1, 500) i");
@@ -144,7 +179,9 @@ fn refused_rows_are_reported_without_their_values() {
     // First, a foreign row holds a unique value. Then two rows swap theirs.
     sink.run("insert into t values ('planted-foreign', 'planted-taken', null)");
     source.run("insert into t values ('planted-late', 'planted-taken', null)");
-    site.wait("the table is resynced", PATIENCE, || site.log().contains("the table is resynced"));
+    site.wait("the table is resynced", PATIENCE, || {
+        site.log().contains("the table is resynced")
+    });
     source.run(
         "begin; update t set mail = 'planted-between' where id = 'planted-1';
          update t set mail = 'planted-mail-1' where id = 'planted-2';
@@ -160,7 +197,9 @@ fn refused_rows_are_reported_without_their_values() {
     // Each refusal stops the table with an error that names its cause.
     sink.run("alter table t add constraint short check (v <> 'planted-refused')");
     source.run("update t set v = 'planted-refused' where id = 'planted-3'");
-    site.wait("the constraint is named", PATIENCE, || site.log().contains("constraint \"short\""));
+    site.wait("the constraint is named", PATIENCE, || {
+        site.log().contains("constraint \"short\"")
+    });
     assert!(program.stop(PATIENCE).success());
     sink.run(
         "alter table t drop constraint short;
@@ -170,7 +209,9 @@ fn refused_rows_are_reported_without_their_values() {
          alter table t enable always trigger refuse",
     );
     let program = site.start("run", &["--log-format", "json", "--json"]);
-    site.until("the trigger's error is named", PATIENCE, |status| status["reason"].to_string().contains("P0001"));
+    site.until("the trigger's error is named", PATIENCE, |status| {
+        status["reason"].to_string().contains("P0001")
+    });
     sink.run("drop trigger refuse on t");
     site.until_caught_up(PATIENCE);
     assert_eq!(source.run(sum), sink.run(sum));
@@ -186,7 +227,10 @@ fn unusable(folder: &Path) -> Vec<String> {
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     };
-    let garbage = file("garbage.pem", "-----BEGIN PRIVATE KEY-----\nplanted-key\n-----END PRIVATE KEY-----\n");
+    let garbage = file(
+        "garbage.pem",
+        "-----BEGIN PRIVATE KEY-----\nplanted-key\n-----END PRIVATE KEY-----\n",
+    );
     let passfile = file("passfile", "*:*:*:*:planted-pass\n");
     let port = pg::primary().port;
     let mut all: Vec<String> = [
@@ -212,12 +256,24 @@ fn unusable(folder: &Path) -> Vec<String> {
         format!("host=127.0.0.1 port={port} user=postgres dbname=postgres passfile={passfile}"),
         format!("host=127.0.0.1 port={port} user=unknown password=planted-wrong dbname=nothing"),
         format!("host=127.0.0.1 port={port} user=postgres password=planted-wrong sslmode=require"),
-        format!("host=0.0.0.0 port={port} user=postgres password={} dbname=postgres", pg::PASSWORD),
+        format!(
+            "host=0.0.0.0 port={port} user=postgres password={} dbname=postgres",
+            pg::PASSWORD
+        ),
         pg_tls::secured("scram_user", "password=planted-wrong sslmode=require"),
         pg_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full"),
-        pg_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full sslrootcert=CERTS/other.crt"),
-        pg_tls::secured("scram_user", &format!("password=planted-wrong sslmode=verify-ca sslrootcert={garbage}")),
-        pg_tls::secured("cert_user", &format!("sslmode=require sslcert=CERTS/client.crt sslkey={garbage}")),
+        pg_tls::secured(
+            "scram_user",
+            "password=planted-wrong sslmode=verify-full sslrootcert=CERTS/other.crt",
+        ),
+        pg_tls::secured(
+            "scram_user",
+            &format!("password=planted-wrong sslmode=verify-ca sslrootcert={garbage}"),
+        ),
+        pg_tls::secured(
+            "cert_user",
+            &format!("sslmode=require sslcert=CERTS/client.crt sslkey={garbage}"),
+        ),
     ]);
     all
 }
@@ -227,11 +283,16 @@ fn unusable(folder: &Path) -> Vec<String> {
 fn an_unusable_connection_string_is_never_repeated() {
     let site = Site::watched("secrets-connections", "");
     let backend = SqliteDb::create(site.folder().join("backend"), &items(30)).folder;
-    let other = format!("{{ type: sqlite, path: {:?} }}", backend.display().to_string());
+    let other = format!(
+        "{{ type: sqlite, path: {:?} }}",
+        backend.display().to_string()
+    );
     for conn_string in unusable(site.folder()) {
         let postgresql = format!("{{ type: postgresql, conn_string: {conn_string:?} }}");
         for (src, dst) in [(&postgresql, &other), (&other, &postgresql)] {
-            site.configure(&format!("name: {CANARY}\nsrc: {src}\ndst: {dst}\nforce: true"));
+            site.configure(&format!(
+                "name: {CANARY}\nsrc: {src}\ndst: {dst}\nforce: true"
+            ));
             for verb in ["check -v", "status", "verify", "clone", "run", "drop-slot"] {
                 if verb == "drop-slot" && src == &other {
                     continue;
@@ -239,7 +300,11 @@ fn an_unusable_connection_string_is_never_repeated() {
                 let finished = site.run(verb, &[]);
                 // If the source does not answer, `status` still reports what the destination knows.
                 let fine = finished.code == Some(0) && verb == "status" && src == &postgresql;
-                assert!(fine || matches!(finished.code, Some(1 | 2)), "{verb} with {conn_string}: {}", finished.stderr);
+                assert!(
+                    fine || matches!(finished.code, Some(1 | 2)),
+                    "{verb} with {conn_string}: {}",
+                    finished.stderr
+                );
             }
         }
     }
@@ -248,7 +313,10 @@ fn an_unusable_connection_string_is_never_repeated() {
 
 #[test]
 fn the_canary_reaches_the_log_so_the_search_would_find_leaks() {
-    let site = Site::watched("secrets-canary", "src: {type: sqlite, path: /a}\ndst: {type: sqlite, path: /b}");
+    let site = Site::watched(
+        "secrets-canary",
+        "src: {type: sqlite, path: /a}\ndst: {type: sqlite, path: /b}",
+    );
     let finished = site.run("status", &["-p", CANARY]);
     assert_eq!(finished.code, Some(2));
     assert!(site.log().contains(CANARY), "{}", site.log());

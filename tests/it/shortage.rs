@@ -6,9 +6,15 @@ use driftless_testkit::until::PATIENCE;
 
 fn site(hint: &str) -> (Site, SqliteDb, SqliteDb) {
     let site = Site::new(hint, "");
-    let (source, sink) =
-        (SqliteDb::create(site.folder().join("src"), &items(5)), SqliteDb::at(site.folder().join("dst")));
-    site.configure(&format!("name: a\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let (source, sink) = (
+        SqliteDb::create(site.folder().join("src"), &items(5)),
+        SqliteDb::at(site.folder().join("dst")),
+    );
+    site.configure(&format!(
+        "name: a\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    ));
     (site, source, sink)
 }
 
@@ -19,11 +25,21 @@ fn too_many_open_files_are_not_a_mistake_of_the_operator() {
         let (mut site, ..) = site("files");
         site.start_within(vec!["prlimit".into(), format!("--nofile={limit}")]);
         let mut running = site.start("run", &[]);
-        let has_news =
-            |log: String| ["is consistent", "retrying", "starting again"].iter().any(|one| log.contains(one));
-        site.wait("the program works, retries or ends", PATIENCE, || !running.is_running() || has_news(site.log()));
+        let has_news = |log: String| {
+            ["is consistent", "retrying", "starting again"]
+                .iter()
+                .any(|one| log.contains(one))
+        };
+        site.wait("the program works, retries or ends", PATIENCE, || {
+            !running.is_running() || has_news(site.log())
+        });
         if !running.is_running() {
-            assert_eq!(running.ended(PATIENCE).code(), Some(1), "with {limit} files: {}", site.log());
+            assert_eq!(
+                running.ended(PATIENCE).code(),
+                Some(1),
+                "with {limit} files: {}",
+                site.log()
+            );
         }
         site.log().contains("is consistent")
     };

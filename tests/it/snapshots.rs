@@ -11,7 +11,8 @@ use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::scale::{PLANTED, pick};
 use driftless_testkit::teleport::{
-    Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us, uuid,
+    Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us,
+    uuid,
 };
 use driftless_testkit::until::PATIENCE;
 
@@ -45,11 +46,20 @@ impl Source {
                 _ => format!("/tokens/{PLANTED}{:07}", n * 13 % 4000),
             };
             let value = Some(format!("planted-{n}").into_bytes());
-            let item = Item { key: key.clone(), value, expires: None, revision: uuid(n) };
+            let item = Item {
+                key: key.clone(),
+                value,
+                expires: None,
+                revision: uuid(n),
+            };
             match self {
                 Self::Sqlite(db) if n % 4 == 3 => db.delete(&key),
                 Self::Sqlite(db) => {
-                    db.run(&format!("begin immediate;\n{};\n{};\ncommit;", insert(&item), event(&item, 1)));
+                    db.run(&format!(
+                        "begin immediate;\n{};\n{};\ncommit;",
+                        insert(&item),
+                        event(&item, 1)
+                    ));
                 }
                 Self::Pg(db) if n % 4 == 3 => db.delete(&key),
                 Self::Pg(db) => db.put(&item),
@@ -74,9 +84,16 @@ fn sqlite_cells(body: &[u8]) -> Cells {
         let (length, tail) = match tag {
             0 => (0, tail),
             1 | 2 => (8, tail),
-            _ => (u32::from_le_bytes(tail[..4].try_into().unwrap()) as usize, &tail[4..]),
+            _ => (
+                u32::from_le_bytes(tail[..4].try_into().unwrap()) as usize,
+                &tail[4..],
+            ),
         };
-        cells.push(Some(if *tag == 0 { Cell::Null } else { Cell::Bytes(tail[..length].to_vec()) }));
+        cells.push(Some(if *tag == 0 {
+            Cell::Null
+        } else {
+            Cell::Bytes(tail[..length].to_vec())
+        }));
         rest = &tail[length..];
     }
     cells
@@ -114,11 +131,18 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
     match source {
         Source::Sqlite(_) => {
             let expires = text(&cells[1]).map(|text| microseconds(&text));
-            canonical(&hex(key), &value(&cells[2]), expires, &text(&cells[3]).unwrap_or_default(), now_us)
+            canonical(
+                &hex(key),
+                &value(&cells[2]),
+                expires,
+                &text(&cells[3]).unwrap_or_default(),
+                now_us,
+            )
         }
         Source::Pg(_) => {
             // Microseconds since 2000.
-            let micros = |bytes: &[u8]| i64::from_be_bytes(bytes.try_into().unwrap()) + 946_684_800_000_000;
+            let micros =
+                |bytes: &[u8]| i64::from_be_bytes(bytes.try_into().unwrap()) + 946_684_800_000_000;
             let expires = bytes(&cells[2]).map(|bytes| i128::from(micros(bytes)));
             let id = value(&cells[3]);
             let revision = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
@@ -130,7 +154,11 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
 /// The source's content, rebuilt from the newest complete snapshot and the changes since its beginning.
 fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
     let listing = site.done("journal ls", &[]);
-    let number = &listing["snapshots"].as_array().unwrap().last().expect("a snapshot is complete")["number"];
+    let number = &listing["snapshots"]
+        .as_array()
+        .unwrap()
+        .last()
+        .expect("a snapshot is complete")["number"];
     let cells = |body: &[u8]| match source {
         Source::Sqlite(_) => sqlite_cells(body),
         Source::Pg(_) => pg_cells(body),
@@ -142,7 +170,9 @@ fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, 1 << 20, u64::MAX).unwrap() {
             Fetched::Note(Note::Began { snapshot, .. }) if *number == snapshot => begun = true,
-            Fetched::Note(Note::Ended { snapshot, whole, .. }) if *number == snapshot => ended = whole,
+            Fetched::Note(Note::Ended {
+                snapshot, whole, ..
+            }) if *number == snapshot => ended = whole,
             Fetched::Page(snapshot) if *number == snapshot => {
                 rows.extend(batch.rows().map(|row| (row.key.to_vec(), cells(row.body))));
             }
@@ -162,13 +192,18 @@ fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
                 }
                 let mut new = cells(change.body);
                 if let (Op::Patch, Some(old)) = (op, rows.get(&key)) {
-                    new.iter_mut().zip(old).for_each(|(new, old)| *new = new.take().or_else(|| old.clone()));
+                    new.iter_mut()
+                        .zip(old)
+                        .for_each(|(new, old)| *new = new.take().or_else(|| old.clone()));
                 }
                 rows.insert(key, new);
             }
         }
     }
-    let mut lines: Vec<_> = rows.iter().filter_map(|(key, cells)| line(source, key, cells, now_us)).collect();
+    let mut lines: Vec<_> = rows
+        .iter()
+        .filter_map(|(key, cells)| line(source, key, cells, now_us))
+        .collect();
     lines.sort_unstable();
     lines
 }
@@ -176,11 +211,17 @@ fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
 /// The size of the journal's segments in bytes.
 fn size(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
+    entries
+        .filter_map(|entry| entry.metadata().ok())
+        .map(|metadata| metadata.len())
+        .sum()
 }
 
 fn whole(site: &Site) -> usize {
-    site.done("journal ls", &[])["snapshots"].as_array().unwrap().len()
+    site.done("journal ls", &[])["snapshots"]
+        .as_array()
+        .unwrap()
+        .len()
 }
 
 /// Kills the program during a snapshot, starts it again, and compares the journal's content with the source.
@@ -189,7 +230,9 @@ fn begun_anew(name: &str, source: &Source) {
     let sink = SqliteDb::at(site.folder().join("dst"));
     let src = source.yaml();
     let dst = sink.yaml();
-    site.configure(&format!("name: s\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1h }}\n"));
+    site.configure(&format!(
+        "name: s\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1h }}\n"
+    ));
     let (stop, round) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -199,13 +242,19 @@ fn begun_anew(name: &str, source: &Source) {
         });
         let tested = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             site.start_until("journal-snapshot-page", 4).kill();
-            assert_eq!(whole(&site), 0, "the kill must come before the end of the snapshot");
+            assert_eq!(
+                whole(&site),
+                0,
+                "the kill must come before the end of the snapshot"
+            );
             assert_eq!(site.done("journal verify", &[])["sound"], true);
 
             let program = site.start("run", &[]);
             site.wait("a snapshot is complete", PATIENCE, || whole(&site) == 1);
             let at = round.load(Ordering::Relaxed);
-            site.wait("the writer has continued", PATIENCE, || round.load(Ordering::Relaxed) > at + 3);
+            site.wait("the writer has continued", PATIENCE, || {
+                round.load(Ordering::Relaxed) > at + 3
+            });
             program
         }));
         stop.store(true, Ordering::Relaxed);
@@ -220,8 +269,15 @@ fn begun_anew(name: &str, source: &Source) {
     assert_same(&source.dump(now), &rebuilt(&site, source, now));
     let verified = site.done("journal verify", &[]);
     assert_eq!(verified["sound"], true);
-    assert!(verified["items"].as_u64() > Some(source.dump(now).len() as u64), "{verified}");
-    assert_eq!(whole(&site), 1, "a start must not take another snapshot while the last one is young");
+    assert!(
+        verified["items"].as_u64() > Some(source.dump(now).len() as u64),
+        "{verified}"
+    );
+    assert_eq!(
+        whole(&site),
+        1,
+        "a start must not take another snapshot while the last one is young"
+    );
     drop(site.run("drop-slot", &[]));
 }
 
@@ -236,7 +292,11 @@ fn an_interrupted_sqlite_snapshot_is_taken_again_and_is_exact() {
 #[test]
 #[ignore = "make test-long"]
 fn an_interrupted_postgresql_snapshot_is_taken_again_and_is_exact() {
-    let source = PgDb::create(pg::own("snapshots", &[]), "snapshots", &items(pick(12_000, 200_000)));
+    let source = PgDb::create(
+        pg::own("snapshots", &[]),
+        "snapshots",
+        &items(pick(12_000, 200_000)),
+    );
     begun_anew("snapshots-pg", &Source::Pg(source));
 }
 
@@ -257,17 +317,31 @@ fn a_snapshot_is_taken_every_period_or_never() {
     let capture = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
     site.wait("the capture has begun", PATIENCE, || size(&journal) > 0);
-    source.put(&Item { key: "/apps/one".into(), ..items(1)[0].clone() });
-    site.wait("the journal has a change", PATIENCE, || crate::history::count(&site, "/") > 0);
+    source.put(&Item {
+        key: "/apps/one".into(),
+        ..items(1)[0].clone()
+    });
+    site.wait("the journal has a change", PATIENCE, || {
+        crate::history::count(&site, "/") > 0
+    });
     assert!(capture.stop(PATIENCE).success());
     assert_eq!(whole(&site), 0);
     site.configure(&yaml("1s"));
     let capture = site.start("run", &[]);
-    site.wait("three snapshots are complete", PATIENCE, || journal.is_dir() && whole(&site) >= 3);
+    site.wait("three snapshots are complete", PATIENCE, || {
+        journal.is_dir() && whole(&site) >= 3
+    });
     assert!(capture.stop(PATIENCE).success());
     let listing = site.done("journal ls", &[]);
-    let ended = listing["snapshots"].as_array().unwrap().iter().map(|snapshot| snapshot["ended"].as_str().unwrap());
+    let ended = listing["snapshots"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|snapshot| snapshot["ended"].as_str().unwrap());
     assert!(ended.is_sorted(), "{listing}");
     let now = now_us();
-    assert_same(&source.dump(now), &rebuilt(&site, &Source::Sqlite(SqliteDb::at(&source.folder)), now));
+    assert_same(
+        &source.dump(now),
+        &rebuilt(&site, &Source::Sqlite(SqliteDb::at(&source.folder)), now),
+    );
 }

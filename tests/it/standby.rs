@@ -15,10 +15,16 @@ use crate::promote::{assert_says, cluster_items, heartbeat, item};
 /// A cluster in SQLite with `more` items, and its replica. `keys` are added to the configuration.
 pub fn cloned(name: &str, more: &[Item], keys: &str) -> (Site, SqliteDb, SqliteDb) {
     let site = Site::new(name, "");
-    let (source, sink) =
-        (SqliteDb::create(site.folder().join("src"), &cluster_items()), SqliteDb::at(site.folder().join("dst")));
+    let (source, sink) = (
+        SqliteDb::create(site.folder().join("src"), &cluster_items()),
+        SqliteDb::at(site.folder().join("dst")),
+    );
     more.iter().for_each(|one| source.put(one));
-    site.configure(&format!("name: {name}\nsrc: {}\ndst: {}\n{keys}", source.yaml(), sink.yaml()));
+    site.configure(&format!(
+        "name: {name}\nsrc: {}\ndst: {}\n{keys}",
+        source.yaml(),
+        sink.yaml()
+    ));
     site.done("clone", &[]);
     (site, source, sink)
 }
@@ -35,12 +41,18 @@ fn configure(site: &Site, storage: &str, service: &str) {
 }
 
 fn from_file(key: &str, spec: &Value) -> Item {
-    item(key, &json!({"metadata": {"labels": {"teleport.dev/origin": "config-file"}}, "spec": spec}))
+    item(
+        key,
+        &json!({"metadata": {"labels": {"teleport.dev/origin": "config-file"}}, "spec": spec}),
+    )
 }
 
 fn host_authority(key: &str, rotation: &Value) -> Item {
     let pair = json!({"key": BASE64_STANDARD.encode(key), "key_type": u8::from(key.contains(':'))});
-    item("/authorities/host/example.com", &json!({"spec": {"active_keys": {"tls": [pair]}, "rotation": rotation}}))
+    item(
+        "/authorities/host/example.com",
+        &json!({"spec": {"active_keys": {"tls": [pair]}, "rotation": rotation}}),
+    )
 }
 
 #[track_caller]
@@ -56,16 +68,34 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
             "/authentication/preference/general",
             &json!({"type": "local", "second_factor": "webauthn", "webauthn": {"rp_id": "example.com"}, "require_session_mfa": true}),
         ),
-        from_file("/cluster_configuration/session_recording", &json!({"mode": "node-sync"})),
-        from_file("/cluster_configuration/static_tokens", &json!({"static_tokens": [{"token": "planted-token"}]})),
+        from_file(
+            "/cluster_configuration/session_recording",
+            &json!({"mode": "node-sync"}),
+        ),
+        from_file(
+            "/cluster_configuration/static_tokens",
+            &json!({"static_tokens": [{"token": "planted-token"}]}),
+        ),
         from_file(
             "/cluster_configuration/audit",
             &json!({"audit_events_uri": "postgresql://u:planted-password@a/audit#retention_period=61320h"}),
         ),
     ];
-    let (site, ..) = cloned("unfit", &settings, &format!("{STANDBY}journal: {{ key: {} }}\n", "ab".repeat(32)));
-    assert_says(&site.run("check", &["-v"]), 0, &["the standby is not checked"]);
-    configure(&site, "audit_events_uri: 'postgresql://b/audit'", "cluster_name: other");
+    let (site, ..) = cloned(
+        "unfit",
+        &settings,
+        &format!("{STANDBY}journal: {{ key: {} }}\n", "ab".repeat(32)),
+    );
+    assert_says(
+        &site.run("check", &["-v"]),
+        0,
+        &["the standby is not checked"],
+    );
+    configure(
+        &site,
+        "audit_events_uri: 'postgresql://b/audit'",
+        "cluster_name: other",
+    );
     assert_unfit(
         &site,
         &[
@@ -79,10 +109,22 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
     );
     let service = "authentication: {second_factor: webauthn, webauthn: {rp_id: example.com}, require_session_mfa: yes}, \
         session_recording: node-sync, tokens: ['node:planted-token']";
-    configure(&site, "audit_events_uri: 'dynamodb://events', retention_period: 7y", service);
+    configure(
+        &site,
+        "audit_events_uri: 'dynamodb://events', retention_period: 7y",
+        service,
+    );
     assert_says(&site.run("check", &["-v"]), 0, &["nothing wrong"]);
-    std::fs::write(site.folder().join("standby.yaml"), "teleport: {storage: {type: dynamodb, table_name: t}}").unwrap();
-    assert_says(&site.run("promote", &[]), 2, &["would not find the cluster state", "--force"]);
+    std::fs::write(
+        site.folder().join("standby.yaml"),
+        "teleport: {storage: {type: dynamodb, table_name: t}}",
+    )
+    .unwrap();
+    assert_says(
+        &site.run("promote", &[]),
+        2,
+        &["would not find the cluster state", "--force"],
+    );
     site.done("promote", &["--force"]);
     assert!(!site.log().contains("planted"), "{}", site.log());
 }
@@ -90,7 +132,10 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
 #[test]
 #[ignore = "make test-long"]
 fn keys_that_the_standby_cannot_use_are_found() {
-    let (west, hsm) = ("ca_key_params: {aws_kms: {region: us-west-2}}", "ca_key_params: {pkcs11: {slot_number: 0}}");
+    let (west, hsm) = (
+        "ca_key_params: {aws_kms: {region: us-west-2}}",
+        "ca_key_params: {pkcs11: {slot_number: 0}}",
+    );
     let kms = |id| format!("awskms:arn:aws:kms:us-east-1:1:key/{id}");
     let pkcs11 = |id| format!("pkcs11:{}", json!({"host_id": id}));
     let (site, ..) = cloned("keys", &[host_authority(&pkcs11("a"), &json!(null))], "");
@@ -102,8 +147,11 @@ fn keys_that_the_standby_cannot_use_are_found() {
         (pkcs11("a"), hsm, Some("`host_uuid` a")),
         (pkcs11("b"), hsm, None),
     ] {
-        let (site, ..) =
-            cloned("keys", &[host_authority(&key, &json!(null))], "standby: { config: standby.yaml, host_ids: [b] }\n");
+        let (site, ..) = cloned(
+            "keys",
+            &[host_authority(&key, &json!(null))],
+            "standby: { config: standby.yaml, host_ids: [b] }\n",
+        );
         configure(&site, "", service);
         match why {
             Some(why) => assert_unfit(&site, &[why]),
@@ -114,8 +162,14 @@ fn keys_that_the_standby_cannot_use_are_found() {
 
 #[test]
 fn a_version_that_is_too_far_away_is_found() {
-    let version = item("/backend_info/backend-info", &json!({"spec": {"teleport_version": "19.0.1"}}));
-    assert_unfit(&cloned("version", &[version], "standby: { version: 17 }\n").0, &["has Teleport 17, which refuses"]);
+    let version = item(
+        "/backend_info/backend-info",
+        &json!({"spec": {"teleport_version": "19.0.1"}}),
+    );
+    assert_unfit(
+        &cloned("version", &[version], "standby: { version: 17 }\n").0,
+        &["has Teleport 17, which refuses"],
+    );
 }
 
 #[test]
@@ -123,9 +177,16 @@ fn a_version_that_is_too_far_away_is_found() {
 fn a_role_without_rights_and_a_small_table_are_found() {
     let (site, source, _) = cloned("rights", &[], "");
     let sink = PgDb::empty(pg::secondary(), "rights");
-    site.configure(&format!("src: {}\ndst: {}\n{STANDBY}", source.yaml(), sink.yaml_by(sink.server.port)));
+    site.configure(&format!(
+        "src: {}\ndst: {}\n{STANDBY}",
+        source.yaml(),
+        sink.yaml_by(sink.server.port)
+    ));
     site.done("clone", &[]);
-    let url = format!("postgresql://standby_auth@127.0.0.1:{}/{}", sink.server.port, sink.name);
+    let url = format!(
+        "postgresql://standby_auth@127.0.0.1:{}/{}",
+        sink.server.port, sink.name
+    );
     std::fs::write(
         site.folder().join("standby.yaml"),
         format!("teleport: {{storage: {{type: postgresql, conn_string: '{url}'}}}}"),
@@ -139,10 +200,17 @@ fn a_role_without_rights_and_a_small_table_are_found() {
 
     let table = DynamoDb::absent_at(boto::simulated(&json!({})), "small")
         .yaml()
-        .replace(" }", ", billing_mode: provisioned, read_capacity_units: 10, write_capacity_units: 500 }");
+        .replace(
+            " }",
+            ", billing_mode: provisioned, read_capacity_units: 10, write_capacity_units: 500 }",
+        );
     site.configure(&format!("src: {}\ndst: {table}\n", source.yaml()));
     site.done("clone", &[]);
-    assert_says(&site.run("promote", &["--dry-run"]), 0, &["at its minimum capacity, 10 read"]);
+    assert_says(
+        &site.run("promote", &["--dry-run"]),
+        0,
+        &["at its minimum capacity, 10 read"],
+    );
 }
 
 #[test]
@@ -162,19 +230,39 @@ fn the_receipt_has_the_steps_for_a_rotation_and_a_change_freeze() {
         role("access", "assistant", "create"),
     ];
     let (site, ..) = cloned("steps", &more, "");
-    assert_says(&site.run("check", &["-v"]), 0, &["host authority is in phase update_clients"]);
+    assert_says(
+        &site.run("check", &["-v"]),
+        0,
+        &["host authority is in phase update_clients"],
+    );
     let done = site.run("promote", &["--source-lost", "--operator-role", "on-call"]);
-    assert_says(&done, 0, &["--phase=rollback", "old auth servers and proxies", "Role on-call stays", "tctl rm"]);
-    let locked: Vec<_> = done.stdout.split_whitespace().filter_map(|word| word.strip_prefix("--role=")).collect();
+    assert_says(
+        &done,
+        0,
+        &[
+            "--phase=rollback",
+            "old auth servers and proxies",
+            "Role on-call stays",
+            "tctl rm",
+        ],
+    );
+    let locked: Vec<_> = done
+        .stdout
+        .split_whitespace()
+        .filter_map(|word| word.strip_prefix("--role="))
+        .collect();
     assert_eq!(locked, ["'a$(b)'", "editor"]);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn without_a_standby_file_the_printed_keys_keep_the_audit_settings() {
-    let uris =
-        json!({"audit_events_uri": ["postgresql://u:planted-password@a/audit#retention_period=61320h", "stdout://"]});
-    let (site, source, sink) = cloned("keys", &[from_file("/cluster_configuration/audit", &uris)], "");
+    let uris = json!({"audit_events_uri": ["postgresql://u:planted-password@a/audit#retention_period=61320h", "stdout://"]});
+    let (site, source, sink) = cloned(
+        "keys",
+        &[from_file("/cluster_configuration/audit", &uris)],
+        "",
+    );
     let (old, new) = (Log::create(Kind::Postgresql), Log::absent(Kind::Postgresql));
     site.configure(&format!(
         "pipelines:\n- {{name: keys, src: {}, dst: {}}}\n- {{name: keys-audit, src: {}, dst: {}}}",
@@ -187,16 +275,25 @@ fn without_a_standby_file_the_printed_keys_keep_the_audit_settings() {
     assert_says(
         &site.run("promote", &["--source-lost"]),
         0,
-        &["keep all others", r#"#retention_period=61320h","stdout://"]"#],
+        &[
+            "keep all others",
+            r#"#retention_period=61320h","stdout://"]"#,
+        ],
     );
     assert!(!site.log().contains("planted"));
 }
 
 #[test]
 fn promote_runs_its_hook_and_waits_for_an_auth_server_with_the_same_authorities() {
-    let proxy = item("/proxies/p", &json!({"spec": {"public_addrs": ["127.0.0.1:1"]}}));
-    let (site, _, sink) =
-        cloned("waits", &[heartbeat("auth-a"), proxy], "on_promote: 'cat >receipt; echo noise; test ! -e fail'\n");
+    let proxy = item(
+        "/proxies/p",
+        &json!({"spec": {"public_addrs": ["127.0.0.1:1"]}}),
+    );
+    let (site, _, sink) = cloned(
+        "waits",
+        &[heartbeat("auth-a"), proxy],
+        "on_promote: 'cat >receipt; echo noise; test ! -e fail'\n",
+    );
     site.timing("facts=1ms");
     // The heartbeat that was replicated proves nothing.
     assert_says(
@@ -204,15 +301,30 @@ fn promote_runs_its_hook_and_waits_for_an_auth_server_with_the_same_authorities(
         1,
         &["PROMOTED", "wrong address", "missing permissions"],
     );
-    let receipt: Value = serde_json::from_slice(&std::fs::read(site.folder().join("receipt")).unwrap()).unwrap();
-    assert_eq!(json!([receipt["cluster"], receipt["live"]]), json!(["example.com", "dst"]));
+    let receipt: Value =
+        serde_json::from_slice(&std::fs::read(site.folder().join("receipt")).unwrap()).unwrap();
+    assert_eq!(
+        json!([receipt["cluster"], receipt["live"]]),
+        json!(["example.com", "dst"])
+    );
     sink.put(&heartbeat("auth-b"));
     let confirmed = site.done("promote", &["--wait"]);
-    assert!(confirmed["server"] == "h (auth-b)" && confirmed["proxy_error"].is_string(), "{confirmed}");
+    assert!(
+        confirmed["server"] == "h (auth-b)" && confirmed["proxy_error"].is_string(),
+        "{confirmed}"
+    );
     std::fs::write(site.folder().join("fail"), "").unwrap();
-    assert_says(&site.run("promote", &[]), 1, &["cannot run `on_promote`", "the promotion stands"]);
+    assert_says(
+        &site.run("promote", &[]),
+        1,
+        &["cannot run `on_promote`", "the promotion stands"],
+    );
     sink.put(&cluster_items()[0]);
-    assert_says(&site.run("promote", &["--wait"]), 1, &["other authorities than the promoted ones (host)"]);
+    assert_says(
+        &site.run("promote", &["--wait"]),
+        1,
+        &["other authorities than the promoted ones (host)"],
+    );
 }
 
 #[test]
@@ -226,20 +338,41 @@ fn times_of_teleport_19_are_read_and_the_old_form_is_written() {
     site.done("check", &[]);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert_eq!(sink.query("select expires from kv where expires is not null"), "2096-04-01 12:10:30.12+00:00");
+    assert_eq!(
+        sink.query("select expires from kv where expires is not null"),
+        "2096-04-01 12:10:30.12+00:00"
+    );
 }
 
 #[test]
 fn a_file_with_one_key_would_discard_what_tctl_has_set() {
-    let spec = json!({"second_factor": "webauthn", "locking_mode": "strict", "allow_passwordless": false});
+    let spec =
+        json!({"second_factor": "webauthn", "locking_mode": "strict", "allow_passwordless": false});
     let dynamic = json!({"metadata": {"labels": {"teleport.dev/origin": "dynamic"}}, "spec": spec});
-    let audit = from_file("/cluster_configuration/audit", &json!({"audit_sessions_uri": "s3://tapes"}));
-    let (site, ..) = cloned("dynamic", &[item("/authentication/preference/general", &dynamic), audit], STANDBY);
+    let audit = from_file(
+        "/cluster_configuration/audit",
+        &json!({"audit_sessions_uri": "s3://tapes"}),
+    );
+    let (site, ..) = cloned(
+        "dynamic",
+        &[item("/authentication/preference/general", &dynamic), audit],
+        STANDBY,
+    );
     configure(&site, "audit_sessions_uri: 's3://tapes'", "");
-    assert_says(&site.run("check", &["-v"]), 0, &["keeps the recordings where the cluster does"]);
+    assert_says(
+        &site.run("check", &["-v"]),
+        0,
+        &["keeps the recordings where the cluster does"],
+    );
     for (file, found) in [
-        ("auth_service: {authentication: {type: local}}\n---\n", &["from webauthn", "from strict", "passwordless"][..]),
-        ("clusterName: example.com\nteleportConfig: {teleport: {data_dir: /mnt}}", &["from webauthn", "no volume"]),
+        (
+            "auth_service: {authentication: {type: local}}\n---\n",
+            &["from webauthn", "from strict", "passwordless"][..],
+        ),
+        (
+            "clusterName: example.com\nteleportConfig: {teleport: {data_dir: /mnt}}",
+            &["from webauthn", "no volume"],
+        ),
         ("auth_service: {enabled: Nope}", &["is not enabled"]),
         ("teleport: [", &["would not start"]),
     ] {

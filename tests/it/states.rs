@@ -17,7 +17,9 @@ fn following(hint: &str, dst: Option<String>, timing: &str) -> (Site, SocketAddr
     let (site, listen) = (Site::new(hint, ""), port::address());
     let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
     let dst = dst.unwrap_or_else(|| SqliteDb::at(site.folder().join("dst")).yaml());
-    site.configure(&format!("name: a\nlisten: {listen}\nsrc: {src}\ndst: {dst}\n"));
+    site.configure(&format!(
+        "name: a\nlisten: {listen}\nsrc: {src}\ndst: {dst}\n"
+    ));
     site.timing(timing);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -26,11 +28,16 @@ fn following(hint: &str, dst: Option<String>, timing: &str) -> (Site, SocketAddr
 
 fn assert_shown_everywhere(site: &Site, listen: SocketAddr, state: &str) {
     site.until(state, PATIENCE, |status| status["state"] == state);
-    site.wait("the pipeline is not ready", PATIENCE, || get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503"));
+    site.wait("the pipeline is not ready", PATIENCE, || {
+        get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503")
+    });
     for (shown, wanted) in [
         (site.run("status", &[]).stdout, format!(" {state} ")),
         (get(listen, "/").unwrap(), format!(">{state}<")),
-        (get(listen, "/metrics").unwrap(), format!("state=\"{state}\"}} 1")),
+        (
+            get(listen, "/metrics").unwrap(),
+            format!("state=\"{state}\"}} 1"),
+        ),
     ] {
         assert!(shown.contains(&wanted), "{shown}");
     }
@@ -43,31 +50,45 @@ fn a_lost_source_has_one_name_and_a_promoted_replica_is_not_called_inconsistent(
     assert_shown_everywhere(&site, listen, "source_silent");
     site.done("promote", &["--source-lost"]);
     let table = site.run("status", &[]).stdout;
-    assert!(table.lines().nth(1).unwrap().split_whitespace().eq(["a", "promoted", "-", "-", "-"]), "{table}");
+    assert!(
+        table
+            .lines()
+            .nth(1)
+            .unwrap()
+            .split_whitespace()
+            .eq(["a", "promoted", "-", "-", "-"]),
+        "{table}"
+    );
 }
 
 #[test]
 fn a_silent_destination_is_not_ready_although_the_source_is_quiet() {
     let sink = PgDb::empty(pg::primary(), "stalled");
     let way = Proxy::to(sink.server.port);
-    let (site, listen, _running) = following("state-sink", Some(sink.yaml_by(way.port)), "silence=2s");
+    let (site, listen, _running) =
+        following("state-sink", Some(sink.yaml_by(way.port)), "silence=2s");
     way.set(Weather::Silent);
     assert_shown_everywhere(&site, listen, "destination_stalled");
     way.set(Weather::Cut);
     way.set(Weather::Fair);
-    site.wait("the pipeline is ready again", PATIENCE, || get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 200"));
+    site.wait("the pipeline is ready again", PATIENCE, || {
+        get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 200")
+    });
 }
 
 #[test]
 fn a_destination_that_answers_only_reads_is_stalled() {
     let (site, listen, running) = following("state-locked", None, "silence=2s");
     assert!(running.stop(PATIENCE).success());
-    let holder = rusqlite::Connection::open(SqliteDb::at(site.folder().join("dst")).file()).unwrap();
+    let holder =
+        rusqlite::Connection::open(SqliteDb::at(site.folder().join("dst")).file()).unwrap();
     holder.execute_batch("begin immediate").unwrap();
     let _running = site.start("run", &[]);
     assert_shown_everywhere(&site, listen, "destination_stalled");
     drop(holder);
-    site.until("the pipeline follows again", PATIENCE, |status| status["state"] == "following");
+    site.until("the pipeline follows again", PATIENCE, |status| {
+        status["state"] == "following"
+    });
 }
 
 #[test]
@@ -75,7 +96,10 @@ fn a_frozen_process_is_not_called_stopped() {
     let (site, _, running) = following("state-frozen", None, "status=1s");
     running.freeze_between_transactions();
     let status = site.status();
-    assert!(status["state"] == "unresponsive" && status["was_consistent"] == true, "{status}");
+    assert!(
+        status["state"] == "unresponsive" && status["was_consistent"] == true,
+        "{status}"
+    );
     running.kill();
     assert_eq!(site.status()["state"], "stopped");
 }
@@ -98,7 +122,13 @@ fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
             "-H",
             &format!("Host: {host}"),
         ]);
-        String::from_utf8(curl.arg(format!("http://{listen}/livez")).output().unwrap().stdout).unwrap()
+        String::from_utf8(
+            curl.arg(format!("http://{listen}/livez"))
+                .output()
+                .unwrap()
+                .stdout,
+        )
+        .unwrap()
     };
     // Some ask for more than the kernel buffers, and never read. Others never finish their request.
     let flood = "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(2_000);
@@ -109,8 +139,14 @@ fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
         client
     };
     let _clients = ([&flood[..]; 70].map(hang), ["GET /"; 70].map(hang));
-    assert_eq!(["localhost:1", "127.0.0.1", "[::1]:9464"].map(code), ["200"; 3]);
-    assert_eq!(["evil.example", "localhost.evil.example:9464"].map(code), ["421"; 2]);
+    assert_eq!(
+        ["localhost:1", "127.0.0.1", "[::1]:9464"].map(code),
+        ["200"; 3]
+    );
+    assert_eq!(
+        ["evil.example", "localhost.evil.example:9464"].map(code),
+        ["421"; 2]
+    );
 }
 
 #[test]
@@ -118,18 +154,47 @@ fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
 fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
     const REPLICA: &str = "dst: { type: sqlite, path: dst }";
     for (items, keys, answer, status) in [
-        (Vec::new(), REPLICA.to_owned(), "No", "no failover is possible"),
-        (Vec::new(), "backup: { uri: 'file://FOLDER/bucket', recipients: [KEY] }".into(), "Unknown", "is empty"),
-        (cluster_items(), format!("{REPLICA}\nprofile: test-cluster"), "Not from a test cluster", "up to date"),
+        (
+            Vec::new(),
+            REPLICA.to_owned(),
+            "No",
+            "no failover is possible",
+        ),
+        (
+            Vec::new(),
+            "backup: { uri: 'file://FOLDER/bucket', recipients: [KEY] }".into(),
+            "Unknown",
+            "is empty",
+        ),
+        (
+            cluster_items(),
+            format!("{REPLICA}\nprofile: test-cluster"),
+            "Not from a test cluster",
+            "up to date",
+        ),
     ] {
         let (site, listen) = (Site::new("never-yes", ""), port::address());
         let src = SqliteDb::create(site.folder().join("src"), &items).yaml();
-        let keys = keys.replace("path: ", "path: FOLDER/").replace("KEY", &site.recipient());
+        let keys = keys
+            .replace("path: ", "path: FOLDER/")
+            .replace("KEY", &site.recipient());
         let keys = keys.replace("FOLDER", site.folder().to_str().unwrap());
         site.configure(&format!("name: a\nlisten: {listen}\nsrc: {src}\n{keys}\n"));
-        assert!(!items.is_empty() || site.run("check", &[]).stdout.contains("it has no item to copy"));
+        assert!(
+            !items.is_empty()
+                || site
+                    .run("check", &[])
+                    .stdout
+                    .contains("it has no item to copy")
+        );
         let _running = site.start("run", &[]);
-        site.wait(status, PATIENCE, || site.run("status", &[]).stdout.contains(status));
-        site.wait(answer, PATIENCE, || get(listen, "/").unwrap().contains(&format!(">{answer}</p>")));
+        site.wait(status, PATIENCE, || {
+            site.run("status", &[]).stdout.contains(status)
+        });
+        site.wait(answer, PATIENCE, || {
+            get(listen, "/")
+                .unwrap()
+                .contains(&format!(">{answer}</p>"))
+        });
     }
 }

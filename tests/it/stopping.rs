@@ -12,14 +12,28 @@ fn a_stopping_process_reports_its_health_until_it_ends() {
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = SqliteDb::at(folder.path().join("dst"));
     let listen = port::address();
-    let site = Site::new("stopping", &format!("src: {}\ndst: {}\nlisten: {listen}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "stopping",
+        &format!(
+            "src: {}\ndst: {}\nlisten: {listen}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let lock = Locked::by_another_process(&sink.file(), "begin immediate");
-    source.put(&Item { key: "/apps/late".into(), ..items(1)[0].clone() });
-    site.until("a change is waiting for the sink", PATIENCE, |status| status["lag_changes"].as_u64() > Some(0));
+    source.put(&Item {
+        key: "/apps/late".into(),
+        ..items(1)[0].clone()
+    });
+    site.until("a change is waiting for the sink", PATIENCE, |status| {
+        status["lag_changes"].as_u64() > Some(0)
+    });
     running.tell_to_stop();
-    until("the process has begun to stop", || site.log().contains("stopping: finishing the writes"));
+    until("the process has begun to stop", || {
+        site.log().contains("stopping: finishing the writes")
+    });
     let alive = get(listen, "/livez").unwrap_or_default();
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}\n{}", site.log());
     drop(lock);

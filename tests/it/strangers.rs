@@ -33,8 +33,18 @@ fn yaml(source: &PgDb, sink: &PgDb) -> String {
 }
 
 fn assert_refused(refused: &Finished, why: &str) {
-    assert_eq!(refused.code, Some(2), "{}{}", refused.stdout, refused.stderr);
-    assert!(refused.stderr.contains(why) && refused.stderr.contains("--replace-copy"), "{}", refused.stderr);
+    assert_eq!(
+        refused.code,
+        Some(2),
+        "{}{}",
+        refused.stdout,
+        refused.stderr
+    );
+    assert!(
+        refused.stderr.contains(why) && refused.stderr.contains("--replace-copy"),
+        "{}",
+        refused.stderr
+    );
 }
 
 const OTHER: &str = "the source is not the one that was copied";
@@ -64,8 +74,13 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
 
     // Another database with the same name.
     site.done("drop-slot", &[]);
-    source.server.psql("postgres", &format!("drop database \"{}\" with (force)", source.name));
-    source.server.psql("postgres", &format!("create database \"{}\"", source.name));
+    source.server.psql(
+        "postgres",
+        &format!("drop database \"{}\" with (force)", source.name),
+    );
+    source
+        .server
+        .psql("postgres", &format!("create database \"{}\"", source.name));
     fill(&source, "(7, 'other')");
     for (verb, options) in [("run", &[][..]), ("clone", &[]), ("verify", &["--repair"])] {
         assert_refused(&site.run(verb, options), OTHER);
@@ -82,11 +97,19 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
 #[test]
 fn a_copy_of_keys_survives_a_recreated_cluster() {
     let prefix = etcd::prefix("anew");
-    let side =
-        |server: &etcd::Etcd| format!("{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}", server.url());
+    let side = |server: &etcd::Etcd| {
+        format!(
+            "{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}",
+            server.url()
+        )
+    };
     let (one, other, sink) = (etcd::source(), etcd::wide(), etcd::sink());
-    let keys =
-        || sink.dump(&prefix).iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect::<Vec<_>>();
+    let keys = || {
+        sink.dump(&prefix)
+            .iter()
+            .map(|row| String::from_utf8_lossy(&row.key).into_owned())
+            .collect::<Vec<_>>()
+    };
     one.put(&format!("{prefix}one"), "1");
     let way = Proxy::to(one.port);
     let src = side(one).replace(&one.url(), &way.url());
@@ -105,7 +128,10 @@ fn a_copy_of_keys_survives_a_recreated_cluster() {
     assert_refused(&site.run("run", &[]), OTHER);
     assert_eq!(keys(), [format!("{prefix}one")]);
     site.done("clone", &["--replace-copy"]);
-    assert_eq!(keys(), [format!("{prefix}followed"), format!("{prefix}other")]);
+    assert_eq!(
+        keys(),
+        [format!("{prefix}followed"), format!("{prefix}other")]
+    );
 }
 
 #[test]
@@ -122,11 +148,19 @@ fn a_copy_of_a_dynamodb_table_survives_a_recreated_source() {
             }),
         );
     };
-    let put = |key: &str| drop(server.call("put_item", &json!({"TableName": from, "Item": {"k": {"S": key}}})));
+    let put = |key: &str| {
+        drop(server.call(
+            "put_item",
+            &json!({"TableName": from, "Item": {"k": {"S": key}}}),
+        ))
+    };
     create();
     put("one");
     let raw = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
-    let site = Site::new("anew-dynamodb", &format!("src: {}\ndst: {}\n", raw(&from), raw(&to)));
+    let site = Site::new(
+        "anew-dynamodb",
+        &format!("src: {}\ndst: {}\n", raw(&from), raw(&to)),
+    );
     site.done("clone", &[]);
     server.call("delete_table", &json!({"TableName": from}));
     create();
@@ -147,11 +181,24 @@ fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
     for verb in ["clone", "run"] {
         let refused = second.run(verb, &[]);
         assert_refused(&refused, OTHER);
-        assert!(refused.stderr.contains("a `name` of its own"), "{}", refused.stderr);
-        assert!(!refused.stderr.contains("standing by"), "the refusal must come at once: {}", refused.stderr);
+        assert!(
+            refused.stderr.contains("a `name` of its own"),
+            "{}",
+            refused.stderr
+        );
+        assert!(
+            !refused.stderr.contains("standing by"),
+            "the refusal must come at once: {}",
+            refused.stderr
+        );
     }
     let checked = second.run("check", &["-v"]);
-    assert!(checked.code == Some(1) && checked.stdout.contains(OTHER), "{}{}", checked.stdout, checked.stderr);
+    assert!(
+        checked.code == Some(1) && checked.stdout.contains(OTHER),
+        "{}{}",
+        checked.stdout,
+        checked.stderr
+    );
     assert_eq!(sink.run(ROWS), "1tenant 1,2tenant 1");
 }
 
@@ -172,7 +219,10 @@ fn a_repeated_clone_deletes_only_what_the_source_deleted() {
 
     sink.run("insert into t values (77, 'written there')");
     for verb in ["clone", "run"] {
-        assert_refused(&site.run(verb, &[]), "another program has changed the replica");
+        assert_refused(
+            &site.run(verb, &[]),
+            "another program has changed the replica",
+        );
     }
     assert_eq!(sink.run(ROWS), "1a,2b,77written there");
     source.run("insert into t values (5, 'e')");
@@ -192,14 +242,24 @@ fn a_repeated_clone_refuses_a_cluster_that_has_changed_since() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(30));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("cron-teleport", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "cron-teleport",
+        &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+    );
     for _ in 0..2 {
         site.done("clone", &[]);
     }
-    sink.put(&Item { key: "/web/users/new/params".into(), expires: None, ..items(1)[0].clone() });
+    sink.put(&Item {
+        key: "/web/users/new/params".into(),
+        expires: None,
+        ..items(1)[0].clone()
+    });
     sink.delete("/apps/foo");
     let before = sink.dump(now_us());
-    assert_refused(&site.run("clone", &[]), "another program has changed the replica");
+    assert_refused(
+        &site.run("clone", &[]),
+        "another program has changed the replica",
+    );
     assert_eq!(sink.dump(now_us()), before);
 }
 
@@ -217,7 +277,10 @@ fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
     let other = database(pg::primary(), "merged2", "(11, 'other')");
     let sink = PgDb::empty(pg::secondary(), "merged");
     let first = Site::new("merged1", &format!("name: merged1\n{}", yaml(&one, &sink)));
-    let second = Site::new("merged2", &format!("name: merged2\nforce: true\n{}", yaml(&other, &sink)));
+    let second = Site::new(
+        "merged2",
+        &format!("name: merged2\nforce: true\n{}", yaml(&other, &sink)),
+    );
     follow(&first);
     follow(&second);
     first.done("drop-slot", &[]);
@@ -233,15 +296,22 @@ fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
 fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
     let server = boto::simulated(&json!({}));
     let [one, other, sink] = ["merged1", "merged2", "merged"].map(boto::name);
-    let put =
-        |table: &str, key: &str| drop(server.call("put_item", &json!({"TableName": table, "Item": {"k": {"S": key}}})));
+    let put = |table: &str, key: &str| {
+        drop(server.call(
+            "put_item",
+            &json!({"TableName": table, "Item": {"k": {"S": key}}}),
+        ))
+    };
     let stream = |on: bool| {
         let stream = if on {
             json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"})
         } else {
             json!({"StreamEnabled": false})
         };
-        server.call("update_table", &json!({"TableName": one, "StreamSpecification": stream}));
+        server.call(
+            "update_table",
+            &json!({"TableName": one, "StreamSpecification": stream}),
+        );
     };
     for table in [&one, &other] {
         server.call(
@@ -257,9 +327,14 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
     stream(true);
     let raw = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
     let source = |table: &str| raw(table).replace(" }", ", stream_settle: 100ms }");
-    let yaml = |name: &str, from: &str| format!("name: {name}\nsrc: {}\ndst: {}\n", source(from), raw(&sink));
+    let yaml = |name: &str, from: &str| {
+        format!("name: {name}\nsrc: {}\ndst: {}\n", source(from), raw(&sink))
+    };
     let first = Site::new("merged1-dynamodb", &yaml("merged1", &one));
-    let second = Site::new("merged2-dynamodb", &format!("{}force: true\n", yaml("merged2", &other)));
+    let second = Site::new(
+        "merged2-dynamodb",
+        &format!("{}force: true\n", yaml("merged2", &other)),
+    );
     follow(&first);
     second.done("clone", &[]);
     stream(false);
@@ -275,15 +350,26 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
 fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     let one = etcd::Etcd::start("merged", etcd::Release::usual(), &etcd::Setup::default());
     let (other, sink, prefix) = (etcd::source(), etcd::sink(), etcd::prefix("merged"));
-    let side =
-        |server: &etcd::Etcd| format!("{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}", server.url());
+    let side = |server: &etcd::Etcd| {
+        format!(
+            "{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}",
+            server.url()
+        )
+    };
     one.put(&format!("{prefix}one"), "1");
     other.put(&format!("{prefix}other"), "1");
     let yaml = |name: &str, from: &etcd::Etcd| {
-        format!("name: {name}\nsrc: {}\ndst: {}\njournal: {{ enabled: false }}\n", side(from), side(sink))
+        format!(
+            "name: {name}\nsrc: {}\ndst: {}\njournal: {{ enabled: false }}\n",
+            side(from),
+            side(sink)
+        )
     };
     let first = Site::new("merged1-etcd", &yaml("merged1", &one));
-    let second = Site::new("merged2-etcd", &format!("{}force: true\n", yaml("merged2", other)));
+    let second = Site::new(
+        "merged2-etcd",
+        &format!("{}force: true\n", yaml("merged2", other)),
+    );
     follow(&first);
     second.done("clone", &[]);
     one.put(&format!("{prefix}later"), "1");
@@ -298,29 +384,55 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     sink.put(&format!("{beside}-billing/customer"), "1");
     let short = yaml("merged3", other).replace(&format!("{prefix:?}"), &format!("{beside:?}"));
     let checked = Site::new("merged3-etcd", &short).run("check", &["-v"]);
-    assert!(checked.stdout.contains("1 keys that only begin with the same characters"), "{}", checked.stdout);
+    assert!(
+        checked
+            .stdout
+            .contains("1 keys that only begin with the same characters"),
+        "{}",
+        checked.stdout
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn the_reverse_direction_is_refused_while_the_first_one_runs() {
-    let (here, there) = (database(pg::primary(), "onward", "(1, 'a')"), PgDb::empty(pg::secondary(), "onward"));
-    let onward = Site::new("way-onward", &format!("name: way-onward\n{}", yaml(&here, &there)));
-    let back = Site::new("way-back", &format!("name: way-back\nsnapshot: diff\n{}", yaml(&there, &here)));
+    let (here, there) = (
+        database(pg::primary(), "onward", "(1, 'a')"),
+        PgDb::empty(pg::secondary(), "onward"),
+    );
+    let onward = Site::new(
+        "way-onward",
+        &format!("name: way-onward\n{}", yaml(&here, &there)),
+    );
+    let back = Site::new(
+        "way-back",
+        &format!("name: way-back\nsnapshot: diff\n{}", yaml(&there, &here)),
+    );
     let program = onward.start("run", &[]);
     onward.until_caught_up(PATIENCE);
     for (verb, code) in [("check", 1), ("run", 2), ("clone", 2)] {
         let refused = back.run(verb, &[]);
-        assert_eq!(refused.code, Some(code), "{verb}: {}{}", refused.stdout, refused.stderr);
+        assert_eq!(
+            refused.code,
+            Some(code),
+            "{verb}: {}{}",
+            refused.stdout,
+            refused.stderr
+        );
         assert!(
-            (refused.stdout + &refused.stderr).contains("\"way-onward\" is running and copies from `dst` into `src`"),
+            (refused.stdout + &refused.stderr)
+                .contains("\"way-onward\" is running and copies from `dst` into `src`"),
             "{verb}"
         );
     }
     assert!(program.stop(PATIENCE).success());
     let program = back.start("run", &[]);
     back.until_caught_up(PATIENCE);
-    assert_eq!(onward.run("run", &[]).code, Some(2), "while `back` runs, the first direction must be refused");
+    assert_eq!(
+        onward.run("run", &[]).code,
+        Some(2),
+        "while `back` runs, the first direction must be refused"
+    );
     there.run("insert into t values (2, 'b')");
     back.until_caught_up(PATIENCE);
     assert_eq!(here.run(ROWS), "1a,2b");
@@ -329,13 +441,30 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     let way = Proxy::to(here.server.port);
     way.set(Weather::Cut);
     let (port, by) = (format!(":{}/", here.server.port), format!(":{}/", way.port));
-    onward.configure(&format!("name: way-onward\n{}", yaml(&here, &there).replacen(&port, &by, 1)));
-    let (mut programs, log) = ([program, onward.start("run", &[])], || back.log() + &onward.log());
-    onward.wait("the process waits for its source", PATIENCE, || onward.log().contains("starting again"));
+    onward.configure(&format!(
+        "name: way-onward\n{}",
+        yaml(&here, &there).replacen(&port, &by, 1)
+    ));
+    let (mut programs, log) = ([program, onward.start("run", &[])], || {
+        back.log() + &onward.log()
+    });
+    onward.wait("the process waits for its source", PATIENCE, || {
+        onward.log().contains("starting again")
+    });
     way.set(Weather::Fair);
-    let mut running = || programs.iter_mut().map(Running::is_running).filter(|runs| *runs).count();
+    let mut running = || {
+        programs
+            .iter_mut()
+            .map(Running::is_running)
+            .filter(|runs| *runs)
+            .count()
+    };
     onward.wait("one of the two processes ends", PATIENCE, || running() == 1);
-    assert!(log().matches("copies from `dst` into `src`").count() > 4, "{}", log());
+    assert!(
+        log().matches("copies from `dst` into `src`").count() > 4,
+        "{}",
+        log()
+    );
 }
 
 #[test]
@@ -343,15 +472,19 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
 fn a_second_pipeline_of_the_same_name_does_not_alter_the_publication() {
     let source = database(pg::primary(), "twice", "(1, 'a')");
     source.run("create table u (id int primary key)");
-    let (sink, other) = (PgDb::empty(pg::secondary(), "twice"), PgDb::empty(pg::secondary(), "twice_other"));
+    let (sink, other) = (
+        PgDb::empty(pg::secondary(), "twice"),
+        PgDb::empty(pg::secondary(), "twice_other"),
+    );
     let first = Site::new("twice", &format!("name: twice\n{}", yaml(&source, &sink)));
     let changed = yaml(&source, &other).replace("public.t", "public.u");
     let second = Site::new("twice-other", &format!("name: twice\n{changed}"));
     let program = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     let newcomer = second.start("run", &[]);
-    second
-        .wait("the newcomer names the reader", PATIENCE, || second.log().contains("with the same `name` still reads"));
+    second.wait("the newcomer names the reader", PATIENCE, || {
+        second.log().contains("with the same `name` still reads")
+    });
     source.run("insert into t values (2, 'b')");
     first.until_caught_up(PATIENCE);
     assert_eq!(sink.run(ROWS), "1a,2b");

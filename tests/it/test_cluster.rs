@@ -17,16 +17,26 @@ const BOB: &str = "planted-bob@corp.example";
 const CAROL: &str = "planted-carol";
 
 fn item(key: &str, value: &Value) -> Item {
-    Item { key: key.to_owned(), value: Some(value.to_string().into_bytes()), expires: None, revision: uuid(1) }
+    Item {
+        key: key.to_owned(),
+        value: Some(value.to_string().into_bytes()),
+        expires: None,
+        revision: uuid(1),
+    }
 }
 
 fn resource(key: &str, kind: &str, name: &str, spec: &Value) -> Item {
-    item(key, &json!({ "kind": kind, "metadata": { "name": name }, "spec": spec }))
+    item(
+        key,
+        &json!({ "kind": kind, "metadata": { "name": name }, "spec": spec }),
+    )
 }
 
 fn user(name: &str, by: &str) -> Item {
-    let traits = json!({ "logins": [name, "root"], "groups": ["dev"], "manager": [by], "db_users": null });
-    let spec = json!({ "roles": ["dev"], "traits": traits, "created_by": { "user": { "name": by } } });
+    let traits =
+        json!({ "logins": [name, "root"], "groups": ["dev"], "manager": [by], "db_users": null });
+    let spec =
+        json!({ "roles": ["dev"], "traits": traits, "created_by": { "user": { "name": by } } });
     resource(&format!("/web/users/{name}/params"), "user", name, &spec)
 }
 
@@ -36,7 +46,10 @@ fn cluster(id: &str) -> Vec<Item> {
     let cert = sh(Command::new("sh").args(["-c", &format!("openssl {new} | base64 -w0")]));
     let keys = json!({ "active_keys": { "tls": [{ "cert": cert, "key": "c2VjcmV0" }] } });
     vec![
-        item("/cluster_configuration/name", &json!({ "spec": { "cluster_name": "c", "cluster_id": id } })),
+        item(
+            "/cluster_configuration/name",
+            &json!({ "spec": { "cluster_name": "c", "cluster_id": id } }),
+        ),
         item("/authorities/host/c", &json!({ "spec": keys })),
         user(id, id),
     ]
@@ -44,23 +57,50 @@ fn cluster(id: &str) -> Vec<Item> {
 
 /// Items that name people. The last two are a lock and an access request.
 fn references(alice: &str, bob: &str, list: &str, prose: &str) -> Vec<Item> {
-    let rule = format!(r#"equals(user.metadata.name, "{alice}") || contains(user.spec.traits["manager"], "{bob}")"#);
-    let rules = json!([{ "where": rule }, { "where": r#"contains(user.spec.traits["groups"], "dev")"# }]);
+    let rule = format!(
+        r#"equals(user.metadata.name, "{alice}") || contains(user.spec.traits["manager"], "{bob}")"#
+    );
+    let rules =
+        json!([{ "where": rule }, { "where": r#"contains(user.spec.traits["groups"], "dev")"# }]);
     let allow = json!({ "logins": [alice, "{{internal.logins}}"], "impersonate": { "users": [bob] }, "rules": rules });
     let member = json!({ "access_list": list, "name": bob, "added_by": alice, "reason": prose });
     let request = json!({ "user": bob, "roles": ["dev"], "reviews": [{ "author": alice }], "request_reason": prose });
     vec![
-        resource("/roles/dev/params", "role", "dev", &json!({ "allow": allow })),
-        resource(&format!("/access_list/{list}"), "access_list", list, &json!({ "owners": [{ "name": alice }] })),
-        resource(&format!("/access_list_member/{list}/{bob}"), "access_list_member", bob, &member),
-        resource("/locks/1", "lock", "1", &json!({ "target": { "user": bob }, "created_by": alice, "message": prose })),
+        resource(
+            "/roles/dev/params",
+            "role",
+            "dev",
+            &json!({ "allow": allow }),
+        ),
+        resource(
+            &format!("/access_list/{list}"),
+            "access_list",
+            list,
+            &json!({ "owners": [{ "name": alice }] }),
+        ),
+        resource(
+            &format!("/access_list_member/{list}/{bob}"),
+            "access_list_member",
+            bob,
+            &member,
+        ),
+        resource(
+            "/locks/1",
+            "lock",
+            "1",
+            &json!({ "target": { "user": bob }, "created_by": alice, "message": prose }),
+        ),
         resource("/access_requests/1/params", "access_request", "1", &request),
     ]
 }
 
 /// Alice is always there. Bob has joined at moment 0, Carol at 1, and Bob has left at 2.
 fn production(folder: &tempfile::TempDir) -> (Past, Vec<Item>) {
-    let items = [cluster(ALICE), references(ALICE, BOB, "ops", "ask planted-alice")].concat();
+    let items = [
+        cluster(ALICE),
+        references(ALICE, BOB, "ops", "ask planted-alice"),
+    ]
+    .concat();
     let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items));
     let past = Past::made("test-cluster", source, 3, |db, round| {
         match round {
@@ -76,14 +116,22 @@ fn production(folder: &tempfile::TempDir) -> (Past, Vec<Item>) {
 
 fn sh(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 /// Returns a code block of the page, with this test's name, paths and times.
 fn printed(past: &Past, language: &str, number: usize) -> String {
     let page = include_str!("../../docs/how-to/test-cluster.md").replace("\n   ", "\n");
-    let block = page.split("```").filter_map(|block| block.strip_prefix(language)).nth(number).unwrap();
+    let block = page
+        .split("```")
+        .filter_map(|block| block.strip_prefix(language))
+        .nth(number)
+        .unwrap();
     let folder = past.site.folder().display();
     block
         .replace("name: cluster", "name: s")
@@ -95,26 +143,45 @@ fn printed(past: &Past, language: &str, number: usize) -> String {
 
 fn shell(past: &Past, script: &str) -> String {
     let script = format!("driftless() {{ '{}' \"$@\"; }}\n{script}", paths::program());
-    sh(Command::new("sh").args(["-ec", &script]).current_dir(past.site.folder()))
+    sh(Command::new("sh")
+        .args(["-ec", &script])
+        .current_dir(past.site.folder()))
 }
 
 fn pseudonym(past: &Past, name: &str) -> String {
-    let domain = if name.contains('@') { "@example.invalid" } else { "" };
+    let domain = if name.contains('@') {
+        "@example.invalid"
+    } else {
+        ""
+    };
     shell(past, &printed(past, "console", 1).replace("alice", name)) + domain
 }
 
 fn contents(db: &SqliteDb) -> BTreeMap<String, Value> {
-    serde_json::from_str(&db.query("select json_group_object(cast(key as text), json(cast(value as text))) from kv"))
-        .unwrap()
+    serde_json::from_str(
+        &db.query("select json_group_object(cast(key as text), json(cast(value as text))) from kv"),
+    )
+    .unwrap()
 }
 
 fn decoded(item: &Item) -> (String, Value) {
-    (item.key.clone(), serde_json::from_slice(item.value.as_ref().unwrap()).unwrap())
+    (
+        item.key.clone(),
+        serde_json::from_slice(item.value.as_ref().unwrap()).unwrap(),
+    )
 }
 
 fn period(past: &Past, since: usize, until: usize) -> [&str; 7] {
     let at = |moment: usize| past.moments[moment].at.as_str();
-    ["--test-cluster", "--pseudonyms", "state/pseudonyms.key", "--since", at(since), "--until", at(until)]
+    [
+        "--test-cluster",
+        "--pseudonyms",
+        "state/pseudonyms.key",
+        "--since",
+        at(since),
+        "--until",
+        at(until),
+    ]
 }
 
 #[test]
@@ -124,17 +191,38 @@ fn the_recipe_works_as_printed() {
     let ((past, _), own) = (production(&folder), cluster("tester"));
     let test = SqliteDb::create(past.site.folder().join("backend"), &own);
     let fill = |more: &str| {
-        std::fs::write(past.site.folder().join("test.yaml"), printed(&past, "yaml", 0) + more).unwrap();
-        assert!(shell(&past, &printed(&past, "console", 0)).starts_with("s: replayed 2 changes committed from"));
-        assert!(!String::from_utf8_lossy(&std::fs::read(test.file()).unwrap()).contains("planted-"));
+        std::fs::write(
+            past.site.folder().join("test.yaml"),
+            printed(&past, "yaml", 0) + more,
+        )
+        .unwrap();
+        assert!(
+            shell(&past, &printed(&past, "console", 0))
+                .starts_with("s: replayed 2 changes committed from")
+        );
+        assert!(
+            !String::from_utf8_lossy(&std::fs::read(test.file()).unwrap()).contains("planted-")
+        );
         contents(&test)
     };
     let filled = fill("");
     let [alice, bob, carol, list] = [ALICE, BOB, CAROL, "ops"].map(|name| pseudonym(&past, name));
-    let (users, others) = ([user(&alice, &alice), user(&carol, &bob)], references(&alice, &bob, &list, "redacted"));
-    let mut expected: BTreeMap<_, _> = own.iter().chain(&users).chain(&others[..3]).map(decoded).collect();
+    let (users, others) = (
+        [user(&alice, &alice), user(&carol, &bob)],
+        references(&alice, &bob, &list, "redacted"),
+    );
+    let mut expected: BTreeMap<_, _> = own
+        .iter()
+        .chain(&users)
+        .chain(&others[..3])
+        .map(decoded)
+        .collect();
     assert_eq!(filled, expected);
-    assert_eq!(fill("include: [/authorities/]\n"), expected, "a replica's `include` must bring no secrets");
+    assert_eq!(
+        fill("include: [/authorities/]\n"),
+        expected,
+        "a replica's `include` must bring no secrets"
+    );
     let key = past.site.folder().join("state/pseudonyms.key");
     assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
@@ -150,7 +238,10 @@ fn the_recipe_works_as_printed() {
 fn any_period_may_follow_a_finished_or_killed_one() {
     let folder = tempfile::tempdir().unwrap();
     let (past, _) = production(&folder);
-    for test in [past.empty("test"), Db::Pg(PgDb::empty(pg::secondary(), "test_cluster"))] {
+    for test in [
+        past.empty("test"),
+        Db::Pg(PgDb::empty(pg::secondary(), "test_cluster")),
+    ] {
         past.aim(&test, "");
         let has = |name: &str| {
             let key = hex(format!("/web/users/{}/params", pseudonym(&past, name)).as_bytes());
@@ -162,11 +253,20 @@ fn any_period_may_follow_a_finished_or_killed_one() {
             [ALICE, BOB, CAROL].map(has)
         };
         assert_eq!(replay(0, 2), [true, false, true]);
-        past.site.spawn_until(past.site.command("replay", &period(&past, 0, 2)), "commit-landed", 1).kill();
+        past.site
+            .spawn_until(
+                past.site.command("replay", &period(&past, 0, 2)),
+                "commit-landed",
+                1,
+            )
+            .kill();
         // The second round abandons the replay that the first has left unfinished.
         for _ in 0..2 {
             assert_eq!(replay(0, 0), [true, true, false]);
-            let slow = past.site.start("replay", &[&period(&past, 0, 2)[..], &["--speed", "0.000001x"]].concat());
+            let slow = past.site.start(
+                "replay",
+                &[&period(&past, 0, 2)[..], &["--speed", "0.000001x"]].concat(),
+            );
             past.site.wait("Carol has joined", PATIENCE, || has(CAROL));
             slow.kill();
         }
@@ -181,19 +281,33 @@ fn any_period_may_follow_a_finished_or_killed_one() {
 fn production_a_mistyped_field_and_a_weak_key_are_refused_before_any_write() {
     let folder = tempfile::tempdir().unwrap();
     let (past, items) = production(&folder);
-    let with = |name: &str, items: &[Item]| Db::Sqlite(SqliteDb::create(folder.path().join(name), items));
+    let with =
+        |name: &str, items: &[Item]| Db::Sqlite(SqliteDb::create(folder.path().join(name), items));
     let refused = |dst: &Db, rules: &str, why: &str| {
         let before = (dst.dump(now_us()), dst.residue());
         past.aim(dst, rules);
         let finished = past.site.run("replay", &period(&past, 0, 2));
-        assert!(finished.code == Some(2) && finished.stderr.contains(why), "{}", finished.stderr);
+        assert!(
+            finished.code == Some(2) && finished.stderr.contains(why),
+            "{}",
+            finished.stderr
+        );
         assert_eq!((dst.dump(now_us()), dst.residue()), before);
     };
-    for dst in [&past.source, &past.empty("live"), &with("id", &items[..1]), &with("authority", &items[1..2])] {
+    for dst in [
+        &past.source,
+        &past.empty("live"),
+        &with("id", &items[..1]),
+        &with("authority", &items[1..2]),
+    ] {
         refused(dst, "", "is no test cluster");
     }
     let test = with("test", &cluster("tester"));
-    refused(&test, "replace: { prefix: /web/users/, field: spec.trats, remove: true }", "spec.trats");
+    refused(
+        &test,
+        "replace: { prefix: /web/users/, field: spec.trats, remove: true }",
+        "spec.trats",
+    );
     std::fs::write(past.site.folder().join("state/pseudonyms.key"), "short").unwrap();
     refused(&test, "", "fewer than 32 bytes");
 }
@@ -203,11 +317,30 @@ fn replace_keeps_a_list_a_list_and_reports_a_mistyped_field() {
     let folder = tempfile::tempdir().unwrap();
     let src = SqliteDb::create(folder.path().join("src"), &[user("a", "b")]);
     let dst = SqliteDb::at(folder.path().join("dst"));
-    let rules = [("logins", "x"), ("db_users", "x"), ("groups", "[p, q]"), ("manger", "x")]
-        .map(|(name, value)| format!("- {{ prefix: /web/users/, field: spec.traits.{name}, value: {value} }}\n"));
-    let yaml = format!("src: {}\ndst: {}\nreplace:\n{}", src.yaml(), dst.yaml(), rules.concat());
+    let rules = [
+        ("logins", "x"),
+        ("db_users", "x"),
+        ("groups", "[p, q]"),
+        ("manger", "x"),
+    ]
+    .map(|(name, value)| {
+        format!("- {{ prefix: /web/users/, field: spec.traits.{name}, value: {value} }}\n")
+    });
+    let yaml = format!(
+        "src: {}\ndst: {}\nreplace:\n{}",
+        src.yaml(),
+        dst.yaml(),
+        rules.concat()
+    );
     let log = Site::new("replace-list", &yaml).run("clone", &[]).stderr;
-    assert!(log.contains("spec.traits.manger") && log.matches("in no item").count() == 1, "{log}");
-    let traits = json!({ "logins": ["x"], "groups": ["p", "q"], "manager": ["b"], "db_users": null });
-    assert_eq!(contents(&dst)["/web/users/a/params"]["spec"]["traits"], traits);
+    assert!(
+        log.contains("spec.traits.manger") && log.matches("in no item").count() == 1,
+        "{log}"
+    );
+    let traits =
+        json!({ "logins": ["x"], "groups": ["p", "q"], "manager": ["b"], "db_users": null });
+    assert_eq!(
+        contents(&dst)["/web/users/a/params"]["spec"]["traits"],
+        traits
+    );
 }

@@ -15,15 +15,25 @@ const KAFKA: &str = "type: kafka, brokers: ['localhost:1'], topic: t, username: 
 
 /// Runs a command with more variables in its environment, and returns all that it prints.
 fn output(site: &Site, verb: &str, options: &[&str], variables: &[(&str, &str)]) -> String {
-    let output = site.command(verb, options).envs(variables.iter().copied()).output().unwrap();
+    let output = site
+        .command(verb, options)
+        .envs(variables.iter().copied())
+        .output()
+        .unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
 /// Fails unless `check` says `expected` about a source with these keys, and no secret.
 fn assert_refused(keys: &str, variables: &[(&str, &str)], expected: &str) {
-    let site = Site::new("untrusted", &format!("src: {{ {keys} }}\ndst: {{ type: sqlite, path: dst }}"));
+    let site = Site::new(
+        "untrusted",
+        &format!("src: {{ {keys} }}\ndst: {{ type: sqlite, path: dst }}"),
+    );
     let said = output(&site, "check", &[], variables);
-    assert!(said.contains(expected) && !said.contains("planted"), "{keys}: {said}");
+    assert!(
+        said.contains(expected) && !said.contains("planted"),
+        "{keys}: {said}"
+    );
 }
 
 fn chmod(path: &Path, mode: u32) {
@@ -32,11 +42,29 @@ fn chmod(path: &Path, mode: u32) {
 
 #[test]
 fn password_that_yaml_splits_is_not_shown() {
-    for password in ["a,planted-1", "a, planted-1: b", "a,planted-1:b", "a,planted-1!,c", "@planted-1"] {
-        assert_refused(&format!("{KAFKA}: PLAIN, password: {password}"), &[], "in quotes");
+    for password in [
+        "a,planted-1",
+        "a, planted-1: b",
+        "a,planted-1:b",
+        "a,planted-1!,c",
+        "@planted-1",
+    ] {
+        assert_refused(
+            &format!("{KAFKA}: PLAIN, password: {password}"),
+            &[],
+            "in quotes",
+        );
     }
-    assert_refused(&format!("{KAFKA}: PLAIN, password: a,planted-1,planted-1"), &[], "set twice");
-    assert_refused("type: postgresql, conn_string: postgresql://u:a,planted-1@h/d", &[], "in quotes");
+    assert_refused(
+        &format!("{KAFKA}: PLAIN, password: a,planted-1,planted-1"),
+        &[],
+        "set twice",
+    );
+    assert_refused(
+        "type: postgresql, conn_string: postgresql://u:a,planted-1@h/d",
+        &[],
+        "in quotes",
+    );
 }
 
 #[test]
@@ -53,14 +81,26 @@ fn password_that_a_connection_string_misplaces_is_not_shown() {
         "user=u host=u:planted-1@h",
         "user=u dbname=postgresql://u:planted-1@h",
     ] {
-        assert_refused(&format!("type: postgresql, conn_string: '{text}'"), &[], "cannot read the PostgreSQL");
+        assert_refused(
+            &format!("type: postgresql, conn_string: '{text}'"),
+            &[],
+            "cannot read the PostgreSQL",
+        );
     }
 }
 
 #[test]
 fn address_that_only_looks_local_is_refused() {
-    for host in ["localhost:1@elsewhere", "[::1]@elsewhere", "[::1].elsewhere"] {
-        assert_refused(&format!("{KAFKA}: OAUTHBEARER, password: p, token_url: 'http://{host}/'"), &[], "`token_url`");
+    for host in [
+        "localhost:1@elsewhere",
+        "[::1]@elsewhere",
+        "[::1].elsewhere",
+    ] {
+        assert_refused(
+            &format!("{KAFKA}: OAUTHBEARER, password: p, token_url: 'http://{host}/'"),
+            &[],
+            "`token_url`",
+        );
     }
 }
 
@@ -68,20 +108,36 @@ fn address_that_only_looks_local_is_refused() {
 fn endpoint_with_a_password_is_refused() {
     let keys = "type: dynamodb, table_name: any, region: eu-west-1, access_key: a, secret_key: b";
     for url in ["https://u:p@planted-1/w@h", r"http://elsewhere\@localhost"] {
-        assert_refused(keys, &[("AWS_ENDPOINT_URL", url)], "has a user or a password");
+        assert_refused(
+            keys,
+            &[("AWS_ENDPOINT_URL", url)],
+            "has a user or a password",
+        );
     }
 }
 
 #[test]
 fn configuration_that_others_can_change_is_refused_or_reported() {
     let (site, source, sink) = cloned("one", &[], "");
-    site.configure(&format!("name: ${{file:name}}\nsrc: {}\ndst: {}", source.yaml(), sink.yaml()));
+    site.configure(&format!(
+        "name: ${{file:name}}\nsrc: {}\ndst: {}",
+        source.yaml(),
+        sink.yaml()
+    ));
     let name = site.folder().join("name");
     std::fs::write(&name, "one").unwrap();
-    for (path, mode, code) in [(&*site.config(), 0o666, 2), (&name, 0o602, 2), (site.folder(), 0o777, 0)] {
+    for (path, mode, code) in [
+        (&*site.config(), 0o666, 2),
+        (&name, 0o602, 2),
+        (site.folder(), 0o777, 0),
+    ] {
         chmod(path, mode);
         let done = site.run("status", &[]);
-        assert!(done.code == Some(code) && done.stderr.contains("writable by all users"), "{}", done.stderr);
+        assert!(
+            done.code == Some(code) && done.stderr.contains("writable by all users"),
+            "{}",
+            done.stderr
+        );
         chmod(path, 0o700);
     }
     chmod(site.folder(), 0o1777);
@@ -96,7 +152,12 @@ fn teleport_gets_no_secret_from_the_environment() {
     // The shell runs the file `version`. A script that was just written could still be busy.
     std::os::unix::fs::symlink("/bin/sh", &teleport).unwrap();
     std::fs::write(site.folder().join("version"), "env >seen; exit 1").unwrap();
-    let said = output(&site, "drill", &["--teleport", teleport.to_str().unwrap()], &[("PGPASSWORD", "planted-1")]);
+    let said = output(
+        &site,
+        "drill",
+        &["--teleport", teleport.to_str().unwrap()],
+        &[("PGPASSWORD", "planted-1")],
+    );
     let seen = std::fs::read_to_string(site.folder().join("seen")).expect(&said);
     assert!(seen.contains("PATH=") && !seen.contains("planted"));
 }
@@ -104,7 +165,11 @@ fn teleport_gets_no_secret_from_the_environment() {
 #[test]
 #[ignore = "make test-long"]
 fn secrets_of_on_promote_are_not_in_the_list_of_processes() {
-    let (site, ..) = cloned("hook", &[], "on_promote: 'cat /proc/$$/cmdline >seen; env >>seen; : planted-1'");
+    let (site, ..) = cloned(
+        "hook",
+        &[],
+        "on_promote: 'cat /proc/$$/cmdline >seen; env >>seen; : planted-1'",
+    );
     let said = output(&site, "promote", &["--source-lost"], &[]);
     let seen = std::fs::read_to_string(site.folder().join("seen")).expect(&said);
     assert!(seen.contains("sh\0-c") && !seen.contains("planted-1"));
@@ -113,23 +178,42 @@ fn secrets_of_on_promote_are_not_in_the_list_of_processes() {
 #[test]
 #[ignore = "make test-long"]
 fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "forged"), PgDb::empty(pg::secondary(), "forged"));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "forged"),
+        PgDb::empty(pg::secondary(), "forged"),
+    );
     let table = |name: &str| format!(r#"U&"{name}\000aFORGED\000d\001b[2J\009b\202e\2028""#);
-    source.run(&format!("create table {0} (id int primary key); insert into {0} values (1)", table("a")));
+    source.run(&format!(
+        "create table {0} (id int primary key); insert into {0} values (1)",
+        table("a")
+    ));
     let side = |db: &PgDb| format!("type: postgresql, conn_string: {:?}, layout: raw", db.url());
     let site = Site::watched(
         "forged",
-        &format!("src: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}", side(&source), side(&sink)),
+        &format!(
+            "src: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}",
+            side(&source),
+            side(&sink)
+        ),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
-    sink.run(&format!("delete from {0}; alter table {0} add check (id < 2)", table("a")));
-    source.run(&format!("insert into {} values (2); create table {} (no_key int)", table("a"), table("b")));
+    sink.run(&format!(
+        "delete from {0}; alter table {0} add check (id < 2)",
+        table("a")
+    ));
+    source.run(&format!(
+        "insert into {} values (2); create table {} (no_key int)",
+        table("a"),
+        table("b")
+    ));
     let forms = [&[][..], &["--json", "--log-format", "json"]];
     let run = |options| {
         let program = site.start("run", options);
-        site.until("the row is refused", PATIENCE, |status| status["reason"].to_string().contains("drop constraint"));
+        site.until("the row is refused", PATIENCE, |status| {
+            status["reason"].to_string().contains("drop constraint")
+        });
         program
     };
     assert!(run(forms[1]).stop(PATIENCE).success());
@@ -137,10 +221,15 @@ fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
     for verb in ["check -v", "verify", "promote", "status"] {
         let [text, json] = forms.map(|options| output(&site, verb, options, &[]));
         assert!(text.contains("FORGED"), "{verb}: {text}");
-        json.lines().for_each(|line| drop(serde_json::from_str::<serde_json::Value>(line).expect(line)));
+        json.lines()
+            .for_each(|line| drop(serde_json::from_str::<serde_json::Value>(line).expect(line)));
         for line in [text, json, site.log()].concat().split('\n') {
-            let controls = line.contains(|c: char| c.is_control() || "\u{202e}\u{2028}".contains(c));
-            assert!(!controls && !line.trim_start().starts_with("FORGED"), "{verb}: {line:?}");
+            let controls =
+                line.contains(|c: char| c.is_control() || "\u{202e}\u{2028}".contains(c));
+            assert!(
+                !controls && !line.trim_start().starts_with("FORGED"),
+                "{verb}: {line:?}"
+            );
         }
     }
     assert!(program.stop(PATIENCE).success());

@@ -18,22 +18,35 @@ const SERVICE: u32 = 61_234;
 /// A pipeline with the name `copy`, whose stores lie in the site's folder.
 fn site(hint: &str) -> (Site, SqliteDb) {
     let site = Site::new(hint, "");
-    let source = SqliteDb::create(site.folder().join("src"), &[items(5), cluster_items()].concat());
+    let source = SqliteDb::create(
+        site.folder().join("src"),
+        &[items(5), cluster_items()].concat(),
+    );
     let sink = SqliteDb::at(site.folder().join("dst"));
-    site.configure(&format!("name: copy\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    site.configure(&format!(
+        "name: copy\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    ));
     (site, sink)
 }
 
 /// If root runs the test, gives the site's folder to [`SERVICE`].
 fn hand_over(site: &Site) {
     if rustix::process::geteuid().is_root() {
-        let owned = Command::new("chown").args(["-R", &format!("{SERVICE}:{SERVICE}")]).arg(site.folder()).status();
+        let owned = Command::new("chown")
+            .args(["-R", &format!("{SERVICE}:{SERVICE}")])
+            .arg(site.folder())
+            .status();
         assert!(owned.unwrap().success());
     }
 }
 
 fn names(folder: &Path) -> Vec<String> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
 }
 
 #[test]
@@ -41,19 +54,34 @@ fn no_command_follows_a_link_in_the_state() {
     let ((site, sink), elsewhere) = (site("links"), tempfile::tempdir().unwrap());
     site.done("clone", &[]);
     sink.delete("/apps/foo");
-    let (state, precious) = (site.folder().join("state/copy"), elsewhere.path().join("precious"));
+    let (state, precious) = (
+        site.folder().join("state/copy"),
+        elsewhere.path().join("precious"),
+    );
     fs::write(&precious, "precious").unwrap();
     let refused = |verb: &str| {
         let done = site.run(verb, &[]);
-        assert_eq!(fs::read_to_string(&precious).ok().as_deref(), Some("precious"), "{verb}");
+        assert_eq!(
+            fs::read_to_string(&precious).ok().as_deref(),
+            Some("precious"),
+            "{verb}"
+        );
         assert_eq!(names(elsewhere.path()), ["precious"], "{verb}");
-        assert!(done.code == Some(2) && done.stderr.contains("is a symbolic link"), "{verb}: {}", done.stderr);
+        assert!(
+            done.code == Some(2) && done.stderr.contains("is a symbolic link"),
+            "{verb}: {}",
+            done.stderr
+        );
     };
     symlink(&precious, state.join("differed")).unwrap();
-    ["verify", "status", "promote"].into_iter().for_each(refused);
+    ["verify", "status", "promote"]
+        .into_iter()
+        .for_each(refused);
     fs::remove_dir_all(&state).unwrap();
     symlink(elsewhere.path(), &state).unwrap();
-    ["forget", "clone", "backup", "check"].into_iter().for_each(refused);
+    ["forget", "clone", "backup", "check"]
+        .into_iter()
+        .for_each(refused);
 }
 
 #[test]
@@ -71,10 +99,21 @@ fn root_becomes_the_owner_of_the_state() {
     site.until_caught_up(PATIENCE);
     for thread in fs::read_dir(format!("/proc/{}/task", running.pid())).unwrap() {
         // A thread may have ended since the listing.
-        let Ok(status) = fs::read_to_string(thread.unwrap().path().join("status")) else { continue };
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().split_whitespace();
+        let Ok(status) = fs::read_to_string(thread.unwrap().path().join("status")) else {
+            continue;
+        };
+        let field = |name: &str| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .unwrap()
+                .split_whitespace()
+        };
         let mut ids = field("Uid:").chain(field("Gid:")).chain(field("Groups:"));
-        assert!(ids.all(|id| id == SERVICE.to_string()) && field("CapPrm:").eq(["0000000000000000"]), "{status}");
+        assert!(
+            ids.all(|id| id == SERVICE.to_string()) && field("CapPrm:").eq(["0000000000000000"]),
+            "{status}"
+        );
     }
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
 
@@ -86,14 +125,25 @@ fn root_becomes_the_owner_of_the_state() {
     fs::remove_dir_all(site.folder().join("src")).unwrap();
     for options in [&["--dry-run", "--source-lost"][..], &["--source-lost"]] {
         let warnings = site.done("promote", options)["warnings"].to_string();
-        assert!(warnings.contains("the replica differs from the source"), "{options:?}: {warnings}");
+        assert!(
+            warnings.contains("the replica differs from the source"),
+            "{options:?}: {warnings}"
+        );
     }
-    assert!(site.run("reverse", &[]).stdout.contains("copy-back"), "{}", site.log());
+    assert!(
+        site.run("reverse", &[]).stdout.contains("copy-back"),
+        "{}",
+        site.log()
+    );
 
     // Any user could have created a pipeline's folder in such a `state_dir`.
     fs::set_permissions(site.folder().join("state"), Permissions::from_mode(0o1777)).unwrap();
     let refused = site.run("status", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("all users may write"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("all users may write"),
+        "{}",
+        refused.stderr
+    );
 }
 
 #[test]
@@ -103,29 +153,54 @@ fn a_lack_of_threads_is_not_called_a_bug() {
     hand_over(&site);
     site.start_within(vec!["prlimit".into(), "--nproc=1".into()]);
     assert_eq!(site.start("run", &[]).ended(PATIENCE).code(), Some(1));
-    assert!(site.log().contains("cannot start a thread"), "{}", site.log());
+    assert!(
+        site.log().contains("cannot start a thread"),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
 fn a_linked_subfolder_of_a_destination_is_not_written() {
     let cases = [
         ("raw", "sub/a", "sub"),
-        ("audit", "sub/2026-01-01.00:00:00.log", "2026-01-01.00:00:01.log"),
+        (
+            "audit",
+            "sub/2026-01-01.00:00:00.log",
+            "2026-01-01.00:00:01.log",
+        ),
         ("raw", "a", UNFINISHED),
     ];
     for (layout, name, linked) in cases {
         let folder = tempfile::tempdir().unwrap();
-        let [from, to, elsewhere] = ["from", "to", "elsewhere"].map(|name| folder.path().join(name));
-        [&from.join("sub"), &to, &elsewhere].into_iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        fs::write(from.join(name), "{\"event\":\"a\",\"time\":\"2026-01-01T00:00:00Z\"}\n").unwrap();
+        let [from, to, elsewhere] =
+            ["from", "to", "elsewhere"].map(|name| folder.path().join(name));
+        [&from.join("sub"), &to, &elsewhere]
+            .into_iter()
+            .for_each(|path| fs::create_dir_all(path).unwrap());
+        fs::write(
+            from.join(name),
+            "{\"event\":\"a\",\"time\":\"2026-01-01T00:00:00Z\"}\n",
+        )
+        .unwrap();
         let old = std::time::SystemTime::UNIX_EPOCH;
-        fs::File::create(elsewhere.join("precious")).unwrap().set_modified(old).unwrap();
+        fs::File::create(elsewhere.join("precious"))
+            .unwrap()
+            .set_modified(old)
+            .unwrap();
         symlink(&elsewhere, to.join(linked)).unwrap();
         let side = |path: &Path| match layout {
             "audit" => format!("{{ type: files, path: {path:?}, layout: audit }}"),
-            _ => format!("{{ type: objects, uri: 'file://{}', layout: {layout} }}", path.display()),
+            _ => format!(
+                "{{ type: objects, uri: 'file://{}', layout: {layout} }}",
+                path.display()
+            ),
         };
-        let done = Site::new("linked", &format!("src: {}\ndst: {}\n", side(&from), side(&to))).run("clone", &[]);
+        let done = Site::new(
+            "linked",
+            &format!("src: {}\ndst: {}\n", side(&from), side(&to)),
+        )
+        .run("clone", &[]);
         assert_eq!(names(&elsewhere), ["precious"], "{layout} {linked}");
         assert!(
             done.code != Some(0) && done.stderr.contains("is a symbolic link"),
@@ -141,7 +216,10 @@ fn the_dry_run_fails_when_the_promotion_would() {
     hand_over(&site);
     site.done("clone", &[]);
     fs::remove_dir_all(site.folder().join("src")).unwrap();
-    let (state, owner) = (site.folder().join("state"), site.folder().join("state/copy/owner"));
+    let (state, owner) = (
+        site.folder().join("state"),
+        site.folder().join("state/copy/owner"),
+    );
     let both_exit_with = |code, why: &str| {
         for options in [&["--dry-run", "--source-lost"][..], &["--source-lost"]] {
             let done = site.run("promote", options);

@@ -5,8 +5,20 @@ use std::collections::BTreeSet;
 use crate::{File, files, report, root};
 
 fn documents() -> Vec<File> {
-    let mut all = files(&["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"], ".md");
-    all.extend(files(&["docs", "benches", "crates", "packaging", "examples", "lab"], ".md"));
+    let mut all = files(
+        &[
+            "README.md",
+            "ARCHITECTURE.md",
+            "CONTRIBUTING.md",
+            "CHANGELOG.md",
+            "SECURITY.md",
+        ],
+        ".md",
+    );
+    all.extend(files(
+        &["docs", "benches", "crates", "packaging", "examples", "lab"],
+        ".md",
+    ));
     all
 }
 
@@ -57,7 +69,11 @@ fn links_lead_somewhere() {
                 continue;
             }
             let (path, fragment) = link.split_once('#').unwrap_or((&link, ""));
-            let target = if path.is_empty() { root().join(&file.path) } else { folder.join(path) };
+            let target = if path.is_empty() {
+                root().join(&file.path)
+            } else {
+                folder.join(path)
+            };
             let text = std::fs::read_to_string(&target).unwrap_or_default();
             if !target.exists() || (!fragment.is_empty() && !has_anchor(&text, fragment)) {
                 findings.push(format!("{}:{number}: nothing is at {link}", file.path));
@@ -86,13 +102,21 @@ fn code_paths_in_documents_exist() {
     for file in documents() {
         for (number, line) in file.text.lines().enumerate() {
             for quoted in line.split('`').skip(1).step_by(2) {
-                let ours = ["src/", "tests/", "benches/", "scripts/", "docs/", "crates/", ".ci/"]
-                    .iter()
-                    .any(|top| quoted.starts_with(top));
+                let ours = [
+                    "src/", "tests/", "benches/", "scripts/", "docs/", "crates/", ".ci/",
+                ]
+                .iter()
+                .any(|top| quoted.starts_with(top));
                 // A pattern (`crates/*/src`, `docs/decisions/NNNN-…`) or a test's path is no file name.
-                let plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-'));
+                let plain = quoted
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-'));
                 if ours && plain && !root().join(quoted).exists() {
-                    findings.push(format!("{}:{}: there is no {quoted}", file.path, number + 1));
+                    findings.push(format!(
+                        "{}:{}: there is no {quoted}",
+                        file.path,
+                        number + 1
+                    ));
                 }
             }
         }
@@ -111,14 +135,29 @@ fn make_targets_in_documents_exist() {
     let mut findings = Vec::new();
     for file in documents() {
         for (number, line) in file.text.lines().enumerate() {
-            let fenced = line.trim_start().strip_prefix("make ").map(|rest| rest.to_owned());
-            let quoted =
-                line.split('`').skip(1).step_by(2).filter_map(|code| code.strip_prefix("make ")).map(str::to_owned);
+            let fenced = line
+                .trim_start()
+                .strip_prefix("make ")
+                .map(|rest| rest.to_owned());
+            let quoted = line
+                .split('`')
+                .skip(1)
+                .step_by(2)
+                .filter_map(|code| code.strip_prefix("make "))
+                .map(str::to_owned);
             for command in quoted.chain(fenced) {
                 let target = command.split_whitespace().next().unwrap_or_default();
-                let word = !target.is_empty() && target.chars().all(|c| c.is_ascii_lowercase() || c == '-');
-                if word && line.contains('`') != line.trim_start().starts_with("make ") && !targets.contains(target) {
-                    findings.push(format!("{}:{}: `make {target}` is not in the Makefile", file.path, number + 1));
+                let word = !target.is_empty()
+                    && target.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+                if word
+                    && line.contains('`') != line.trim_start().starts_with("make ")
+                    && !targets.contains(target)
+                {
+                    findings.push(format!(
+                        "{}:{}: `make {target}` is not in the Makefile",
+                        file.path,
+                        number + 1
+                    ));
                 }
             }
         }
@@ -152,7 +191,10 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
     let settings = files(&["crates"], ".rs")
         .into_iter()
         .filter(|file| file.path.ends_with("/settings.rs") && !file.path.contains("simulator"));
-    for file in files(&["src/config", "crates/core/src/yaml"], ".rs").into_iter().chain(settings) {
+    for file in files(&["src/config", "crates/core/src/yaml"], ".rs")
+        .into_iter()
+        .chain(settings)
+    {
         // Keys in tests do not count.
         let text = file.text.split("#[cfg(test)]").next().unwrap();
         for method in READS {
@@ -163,7 +205,12 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
         }
         for (at, call) in text.match_indices(".accept(&[") {
             let list = text[at + call.len()..].split(']').next().unwrap();
-            keys.extend(list.split('"').skip(1).step_by(2).map(|key| (file.path.clone(), key.to_owned())));
+            keys.extend(
+                list.split('"')
+                    .skip(1)
+                    .step_by(2)
+                    .map(|key| (file.path.clone(), key.to_owned())),
+            );
         }
     }
     keys
@@ -173,13 +220,18 @@ fn configuration_keys() -> BTreeSet<(String, String)> {
 fn each_configuration_key_is_described() {
     let text = std::fs::read_to_string(root().join("docs/reference/configuration.md")).unwrap();
     let keys = configuration_keys();
-    assert!(keys.len() > 30, "the configuration keys are no longer found where this test looks: {keys:?}");
+    assert!(
+        keys.len() > 30,
+        "the configuration keys are no longer found where this test looks: {keys:?}"
+    );
     // `table` is an alias of `table_name`.
     let described = |key: &str| key == "table" || text.contains(&format!("`{key}`"));
     report(
         keys.iter()
             .filter(|(_, key)| !described(key))
-            .map(|(path, key)| format!("{path}: `{key}` is not described in docs/reference/configuration.md"))
+            .map(|(path, key)| {
+                format!("{path}: `{key}` is not described in docs/reference/configuration.md")
+            })
             .collect(),
     );
 }
@@ -199,9 +251,14 @@ fn metrics() -> BTreeSet<String> {
 #[test]
 fn metric_names_are_defined_only_in_telemetry() {
     let mut findings = Vec::new();
-    for (path, source) in crate::sources().iter().filter(|(path, _)| path != "crates/core/src/telemetry.rs") {
+    for (path, source) in crate::sources()
+        .iter()
+        .filter(|(path, _)| path != "crates/core/src/telemetry.rs")
+    {
         for (number, line) in source.product() {
-            let registers = ["counter!(\"", "gauge!(\"", "histogram!(\""].iter().any(|call| line.code.contains(call));
+            let registers = ["counter!(\"", "gauge!(\"", "histogram!(\""]
+                .iter()
+                .any(|call| line.code.contains(call));
             if registers {
                 findings.push(format!(
                     "{path}:{number}: names a metric; take the constant of crates/core/src/telemetry.rs"
@@ -223,18 +280,26 @@ fn described_and_defined_metrics_are_the_same() {
         .map(str::to_owned)
         .collect();
     let metrics = metrics();
-    assert!(!metrics.is_empty(), "metrics are no longer registered where this test looks");
-    let missing =
-        metrics.difference(&described).map(|name| format!("docs/reference/monitoring.md: `{name}` is not described"));
-    let gone =
-        described.difference(&metrics).map(|name| format!("docs/reference/monitoring.md: there is no metric `{name}`"));
+    assert!(
+        !metrics.is_empty(),
+        "metrics are no longer registered where this test looks"
+    );
+    let missing = metrics
+        .difference(&described)
+        .map(|name| format!("docs/reference/monitoring.md: `{name}` is not described"));
+    let gone = described
+        .difference(&metrics)
+        .map(|name| format!("docs/reference/monitoring.md: there is no metric `{name}`"));
     report(missing.chain(gone).collect());
 }
 
 /// The verbs of the command line, from the enum that defines them.
 fn verbs() -> BTreeSet<String> {
     let text = std::fs::read_to_string(root().join("src/cli/args/mod.rs")).unwrap();
-    let body = text.split("enum Command {").nth(1).expect("src/cli/args/mod.rs defines `enum Command`");
+    let body = text
+        .split("enum Command {")
+        .nth(1)
+        .expect("src/cli/args/mod.rs defines `enum Command`");
     let body = body.split("\n}").next().unwrap();
     let variant = |line: &str| {
         let name = line.trim().split(['(', ',', ' ']).next()?;
@@ -243,7 +308,10 @@ fn verbs() -> BTreeSet<String> {
             && !line.starts_with("     ");
         starts.then(|| name.to_owned())
     };
-    body.lines().filter_map(variant).map(|name| kebab(&name)).collect()
+    body.lines()
+        .filter_map(variant)
+        .map(|name| kebab(&name))
+        .collect()
 }
 
 fn kebab(name: &str) -> String {
@@ -269,12 +337,19 @@ fn described_and_defined_commands_are_the_same() {
     for file in documents() {
         for (number, line) in file.text.lines().enumerate() {
             let quoted = line.split('`').skip(1).step_by(2);
-            for command in quoted.chain([line]).filter_map(|code| code.strip_prefix("driftless ")) {
+            for command in quoted
+                .chain([line])
+                .filter_map(|code| code.strip_prefix("driftless "))
+            {
                 let verb = command.split_whitespace().next().unwrap_or_default();
                 shown.insert(verb.to_owned());
                 let in_prose = !line.contains("  ") && !line.contains('`');
                 if !in_prose && verb != "--version" && !verbs.contains(verb) {
-                    findings.push(format!("{}:{}: `driftless {verb}` is no command", file.path, number + 1));
+                    findings.push(format!(
+                        "{}:{}: `driftless {verb}` is no command",
+                        file.path,
+                        number + 1
+                    ));
                 }
             }
         }
@@ -291,8 +366,9 @@ fn described_and_defined_commands_are_the_same() {
 /// Whether a text contains a sign such as `P1` as a whole word. `P10` does not contain it.
 fn quotes(text: &str, sign: &str) -> bool {
     let edge = |c: Option<char>| c.is_none_or(|c| !c.is_ascii_alphanumeric());
-    text.match_indices(sign)
-        .any(|(at, _)| edge(text[..at].chars().next_back()) && edge(text[at + sign.len()..].chars().next()))
+    text.match_indices(sign).any(|(at, _)| {
+        edge(text[..at].chars().next_back()) && edge(text[at + sign.len()..].chars().next())
+    })
 }
 
 #[test]
@@ -300,42 +376,74 @@ fn each_promise_is_quoted_by_a_test() {
     let text = std::fs::read_to_string(root().join("docs/explanation/guarantees.md")).unwrap();
     let promises: Vec<&str> = text
         .lines()
-        .filter(|line| line.strip_prefix("| P").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit())))
+        .filter(|line| {
+            line.strip_prefix("| P")
+                .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+        })
         .filter_map(|line| line[2..].split_whitespace().next())
         .collect();
-    assert_eq!(promises.len(), 13, "the promises are no longer found where this test looks: {promises:?}");
+    assert_eq!(
+        promises.len(),
+        13,
+        "the promises are no longer found where this test looks: {promises:?}"
+    );
     let mut tests = files(&["tests/it", "scripts"], "");
     // Of the product's files, only their tests count.
     for mut file in files(&["src", "crates"], ".rs") {
         if !file.path.ends_with("tests.rs") && !file.path.contains("/tests/") {
-            file.text = file.text.split_once("#[cfg(test)]").map_or(String::new(), |(_, tests)| tests.to_owned());
+            file.text = file
+                .text
+                .split_once("#[cfg(test)]")
+                .map_or(String::new(), |(_, tests)| tests.to_owned());
         }
         tests.push(file);
     }
     let broken = |promise: &&str| !tests.iter().any(|file| quotes(&file.text, promise));
-    report(promises.iter().filter(|p| broken(p)).map(|p| format!("guarantees.md: no test quotes {p}")).collect());
+    report(
+        promises
+            .iter()
+            .filter(|p| broken(p))
+            .map(|p| format!("guarantees.md: no test quotes {p}"))
+            .collect(),
+    );
 }
 
 #[test]
 fn each_invariant_is_quoted_in_the_code() {
     let text = std::fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let numbers: Vec<&str> =
-        text.lines().filter_map(|line| line.strip_prefix("### Invariant ")?.split(':').next()).collect();
-    assert_eq!(numbers.len(), 4, "the invariants are no longer found where this test looks: {numbers:?}");
+    let numbers: Vec<&str> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("### Invariant ")?.split(':').next())
+        .collect();
+    assert_eq!(
+        numbers.len(),
+        4,
+        "the invariants are no longer found where this test looks: {numbers:?}"
+    );
     let code: Vec<String> = files(&["crates/engine/src", "crates/core/src"], ".rs")
         .into_iter()
         .map(|file| file.text.to_lowercase())
         .collect();
-    let kept = |number: &str| code.iter().any(|text| quotes(text, &format!("invariant {number}")));
+    let kept = |number: &str| {
+        code.iter()
+            .any(|text| quotes(text, &format!("invariant {number}")))
+    };
     report(
-        numbers.iter().filter(|n| !kept(n)).map(|n| format!("ARCHITECTURE.md: nothing quotes invariant {n}")).collect(),
+        numbers
+            .iter()
+            .filter(|n| !kept(n))
+            .map(|n| format!("ARCHITECTURE.md: nothing quotes invariant {n}"))
+            .collect(),
     );
 }
 
 #[test]
 fn each_script_has_a_caller() {
-    let callers: String =
-        files(&["Makefile", ".ci", "scripts"], "").iter().map(|file| file.text.as_str()).collect::<Vec<_>>().join("\n");
+    let callers: String = files(&["Makefile", ".ci", "scripts"], "")
+        .iter()
+        .map(|file| file.text.as_str())
+        .collect::<Vec<_>>()
+        .join("\n");
     let scripts = files(&["scripts"], ".sh");
     report(
         scripts
@@ -353,11 +461,17 @@ mod tests {
     #[test]
     fn links_in_code_fences_are_ignored() {
         let text = "see [a](docs/a.md#top) and [b](b.md)\n```\n[c](c.md)\n```\n";
-        assert_eq!(links(text), [(1, "docs/a.md#top".to_owned()), (1, "b.md".to_owned())]);
+        assert_eq!(
+            links(text),
+            [(1, "docs/a.md#top".to_owned()), (1, "b.md".to_owned())]
+        );
     }
 
     #[test]
     fn anchors_match_those_of_renderers() {
-        assert_eq!(anchor("## When the slot is lost: a gap"), "when-the-slot-is-lost-a-gap");
+        assert_eq!(
+            anchor("## When the slot is lost: a gap"),
+            "when-the-slot-is-lost-a-gap"
+        );
     }
 }

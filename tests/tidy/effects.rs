@@ -46,16 +46,24 @@ fn is_pure(path: &str) -> bool {
         "columns.rs",
     ];
     let name = path.rsplit('/').next().unwrap();
-    let Some((package, file)) = path.strip_prefix("crates/").and_then(|path| path.split_once("/src/")) else {
+    let Some((package, file)) = path
+        .strip_prefix("crates/")
+        .and_then(|path| path.split_once("/src/"))
+    else {
         return ["src/ops/objects/schedule.rs", "src/ops/standby/steps.rs"].contains(&path);
     };
     match package {
         "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",
         "engine" => ENGINE.contains(&file),
-        "teleport" => {
-            !["audit/sink.rs", "audit/source.rs", "cluster.rs", "filter/transforms.rs", "guard.rs", "init/mod.rs"]
-                .contains(&file)
-        }
+        "teleport" => ![
+            "audit/sink.rs",
+            "audit/source.rs",
+            "cluster.rs",
+            "filter/transforms.rs",
+            "guard.rs",
+            "init/mod.rs",
+        ]
+        .contains(&file),
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
         "journal" if ["backup/lines.rs", "backup/plan.rs"].contains(&file) => true,
         "objects" => file == "layout.rs",
@@ -89,7 +97,10 @@ fn pure_files_use_no_clock_randomness_or_io() {
     for (path, source) in programs().iter().filter(|(path, _)| is_pure(path)) {
         for (number, line) in source.product() {
             for word in IMPURE.iter().filter(|word| line.code.contains(**word)) {
-                findings.push(format!("{path}:{number}: a pure file does without `{}`", word.trim()));
+                findings.push(format!(
+                    "{path}:{number}: a pure file does without `{}`",
+                    word.trim()
+                ));
             }
         }
     }
@@ -98,12 +109,24 @@ fn pure_files_use_no_clock_randomness_or_io() {
 
 #[test]
 fn only_the_command_line_writes_to_the_terminal() {
-    const PRINTING: &[&str] = &["println!", "print!", "eprintln!", "eprint!", "stdout()", "stderr()"];
+    const PRINTING: &[&str] = &[
+        "println!",
+        "print!",
+        "eprintln!",
+        "eprint!",
+        "stdout()",
+        "stderr()",
+    ];
     let mut findings = Vec::new();
-    for (path, source) in sources().iter().filter(|(path, _)| !path.starts_with("src/cli/")) {
+    for (path, source) in sources()
+        .iter()
+        .filter(|(path, _)| !path.starts_with("src/cli/"))
+    {
         for (number, line) in source.product() {
             if let Some(word) = PRINTING.iter().find(|word| line.code.contains(**word)) {
-                findings.push(format!("{path}:{number}: `{word}` belongs to src/cli; return a value instead"));
+                findings.push(format!(
+                    "{path}:{number}: `{word}` belongs to src/cli; return a value instead"
+                ));
             }
         }
     }
@@ -112,35 +135,98 @@ fn only_the_command_line_writes_to_the_terminal() {
 
 /// Files that may start tasks or threads, each with the reason. All other code runs in the task of its caller.
 const SPAWNERS: &[(&str, &str)] = &[
-    ("crates/engine/src/lane/host.rs", "a lane runs on a thread of its own"),
+    (
+        "crates/engine/src/lane/host.rs",
+        "a lane runs on a thread of its own",
+    ),
     ("src/cli/", "the runtime, the status server, signals"),
     ("src/ops/", "one task per pipeline"),
-    ("crates/journal/src/relay/", "a capture runs whether or not a stream follows it, and waiting for a disk blocks"),
+    (
+        "crates/journal/src/relay/",
+        "a capture runs whether or not a stream follows it, and waiting for a disk blocks",
+    ),
     ("crates/journal/src/past/", "reading a disk blocks"),
-    ("crates/objects/src/pass.rs", "checksums of several objects are computed at once"),
-    ("crates/objects/src/folder.rs", "reading and writing files blocks"),
+    (
+        "crates/objects/src/pass.rs",
+        "checksums of several objects are computed at once",
+    ),
+    (
+        "crates/objects/src/folder.rs",
+        "reading and writing files blocks",
+    ),
     ("crates/sqlite/src/reader.rs", "reading a file blocks"),
-    ("crates/sqlite/src/source/tail.rs", "a file is watched, which blocks"),
-    ("crates/sqlite/src/writer.rs", "a connection that writes lives on one thread"),
-    ("crates/core/src/tail.rs", "a source is read whether or not a batch is taken"),
-    ("crates/dynamodb/src/stream/pages.rs", "pages arrive while another one is passed on"),
-    ("crates/core/src/conditional/writer.rs", "several commits are in flight"),
-    ("crates/files/src/folder.rs", "reading and writing files blocks"),
-    ("crates/firestore/src/series.rs", "a listener outlives the tails that read it"),
-    ("crates/kafka/src/client.rs", "the calls of librdkafka block"),
-    ("crates/etcd/src/sink/writer.rs", "repairs leases beside the commits"),
-    ("crates/postgres/src/conn/", "a connection is driven beside its users"),
-    ("crates/postgres/src/writer/", "commits of a lane continue after their caller has returned"),
-    ("crates/postgres/src/stream/receiver.rs", "feedback must not depend on the sink"),
-    ("crates/postgres/src/stream/sequences.rs", "sequences are read beside the stream, and a batch never waits for it"),
-    ("crates/postgres/src/stream/watch.rs", "the source is watched even while no batch is taken"),
-    ("crates/postgres/src/stream/spool.rs", "writing a file blocks"),
+    (
+        "crates/sqlite/src/source/tail.rs",
+        "a file is watched, which blocks",
+    ),
+    (
+        "crates/sqlite/src/writer.rs",
+        "a connection that writes lives on one thread",
+    ),
+    (
+        "crates/core/src/tail.rs",
+        "a source is read whether or not a batch is taken",
+    ),
+    (
+        "crates/dynamodb/src/stream/pages.rs",
+        "pages arrive while another one is passed on",
+    ),
+    (
+        "crates/core/src/conditional/writer.rs",
+        "several commits are in flight",
+    ),
+    (
+        "crates/files/src/folder.rs",
+        "reading and writing files blocks",
+    ),
+    (
+        "crates/firestore/src/series.rs",
+        "a listener outlives the tails that read it",
+    ),
+    (
+        "crates/kafka/src/client.rs",
+        "the calls of librdkafka block",
+    ),
+    (
+        "crates/etcd/src/sink/writer.rs",
+        "repairs leases beside the commits",
+    ),
+    (
+        "crates/postgres/src/conn/",
+        "a connection is driven beside its users",
+    ),
+    (
+        "crates/postgres/src/writer/",
+        "commits of a lane continue after their caller has returned",
+    ),
+    (
+        "crates/postgres/src/stream/receiver.rs",
+        "feedback must not depend on the sink",
+    ),
+    (
+        "crates/postgres/src/stream/sequences.rs",
+        "sequences are read beside the stream, and a batch never waits for it",
+    ),
+    (
+        "crates/postgres/src/stream/watch.rs",
+        "the source is watched even while no batch is taken",
+    ),
+    (
+        "crates/postgres/src/stream/spool.rs",
+        "writing a file blocks",
+    ),
 ];
 
 #[test]
 fn only_known_files_start_tasks_or_threads() {
-    const SPAWNING: &[&str] =
-        &["tokio::spawn", "task::spawn", "spawn_blocking", "thread::spawn", "thread::Builder", "JoinSet"];
+    const SPAWNING: &[&str] = &[
+        "tokio::spawn",
+        "task::spawn",
+        "spawn_blocking",
+        "thread::spawn",
+        "thread::Builder",
+        "JoinSet",
+    ];
     let mut findings = Vec::new();
     let known = |path: &str| SPAWNERS.iter().any(|(place, _)| path.starts_with(place));
     for (path, source) in sources().iter().filter(|(path, _)| !known(path)) {
@@ -156,13 +242,19 @@ fn only_known_files_start_tasks_or_threads() {
 
 #[test]
 fn each_atomic_access_explains_its_ordering() {
-    const ORDERINGS: &[&str] =
-        &["Ordering::Relaxed", "Ordering::Acquire", "Ordering::Release", "Ordering::AcqRel", "Ordering::SeqCst"];
+    const ORDERINGS: &[&str] = &[
+        "Ordering::Relaxed",
+        "Ordering::Acquire",
+        "Ordering::Release",
+        "Ordering::AcqRel",
+        "Ordering::SeqCst",
+    ];
     let mut findings = Vec::new();
     for (path, source) in sources() {
         for (number, line) in source.product() {
-            let explained =
-                source.lines[number.saturating_sub(4)..number].iter().any(|l| l.comment.contains("ORDERING:"));
+            let explained = source.lines[number.saturating_sub(4)..number]
+                .iter()
+                .any(|l| l.comment.contains("ORDERING:"));
             if ORDERINGS.iter().any(|word| line.code.contains(word)) && !explained {
                 findings
                     .push(format!("{path}:{number}: an atomic access without `// ORDERING:` within three lines above"));

@@ -43,7 +43,11 @@ impl Source {
 
     /// Lines that are not only for tests, with their numbers from 1.
     pub fn product(&self) -> impl Iterator<Item = (usize, &Line)> {
-        self.lines.iter().enumerate().filter(|(_, line)| !line.test).map(|(index, line)| (index + 1, line))
+        self.lines
+            .iter()
+            .enumerate()
+            .filter(|(_, line)| !line.test)
+            .map(|(index, line)| (index + 1, line))
     }
 }
 
@@ -75,7 +79,11 @@ fn scan(text: &str) -> Vec<Line> {
                 if (c, next) == ('*', '/') {
                     line.comment.push('/');
                     at += 1;
-                    inside = if depth == 1 { Inside::Code } else { Inside::BlockComment(depth - 1) };
+                    inside = if depth == 1 {
+                        Inside::Code
+                    } else {
+                        Inside::BlockComment(depth - 1)
+                    };
                 } else if (c, next) == ('/', '*') {
                     line.comment.push('*');
                     at += 1;
@@ -145,7 +153,12 @@ fn step_code(chars: &[char], at: usize, line: &mut Line, inside: &mut Inside) ->
     if c == '\'' {
         // A character literal closes within a few characters; a lifetime does not.
         let literal = match next {
-            '\\' => chars[at + 2..].iter().skip(1).take(12).position(|&c| c == '\'').map(|n| n + 4),
+            '\\' => chars[at + 2..]
+                .iter()
+                .skip(1)
+                .take(12)
+                .position(|&c| c == '\'')
+                .map(|n| n + 4),
             _ => (chars.get(at + 2) == Some(&'\'')).then_some(3),
         };
         if let Some(length) = literal {
@@ -159,17 +172,21 @@ fn step_code(chars: &[char], at: usize, line: &mut Line, inside: &mut Inside) ->
 
 /// All characters of code with the index of their line; a line ends with a newline.
 fn characters(lines: &[Line]) -> impl Iterator<Item = (usize, char)> {
-    lines
-        .iter()
-        .enumerate()
-        .flat_map(|(index, line)| line.code.chars().chain(std::iter::once('\n')).map(move |c| (index, c)))
+    lines.iter().enumerate().flat_map(|(index, line)| {
+        line.code
+            .chars()
+            .chain(std::iter::once('\n'))
+            .map(move |c| (index, c))
+    })
 }
 
 /// Marks the items under `#[cfg(test)]`, including the attribute.
 fn mark_tests(lines: &mut [Line]) {
     let code: Vec<(usize, char)> = characters(lines).collect();
     let starts: Vec<usize> = (0..code.len())
-        .filter(|&at| starts_with(&code, at, "#[cfg(test)]") || starts_with(&code, at, "#[cfg(all(test"))
+        .filter(|&at| {
+            starts_with(&code, at, "#[cfg(test)]") || starts_with(&code, at, "#[cfg(all(test")
+        })
         .collect();
     for start in starts {
         let last = item_end(&code, start).map_or(lines.len() - 1, |end| code[end].0);
@@ -183,7 +200,9 @@ fn mark_tests(lines: &mut [Line]) {
 }
 
 fn starts_with(code: &[(usize, char)], at: usize, word: &str) -> bool {
-    word.chars().enumerate().all(|(i, c)| code.get(at + i).is_some_and(|&(_, found)| found == c))
+    word.chars()
+        .enumerate()
+        .all(|(i, c)| code.get(at + i).is_some_and(|&(_, found)| found == c))
 }
 
 /// The index where an item ends whose attribute is at `start`: its closing brace, semicolon or comma.
@@ -224,9 +243,18 @@ mod tests {
 
     #[test]
     fn quotes_inside_literals_do_not_open_another() {
-        assert_eq!(one(r#"a("say \"{\"", '"', b'\'', "x")"#).code, r#"a("", '', b'', "")"#);
-        assert_eq!(one(r##"a(r#"he said "{" "#, br"\")"##).code, r#"a(r"", br"")"#);
-        assert_eq!(one("fn a<'a>(x: &'a str, y: char) { y == 'x' }").code, "fn a<'a>(x: &'a str, y: char) { y == '' }");
+        assert_eq!(
+            one(r#"a("say \"{\"", '"', b'\'', "x")"#).code,
+            r#"a("", '', b'', "")"#
+        );
+        assert_eq!(
+            one(r##"a(r#"he said "{" "#, br"\")"##).code,
+            r#"a(r"", br"")"#
+        );
+        assert_eq!(
+            one("fn a<'a>(x: &'a str, y: char) { y == 'x' }").code,
+            "fn a<'a>(x: &'a str, y: char) { y == '' }"
+        );
         assert_eq!(one(r"let x = ['\u{7f}', '\n'];").code, "let x = ['', ''];");
     }
 

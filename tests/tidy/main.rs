@@ -36,10 +36,22 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
     let mut pending: Vec<PathBuf> = places.iter().map(|place| root().join(place)).collect();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
-            pending.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+            pending.extend(
+                std::fs::read_dir(&path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
         } else if path.is_file() && path.to_str().unwrap().ends_with(ending) {
-            let name = path.strip_prefix(root()).unwrap().to_str().unwrap().to_owned();
-            found.push(File { path: name, text: std::fs::read_to_string(&path).unwrap() });
+            let name = path
+                .strip_prefix(root())
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .to_owned();
+            found.push(File {
+                path: name,
+                text: std::fs::read_to_string(&path).unwrap(),
+            });
         }
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
@@ -48,14 +60,21 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
 
 /// The parsed files of driftless itself.
 pub fn sources() -> Vec<&'static (String, Source)> {
-    programs().into_iter().filter(|(path, _)| !path.starts_with("crates/dynamodb-simulator/")).collect()
+    programs()
+        .into_iter()
+        .filter(|(path, _)| !path.starts_with("crates/dynamodb-simulator/"))
+        .collect()
 }
 
 /// The parsed files of all programs, and of the reference backend.
 pub fn programs() -> Vec<&'static (String, Source)> {
-    let is_for_tests =
-        |path: &str| path.contains("/tests/") || (path.contains("/testkit/") && !path.contains("/memory/"));
-    rust(&["src", "crates"]).into_iter().filter(|(path, _)| !is_for_tests(path)).collect()
+    let is_for_tests = |path: &str| {
+        path.contains("/tests/") || (path.contains("/testkit/") && !path.contains("/memory/"))
+    };
+    rust(&["src", "crates"])
+        .into_iter()
+        .filter(|(path, _)| !is_for_tests(path))
+        .collect()
 }
 
 /// The parsed Rust files in these places.
@@ -69,13 +88,28 @@ pub fn rust(places: &[&str]) -> Vec<&'static (String, Source)> {
             }
             (file.path, source)
         };
-        files(&["src", "crates", "tests", "benches", "examples"], ".rs").into_iter().map(parse).collect()
+        files(&["src", "crates", "tests", "benches", "examples"], ".rs")
+            .into_iter()
+            .map(parse)
+            .collect()
     });
-    PARSED.iter().filter(|(path, _)| places.iter().any(|place| Path::new(path).starts_with(place))).collect()
+    PARSED
+        .iter()
+        .filter(|(path, _)| {
+            places
+                .iter()
+                .any(|place| Path::new(path).starts_with(place))
+        })
+        .collect()
 }
 
 /// Fails with all findings, if there are any.
 pub fn report(mut findings: Vec<String>) {
     findings.sort();
-    assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
+    assert!(
+        findings.is_empty(),
+        "{} findings:\n{}",
+        findings.len(),
+        findings.join("\n")
+    );
 }

@@ -5,22 +5,46 @@ use crate::{report, rust};
 
 #[test]
 fn each_file_says_what_it_is() {
-    let says = |source: &Source| source.lines.first().is_some_and(|line| line.comment.starts_with("//! "));
+    let says = |source: &Source| {
+        source
+            .lines
+            .first()
+            .is_some_and(|line| line.comment.starts_with("//! "))
+    };
     let all = rust(&["src", "crates", "tests", "benches", "examples"]);
-    report(all.iter().filter(|(_, s)| !says(s)).map(|(path, _)| format!("{path}:1: begins without `//!`")).collect());
+    report(
+        all.iter()
+            .filter(|(_, s)| !says(s))
+            .map(|(path, _)| format!("{path}:1: begins without `//!`"))
+            .collect(),
+    );
 }
 
 /// Whether a `//` comment is dead code.
 fn is_dead_code(comment: &str) -> bool {
-    let Some(text) = comment.strip_prefix("//") else { return false };
+    let Some(text) = comment.strip_prefix("//") else {
+        return false;
+    };
     if text.starts_with(['/', '!']) {
         return false;
     }
     let text = text.trim();
-    let like_code =
-        [" = ", "(", "::", "let ", "use ", "return", "mut ", "&", "=> "].iter().any(|sign| text.contains(sign));
-    let begins =
-        ["let ", "use crate", "pub fn ", "fn ", "#[", "if let ", "} else"].iter().any(|word| text.starts_with(word));
+    let like_code = [
+        " = ", "(", "::", "let ", "use ", "return", "mut ", "&", "=> ",
+    ]
+    .iter()
+    .any(|sign| text.contains(sign));
+    let begins = [
+        "let ",
+        "use crate",
+        "pub fn ",
+        "fn ",
+        "#[",
+        "if let ",
+        "} else",
+    ]
+    .iter()
+    .any(|word| text.starts_with(word));
     (text.ends_with([';', '{']) && like_code) || matches!(text, "}" | "};" | "})") || begins
 }
 
@@ -30,7 +54,11 @@ fn comments_contain_no_dead_code() {
     for (path, source) in rust(&["src", "crates", "tests", "benches", "examples"]) {
         for (number, line) in source.lines.iter().enumerate() {
             if is_dead_code(&line.comment) {
-                findings.push(format!("{path}:{}: looks like code in a comment: {}", number + 1, line.comment));
+                findings.push(format!(
+                    "{path}:{}: looks like code in a comment: {}",
+                    number + 1,
+                    line.comment
+                ));
             }
         }
     }
@@ -43,12 +71,22 @@ mod tests {
 
     #[test]
     fn dead_code_is_told_from_prose() {
-        for code in ["// let a = 1;", "//  self.commit(batch);", "// }", "// #[test]", "// for x in (0..3) {"] {
+        for code in [
+            "// let a = 1;",
+            "//  self.commit(batch);",
+            "// }",
+            "// #[test]",
+            "// for x in (0..3) {",
+        ] {
             assert!(is_dead_code(code), "{code}");
         }
-        for prose in
-            ["// Nothing moves back;", "/// let a = 1;", "//! fn main() {", "// SAFETY: the span is ours.", "//"]
-        {
+        for prose in [
+            "// Nothing moves back;",
+            "/// let a = 1;",
+            "//! fn main() {",
+            "// SAFETY: the span is ours.",
+            "//",
+        ] {
             assert!(!is_dead_code(prose), "{prose}");
         }
     }

@@ -6,12 +6,15 @@ use crate::{File, files, programs, report, root, rust};
 const UNDONE: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 /// Module names that say nothing about the content.
-const EMPTY_NAMES: &[&str] = &["utils", "util", "helpers", "helper", "common", "misc", "manager"];
+const EMPTY_NAMES: &[&str] = &[
+    "utils", "util", "helpers", "helper", "common", "misc", "manager",
+];
 
 fn has_word(text: &str, word: &str) -> bool {
     let edge = |c: Option<char>| c.is_none_or(|c| !(c.is_alphanumeric() || c == '_'));
-    text.match_indices(word)
-        .any(|(at, _)| edge(text[..at].chars().next_back()) && edge(text[at + word.len()..].chars().next()))
+    text.match_indices(word).any(|(at, _)| {
+        edge(text[..at].chars().next_back()) && edge(text[at + word.len()..].chars().next())
+    })
 }
 
 /// All files that a reader of the repository sees, except this one.
@@ -46,7 +49,11 @@ fn no_work_is_marked_as_unfinished() {
     for file in everything() {
         for (number, line) in file.text.lines().enumerate() {
             for word in UNDONE.iter().filter(|word| has_word(line, word)) {
-                findings.push(format!("{}:{}: `{word}`: do it, or open an issue", file.path, number + 1));
+                findings.push(format!(
+                    "{}:{}: `{word}`: do it, or open an issue",
+                    file.path,
+                    number + 1
+                ));
             }
         }
     }
@@ -60,7 +67,11 @@ fn modules_are_named_for_what_they_hold() {
         path.split('/').any(|part| EMPTY_NAMES.contains(&part))
     };
     report(
-        programs().iter().filter(|(path, _)| empty(path)).map(|(path, _)| format!("{path}: says nothing")).collect(),
+        programs()
+            .iter()
+            .filter(|(path, _)| empty(path))
+            .map(|(path, _)| format!("{path}: says nothing"))
+            .collect(),
     );
 }
 
@@ -75,10 +86,17 @@ fn no_unfinished_code_or_disabled_tests() {
                 findings.push(format!("{path}:{}: `{word}`", number + 1));
             }
             if line.code.contains("#[ignore") && !text.contains("#[ignore = \"make test-long\"]") {
-                findings.push(format!("{path}:{}: only the long tier is ignored: `make test-long`", number + 1));
+                findings.push(format!(
+                    "{path}:{}: only the long tier is ignored: `make test-long`",
+                    number + 1
+                ));
             }
-            if line.code.contains("#[should_panic") && !text.contains("(expected = \"known fault: ") {
-                findings.push(format!("{path}:{}: an expected failure names its `known fault: …`", number + 1));
+            if line.code.contains("#[should_panic") && !text.contains("(expected = \"known fault: ")
+            {
+                findings.push(format!(
+                    "{path}:{}: an expected failure names its `known fault: …`",
+                    number + 1
+                ));
             }
         }
     }

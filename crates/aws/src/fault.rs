@@ -16,7 +16,9 @@ pub const DENIED: [&str; 3] = ["AccessDeniedException", "AccessDenied", "NotAuth
 const THROTTLED: [&str; 3] = ["ThrottlingException", "Throttling", "RequestLimitExceeded"];
 
 /// Returns `error` and its causes.
-pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+pub fn chain<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }
 
@@ -30,23 +32,38 @@ const MISSING_FEATURE: &str = "cargo feature(s) enabled";
 
 /// Whether the profile needs an interactive sign-in: IAM Identity Center or `aws login`.
 fn needs_sign_in(error: &CredentialsError) -> bool {
-    chain(error).skip(1).any(|error| error.to_string().contains(MISSING_FEATURE))
+    chain(error)
+        .skip(1)
+        .any(|error| error.to_string().contains(MISSING_FEATURE))
 }
 
 /// Whether a request to assume a role failed because STS was unavailable or throttled the request.
 fn is_busy<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> bool {
-    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return false };
-    cause.raw().status().is_server_error() || cause.err().code().is_some_and(|code| THROTTLED.contains(&code))
+    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else {
+        return false;
+    };
+    cause.raw().status().is_server_error()
+        || cause
+            .err()
+            .code()
+            .is_some_and(|code| THROTTLED.contains(&code))
 }
 
 /// Translates a failure to load credentials at startup. The error is transient only if the credentials provider is
 /// unavailable. Otherwise `advice` tells the operator what to check.
 pub fn of_credentials(attempt: &str, advice: &str, error: &CredentialsError) -> Error {
-    let silent = find_cause::<ConnectorError>(error).is_some_and(|error| error.is_io() || error.is_timeout());
-    let busy = is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
+    let silent = find_cause::<ConnectorError>(error)
+        .is_some_and(|error| error.is_io() || error.is_timeout());
+    let busy =
+        is_busy::<AssumeRoleError>(error) || is_busy::<AssumeRoleWithWebIdentityError>(error);
     if silent || busy || matches!(error, CredentialsError::ProviderTimedOut(_)) {
-        let unavailable = Error::transient(format!("cannot {attempt}: the credentials provider does not answer"));
-        return because(unavailable, find_cause::<ConnectorError>(error).map(|cause| root_cause(cause)));
+        let unavailable = Error::transient(format!(
+            "cannot {attempt}: the credentials provider does not answer"
+        ));
+        return because(
+            unavailable,
+            find_cause::<ConnectorError>(error).map(|cause| root_cause(cause)),
+        );
     }
     if needs_sign_in(error) {
         return Error::config(format!(
@@ -55,7 +72,8 @@ pub fn of_credentials(attempt: &str, advice: &str, error: &CredentialsError) -> 
              --profile NAME`, where NAME is the old profile"
         ));
     }
-    let cause = refused::<AssumeRoleError>(error).or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
+    let cause = refused::<AssumeRoleError>(error)
+        .or_else(|| refused::<AssumeRoleWithWebIdentityError>(error));
     because(Error::refused(format!("cannot {attempt}: {advice}")), cause)
 }
 
@@ -68,8 +86,12 @@ pub fn because(error: Error, cause: Option<String>) -> Error {
 }
 
 /// Describes the response of STS, if STS rejected a request to assume a role; `None` for any other error.
-fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsError) -> Option<String> {
-    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else { return None };
+fn refused<E: ProvideErrorMetadata + StdError + 'static>(
+    error: &CredentialsError,
+) -> Option<String> {
+    let Some(SdkError::ServiceError(cause)) = find_cause::<SdkError<E>>(error) else {
+        return None;
+    };
     Some(describe_response(cause.err(), cause.raw()))
 }
 
@@ -77,12 +99,19 @@ fn refused<E: ProvideErrorMetadata + StdError + 'static>(error: &CredentialsErro
 pub fn describe_response<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R) -> String {
     let is_word = |code: &&str| code.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let code = error.code().filter(is_word);
-    if let Some(message) = error.message().filter(|_| code.is_some_and(|code| DENIED.contains(&code))) {
+    if let Some(message) = error
+        .message()
+        .filter(|_| code.is_some_and(|code| DENIED.contains(&code)))
+    {
         // `User: arn:… is not authorized to perform: dynamodb:… on resource: arn:…`
         return message.to_owned();
     }
     // Each call has its own error type, such as `…::query::QueryError`.
-    let call = type_name::<E>().rsplit("::").next().and_then(|name| name.strip_suffix("Error")).unwrap_or("it");
+    let call = type_name::<E>()
+        .rsplit("::")
+        .next()
+        .and_then(|name| name.strip_suffix("Error"))
+        .unwrap_or("it");
     match (code, status(raw)) {
         (Some(code), _) => format!("{call} was answered with {code}"),
         (None, Some(status)) => format!("{call} was answered with HTTP status {status}"),
@@ -92,5 +121,7 @@ pub fn describe_response<E: ProvideErrorMetadata, R: 'static>(error: &E, raw: &R
 
 /// Returns the HTTP status of an answer.
 pub fn status<R: 'static>(raw: &R) -> Option<u16> {
-    (raw as &dyn Any).downcast_ref::<HttpResponse>().map(|answer| answer.status().as_u16())
+    (raw as &dyn Any)
+        .downcast_ref::<HttpResponse>()
+        .map(|answer| answer.status().as_u16())
 }

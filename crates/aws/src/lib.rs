@@ -65,7 +65,8 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
         loader = loader.profile_name(profile);
     }
     if let Some((id, secret)) = &account.keys {
-        loader = loader.credentials_provider(Credentials::new(id, secret, None, None, "configuration"));
+        loader =
+            loader.credentials_provider(Credentials::new(id, secret, None, None, "configuration"));
     }
     let mut found = loader.load().await;
     match found.region() {
@@ -80,14 +81,22 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
         }
         Some(_) => {}
     }
-    let by = |found: SdkConfig, provider| found.into_builder().credentials_provider(provider).build();
+    let by =
+        |found: SdkConfig, provider| found.into_builder().credentials_provider(provider).build();
     if account.keys.is_none() {
-        let fresh = ReloadingProvider { profile: account.profile.clone(), region: found.region().cloned() };
+        let fresh = ReloadingProvider {
+            profile: account.profile.clone(),
+            region: found.region().cloned(),
+        };
         found = by(found, SharedCredentialsProvider::new(fresh));
     }
     if let Some(role) = &account.role_arn {
         endpoint(&found, account, None, "STS")?;
-        let role = AssumeRoleProvider::builder(role).session_name("driftless").configure(&found).build().await;
+        let role = AssumeRoleProvider::builder(role)
+            .session_name("driftless")
+            .configure(&found)
+            .build()
+            .await;
         found = by(found, SharedCredentialsProvider::new(role));
     }
     check_credentials(&found, account).await?;
@@ -113,12 +122,16 @@ impl ProvideCredentials for ReloadingProvider {
             match &self.profile {
                 // Do not use the default chain here: it prefers the environment's credentials to those of the profile.
                 Some(profile) => {
-                    let profile = ProfileFileCredentialsProvider::builder().profile_name(profile).configure(&config);
+                    let profile = ProfileFileCredentialsProvider::builder()
+                        .profile_name(profile)
+                        .configure(&config);
                     profile.build().provide_credentials().await
                 }
                 None => {
                     // Without this region the chain would look for one, and ask the machine's metadata each time.
-                    let chain = DefaultCredentialsChain::builder().configure(config).region(self.region.clone());
+                    let chain = DefaultCredentialsChain::builder()
+                        .configure(config)
+                        .region(self.region.clone());
                     chain.build().await.provide_credentials().await
                 }
             }
@@ -132,7 +145,11 @@ async fn region(account: &Account) -> Result<Option<Region>> {
     let (None, Some(profile)) = (&account.region, &account.profile) else {
         return Ok(account.region.clone().map(Region::new));
     };
-    let own = ProfileFileRegionProvider::builder().profile_name(profile).build().region().await;
+    let own = ProfileFileRegionProvider::builder()
+        .profile_name(profile)
+        .build()
+        .region()
+        .await;
     let from_env = EnvironmentVariableRegionProvider::new().region().await;
     match (&own, &from_env) {
         // Do not guess: a copy in the wrong region goes unnoticed until it is needed.
@@ -149,20 +166,33 @@ async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
     let attempt = format!("find credentials for {}", account.resource);
     let why = match (&account.role_arn, &account.profile) {
         (Some(role), _) => {
-            format!("assuming role {role} failed; check `role_arn`, its trust policy, and your own credentials")
+            format!(
+                "assuming role {role} failed; check `role_arn`, its trust policy, and your own credentials"
+            )
         }
         (None, Some(profile)) => {
-            format!("profile {profile} has no credentials; check `profile`, ~/.aws/config and ~/.aws/credentials")
+            format!(
+                "profile {profile} has no credentials; check `profile`, ~/.aws/config and ~/.aws/credentials"
+            )
         }
-        (None, None) => "found none; set `profile`, or AWS_* in the environment, or give the machine a role".to_owned(),
+        (None, None) => {
+            "found none; set `profile`, or AWS_* in the environment, or give the machine a role"
+                .to_owned()
+        }
     };
-    let provider = found.credentials_provider().ok_or_else(|| Error::config(format!("cannot {attempt}: {why}")))?;
+    let provider = found
+        .credentials_provider()
+        .ok_or_else(|| Error::config(format!("cannot {attempt}: {why}")))?;
     match timeout(CREDENTIALS_TIMEOUT, provider.provide_credentials()).await {
-        Ok(loaded) => loaded.map(drop).map_err(|error| of_credentials(&attempt, &why, &error)),
+        Ok(loaded) => loaded
+            .map(drop)
+            .map_err(|error| of_credentials(&attempt, &why, &error)),
         // A `credential_process` may wait for a person's input.
-        Err(_) => {
-            Err(Error::transient(format!("no answer within {} seconds", CREDENTIALS_TIMEOUT.as_secs())).during(attempt))
-        }
+        Err(_) => Err(Error::transient(format!(
+            "no answer within {} seconds",
+            CREDENTIALS_TIMEOUT.as_secs()
+        ))
+        .during(attempt)),
     }
 }
 
@@ -171,14 +201,29 @@ async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
 ///
 /// # Errors
 /// Config, if the address from the environment or the profile would send secrets unencrypted to another machine.
-pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, service: &str) -> Result<Option<String>> {
+pub fn endpoint(
+    found: &SdkConfig,
+    account: &Account,
+    named: Option<&String>,
+    service: &str,
+) -> Result<Option<String>> {
     if let Some(named) = named {
         return Ok(Some(named.clone()));
     }
-    let key = ServiceConfigKey::builder().service_id(service).env("AWS_ENDPOINT_URL").profile("endpoint_url").build();
-    let key = key.map_err(|_| Error::bug("cannot look for an endpoint: the key for the lookup is incomplete"))?;
-    let own = found.service_config().and_then(|places| places.load_config(key));
-    let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else { return Ok(None) };
+    let key = ServiceConfigKey::builder()
+        .service_id(service)
+        .env("AWS_ENDPOINT_URL")
+        .profile("endpoint_url")
+        .build();
+    let key = key.map_err(|_| {
+        Error::bug("cannot look for an endpoint: the key for the lookup is incomplete")
+    })?;
+    let own = found
+        .service_config()
+        .and_then(|places| places.load_config(key));
+    let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else {
+        return Ok(None);
+    };
     // Parsers disagree about the host of such a URL, and errors name the host.
     if url.contains('@') {
         return Err(Error::config(format!(
@@ -200,7 +245,9 @@ pub fn endpoint(found: &SdkConfig, account: &Account, named: Option<&String>, se
 
 /// Whether requests to `url` would send secrets unencrypted to another machine.
 fn is_cleartext(url: &str) -> bool {
-    parts(url).is_some_and(|(scheme, address)| scheme.eq_ignore_ascii_case("http") && !is_loopback(address))
+    parts(url).is_some_and(|(scheme, address)| {
+        scheme.eq_ignore_ascii_case("http") && !is_loopback(address)
+    })
 }
 
 /// Splits a URL into its scheme and its host with port.
@@ -233,19 +280,39 @@ mod tests {
     fn changed_credentials_file_is_read_again() {
         const FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
         let write = |path: &std::path::Path, id: &str| {
-            std::fs::write(path, format!("[p]\naws_access_key_id = {id}\naws_secret_access_key = s\n")).unwrap();
+            std::fs::write(
+                path,
+                format!("[p]\naws_access_key_id = {id}\naws_secret_access_key = s\n"),
+            )
+            .unwrap();
         };
-        let Some(path) = std::env::var_os(FILE).filter(|_| std::env::var_os("DRIFTLESS_FRESH").is_some()) else {
+        let Some(path) =
+            std::env::var_os(FILE).filter(|_| std::env::var_os("DRIFTLESS_FRESH").is_some())
+        else {
             let file = tempfile::NamedTempFile::new().unwrap();
             let name = "changed_credentials_file_is_read_again";
             let mut again = std::process::Command::new(std::env::current_exe().unwrap());
-            let output = again.arg(name).env(FILE, file.path()).env("DRIFTLESS_FRESH", "1").output().unwrap();
+            let output = again
+                .arg(name)
+                .env(FILE, file.path())
+                .env("DRIFTLESS_FRESH", "1")
+                .output()
+                .unwrap();
             let said = String::from_utf8_lossy(&output.stdout);
-            assert!(output.status.success() && said.contains("1 passed"), "{said}");
+            assert!(
+                output.status.success() && said.contains("1 passed"),
+                "{said}"
+            );
             return;
         };
-        let fresh = ReloadingProvider { profile: Some("p".into()), region: None };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let fresh = ReloadingProvider {
+            profile: Some("p".into()),
+            region: None,
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         for id in ["first", "second"] {
             write(path.as_ref(), id);
             let loaded = runtime.block_on(fresh.provide_credentials()).unwrap();

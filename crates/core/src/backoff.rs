@@ -10,7 +10,9 @@ pub fn pause(first: Duration, longest: Duration, attempt: u32) -> Duration {
 /// Returns a random time between half of `most` and `most`. This spreads the retries of requests that failed at the
 /// same time.
 pub fn jitter(most: Duration) -> Duration {
-    let nanos = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.subsec_nanos());
+    let nanos = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |since| since.subsec_nanos());
     // The lowest digits of a clock are random enough here.
     most.mul_f64(0.5 + f64::from(nanos % 1_000) / 2_000.0)
 }
@@ -27,7 +29,12 @@ pub struct Backoff {
 impl Backoff {
     /// Creates a backoff whose first pause is at most `first`. No pause is longer than `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
-        Self { first, longest, tries: u32::MAX, patience: Duration::MAX }
+        Self {
+            first,
+            longest,
+            tries: u32::MAX,
+            patience: Duration::MAX,
+        }
     }
 
     /// Gives up after this many attempts, the first included.
@@ -52,7 +59,9 @@ impl Backoff {
         loop {
             match attempt().await {
                 outcome
-                    if !should_retry(&outcome) || failures + 1 >= self.tries || begun.elapsed() >= self.patience =>
+                    if !should_retry(&outcome)
+                        || failures + 1 >= self.tries
+                        || begun.elapsed() >= self.patience =>
                 {
                     return outcome;
                 }
@@ -71,7 +80,8 @@ mod tests {
     #[test]
     fn pause_doubles_up_to_a_limit() {
         let (first, longest) = (Duration::from_millis(50), Duration::from_secs(5));
-        let pauses = [0, 1, 3, 6, 7, u32::MAX].map(|attempt| pause(first, longest, attempt).as_millis());
+        let pauses =
+            [0, 1, 3, 6, 7, u32::MAX].map(|attempt| pause(first, longest, attempt).as_millis());
         assert_eq!(pauses, [50, 100, 400, 3200, 5000, 5000]);
         for _ in 0..100 {
             assert!((longest / 2..=longest).contains(&jitter(longest)));

@@ -19,10 +19,14 @@ const DISORDER: Micros = 10_000_000;
 
 /// Returns the current time by the clock of this machine. A step of that clock counts once it has lasted a minute.
 pub fn wall_clock() -> Micros {
-    static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| (Instant::now(), Mutex::default()));
+    static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> =
+        LazyLock::new(|| (Instant::now(), Mutex::default()));
     let (begun, clock) = &*CLOCK;
     let mut clock = clock.lock();
-    clock.read(jiff::Timestamp::now().as_microsecond(), begun.elapsed().as_micros() as Micros)
+    clock.read(
+        jiff::Timestamp::now().as_microsecond(),
+        begun.elapsed().as_micros() as Micros,
+    )
 }
 
 /// Returns whether a clock was set back between two of its readings.
@@ -42,12 +46,21 @@ impl SteadyClock {
     fn read(&mut self, system: Micros, monotonic: Micros) -> Micros {
         let shown = system - monotonic;
         let is_shown = |offset: Micros| (shown - offset).abs() <= JITTER;
-        let since = self.step.filter(|(offset, _)| is_shown(*offset)).map_or(monotonic, |(_, since)| since);
-        if let Some(offset) = self.offset.filter(|offset| !is_shown(*offset) && monotonic - since < LASTING) {
+        let since = self
+            .step
+            .filter(|(offset, _)| is_shown(*offset))
+            .map_or(monotonic, |(_, since)| since);
+        if let Some(offset) = self
+            .offset
+            .filter(|offset| !is_shown(*offset) && monotonic - since < LASTING)
+        {
             self.step = Some((shown, since));
             return monotonic + offset;
         }
-        *self = Self { offset: Some(shown), step: None };
+        *self = Self {
+            offset: Some(shown),
+            step: None,
+        };
         system
     }
 }
@@ -60,8 +73,19 @@ mod tests {
     fn step_counts_only_after_it_has_lasted() {
         // In seconds: the monotonic time, and the offsets of the system clock and of the result.
         for step in [7_200, -7_200, 5] {
-            let short = [(0, 0, 0), (100, step, 0), (159, step, 0), (160, 0, 0), (161, step, 0)];
-            let lasting = [(200, -step, 0), (259, -step, 0), (260, -step, -step), (261, 1 - step, 1 - step)];
+            let short = [
+                (0, 0, 0),
+                (100, step, 0),
+                (159, step, 0),
+                (160, 0, 0),
+                (161, step, 0),
+            ];
+            let lasting = [
+                (200, -step, 0),
+                (259, -step, 0),
+                (260, -step, -step),
+                (261, 1 - step, 1 - step),
+            ];
             let mut clock = SteadyClock::default();
             for (at, shown, expected) in short.into_iter().chain(lasting) {
                 let read = clock.read((at + shown) * 1_000_000, at * 1_000_000);

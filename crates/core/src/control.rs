@@ -31,7 +31,8 @@ pub struct ControlRecord {
     /// Each write raises it, so no two writes store the same text.
     version: u64,
     /// The last promotion that concerns this destination.
-    #[serde(deserialize_with = "Option::deserialize")] // A record that has lost the field is damaged.
+    #[serde(deserialize_with = "Option::deserialize")]
+    // A record that has lost the field is damaged.
     pub promotion: Option<Promotion>,
     /// The last failback of each pipeline, by its name in the configuration.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -59,9 +60,15 @@ impl ControlRecord {
     /// # Errors
     /// If the destination does not answer, and those of [`document::decode`].
     pub async fn read(store: &dyn ControlStore) -> Result<Self> {
-        let Some(text) = store.load().await? else { return Ok(Self::default()) };
-        let record = document::decode(text.as_bytes()).map_err(|error| error.during("read the control record"))?;
-        Ok(Self { seen: Some(text), ..record })
+        let Some(text) = store.load().await? else {
+            return Ok(Self::default());
+        };
+        let record = document::decode(text.as_bytes())
+            .map_err(|error| error.during("read the control record"))?;
+        Ok(Self {
+            seen: Some(text),
+            ..record
+        })
     }
 
     /// Lets `edit` set, change or remove the hold of `pipeline`, and writes the record if that has changed it. Returns
@@ -80,7 +87,9 @@ impl ControlRecord {
             let mut record = Self::read(store).await?;
             let known = record.holds.remove(pipeline);
             let hold = edit(known.clone());
-            record.holds.extend(hold.clone().map(|hold| (pipeline.to_owned(), hold)));
+            record
+                .holds
+                .extend(hold.clone().map(|hold| (pipeline.to_owned(), hold)));
             if hold == known || record.swap(store).await? {
                 return Ok(hold);
             }
@@ -93,15 +102,23 @@ impl ControlRecord {
     /// # Errors
     /// Transient, if another process has written it since, or if the destination does not answer.
     pub async fn write(self, store: &dyn ControlStore) -> Result<()> {
-        if self.swap(store).await? { Ok(()) } else { Err(contended()) }
+        if self.swap(store).await? {
+            Ok(())
+        } else {
+            Err(contended())
+        }
     }
 
     async fn swap(mut self, store: &dyn ControlStore) -> Result<bool> {
         self.version = self.version.wrapping_add(1);
-        store.swap(self.seen.as_deref(), &document::encode(&self)).await
+        store
+            .swap(self.seen.as_deref(), &document::encode(&self))
+            .await
     }
 }
 
 fn contended() -> Error {
-    Error::transient("cannot write the control record: another process has just changed it; try again")
+    Error::transient(
+        "cannot write the control record: another process has just changed it; try again",
+    )
 }

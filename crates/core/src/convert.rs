@@ -165,7 +165,13 @@ pub trait Bodies: Send + Sync {
 
     /// Appends the row's body to `out`, with `key` and `value` replaced if they are given. Parts that a patch omits
     /// stay omitted. If the body would not change, appends nothing and returns false.
-    fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool>;
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool>;
 }
 
 /// Reads and writes a cluster's audit events as one backend stores them.

@@ -25,15 +25,25 @@ pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 
 /// Returns whether an I/O error means that a disk is full. Then a retry may succeed later.
 pub fn is_full(kind: std::io::ErrorKind) -> bool {
-    matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+    matches!(
+        kind,
+        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Returns whether an I/O error means that the machine is short of disk space, memory or open files.
 /// No change of the configuration helps then, and a restart may.
 pub fn is_shortage(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
-    const SHORTAGES: [Errno; 5] = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS, Errno::NOLCK];
-    is_full(error.kind()) || Errno::from_io_error(error).is_some_and(|errno| SHORTAGES.contains(&errno))
+    const SHORTAGES: [Errno; 5] = [
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::NOMEM,
+        Errno::NOBUFS,
+        Errno::NOLCK,
+    ];
+    is_full(error.kind())
+        || Errno::from_io_error(error).is_some_and(|errno| SHORTAGES.contains(&errno))
 }
 
 /// How to react to an error. The comment of each value says what happened, and usually how to react.
@@ -99,7 +109,13 @@ struct Inner {
 impl Error {
     /// Creates an error that asks for the reaction `fault`. `what` is one lowercase sentence without a full stop.
     pub fn new(fault: Fault, what: impl Into<String>) -> Self {
-        Self(Box::new(Inner { fault, what: what.into(), code: None, tables: Vec::new(), cause: None }))
+        Self(Box::new(Inner {
+            fault,
+            what: what.into(),
+            code: None,
+            tables: Vec::new(),
+            cause: None,
+        }))
     }
 
     /// Creates an error with [`Fault::Transient`].
@@ -154,7 +170,9 @@ impl Error {
     #[must_use]
     pub fn because(mut self, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         let cause = cause.into();
-        let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| error.source());
+        let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| {
+            error.source()
+        });
         if matches!(self.0.fault, Fault::Config | Fault::Refused)
             && chain.any(|error| error.downcast_ref().is_some_and(is_shortage))
         {
@@ -182,7 +200,11 @@ impl Error {
     /// Returns the tables that are at fault; empty if the error may concern all.
     pub fn tables(&self) -> &[String] {
         match self.0.fault {
-            Fault::PositionLost | Fault::Rejected | Fault::Corrupt | Fault::Config | Fault::Refused => &self.0.tables,
+            Fault::PositionLost
+            | Fault::Rejected
+            | Fault::Corrupt
+            | Fault::Config
+            | Fault::Refused => &self.0.tables,
             _ => &[],
         }
     }

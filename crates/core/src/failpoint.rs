@@ -23,7 +23,9 @@ pub fn reach(name: &str) {
         Some((name.to_owned(), Mutex::new(count.parse().ok()?)))
     });
 
-    let Some((_, left)) = CHOSEN.as_ref().filter(|(chosen, _)| chosen == name) else { return };
+    let Some((_, left)) = CHOSEN.as_ref().filter(|(chosen, _)| chosen == name) else {
+        return;
+    };
     let mut left = left.lock();
     *left -= 1;
     if *left == 0 {

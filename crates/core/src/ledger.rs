@@ -8,7 +8,8 @@
 
 use crate::error::{Error, Result};
 use crate::model::{
-    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position, Slice, bucket,
+    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Position, Slice, bucket,
 };
 
 /// What a sink's records say about a lane that a process wants to claim.
@@ -40,15 +41,21 @@ fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
     }
     let seen_epoch = claim.seen_epoch.unwrap_or(0);
     match lane {
-        LaneState::Missing if seen_epoch != 0 => {
-            Err(Error::fenced(refused("the lane's record was deleted in the meantime")))
-        }
+        LaneState::Missing if seen_epoch != 0 => Err(Error::fenced(refused(
+            "the lane's record was deleted in the meantime",
+        ))),
         LaneState::Missing | LaneState::New => Ok(()),
-        LaneState::Claimed { epoch, .. } if epoch != seen_epoch => {
-            Err(Error::fenced(refused("another process has claimed the lane")))
-        }
-        LaneState::Claimed { number, .. } if claim.seen_commit.is_some_and(|seen_commit| seen_commit != number) => {
-            Err(Error::transient(refused("the lane's current owner is still committing")))
+        LaneState::Claimed { epoch, .. } if epoch != seen_epoch => Err(Error::fenced(refused(
+            "another process has claimed the lane",
+        ))),
+        LaneState::Claimed { number, .. }
+            if claim
+                .seen_commit
+                .is_some_and(|seen_commit| seen_commit != number) =>
+        {
+            Err(Error::transient(refused(
+                "the lane's current owner is still committing",
+            )))
         }
         LaneState::Claimed { .. } => Ok(()),
     }
@@ -74,7 +81,11 @@ fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
 ///
 /// # Errors
 /// Those of [`refuse_neighbour`].
-pub fn refuse_neighbours(claim: &Claim, place: &str, writers: impl IntoIterator<Item: AsRef<str>>) -> Result<()> {
+pub fn refuse_neighbours(
+    claim: &Claim,
+    place: &str,
+    writers: impl IntoIterator<Item: AsRef<str>>,
+) -> Result<()> {
     writers
         .into_iter()
         .filter(|writer| !Slice::are_siblings(writer.as_ref(), claim.pipeline.as_str()))
@@ -100,12 +111,24 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
 ///
 /// # Errors
 /// Fenced, if a lane was claimed.
-pub fn refuse_if_claimed(pipeline: &PipelineId, seen: &PipelineRecord, now: &PipelineRecord) -> Result<()> {
-    let epochs = |record: &PipelineRecord| record.lanes.iter().map(|lane| lane.epoch).collect::<Vec<_>>();
+pub fn refuse_if_claimed(
+    pipeline: &PipelineId,
+    seen: &PipelineRecord,
+    now: &PipelineRecord,
+) -> Result<()> {
+    let epochs = |record: &PipelineRecord| {
+        record
+            .lanes
+            .iter()
+            .map(|lane| lane.epoch)
+            .collect::<Vec<_>>()
+    };
     if epochs(seen) == epochs(now) {
         return Ok(());
     }
-    Err(Error::fenced(format!("cannot forget pipeline {pipeline}: another process has claimed it")))
+    Err(Error::fenced(format!(
+        "cannot forget pipeline {pipeline}: another process has claimed it"
+    )))
 }
 
 /// What a claim changes. A sink only stores this decision, on the condition that its records are still the same.
@@ -128,28 +151,51 @@ impl Takeover {
     /// # Errors
     /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
     /// Transient, if the claim requires an idle lane, but its owner has committed again. Config, if the layout differs.
-    pub fn of(claim: &Claim, target: &str, known: Option<&PipelineRecord>, replaced: bool) -> Result<Self> {
-        let mut record =
-            known.cloned().unwrap_or_else(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
+    pub fn of(
+        claim: &Claim,
+        target: &str,
+        known: Option<&PipelineRecord>,
+        replaced: bool,
+    ) -> Result<Self> {
+        let mut record = known
+            .cloned()
+            .unwrap_or_else(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
         refuse_other_layout(claim, &record.scope.layout)?;
-        let state = match record.lanes.get(usize::from(claim.lane)).filter(|lane| lane.epoch > 0) {
-            Some(lane) => LaneState::Claimed { epoch: lane.epoch, number: lane.number },
+        let state = match record
+            .lanes
+            .get(usize::from(claim.lane))
+            .filter(|lane| lane.epoch > 0)
+        {
+            Some(lane) => LaneState::Claimed {
+                epoch: lane.epoch,
+                number: lane.number,
+            },
             None if record.floor > 0 => LaneState::New,
             None => LaneState::Missing,
         };
         admit(claim, state)?;
         let resets = replaced || record.scope.lanes != claim.scope.lanes;
-        (record.owner, record.scope, record.target) = (claim.owner.clone(), claim.scope.clone(), target.to_owned());
+        (record.owner, record.scope, record.target) =
+            (claim.owner.clone(), claim.scope.clone(), target.to_owned());
         record.foreign |= claim.foreign;
         if resets {
-            record.floor = record.lanes.iter().map(|lane| lane.epoch).fold(record.floor, u64::max);
+            record.floor = record
+                .lanes
+                .iter()
+                .map(|lane| lane.epoch)
+                .fold(record.floor, u64::max);
             record.start = after_reset(record.frontier(), replaced);
             record.reset_lanes();
         }
         let lane = &mut record.lanes[usize::from(claim.lane)];
         let creates = lane.epoch == 0;
         (lane.epoch, lane.keepalive) = (lane.epoch.max(record.floor) + 1, 0);
-        Ok(Self { lane: lane.clone(), record, creates, resets })
+        Ok(Self {
+            lane: lane.clone(),
+            record,
+            creates,
+            resets,
+        })
     }
 }
 
@@ -161,8 +207,12 @@ fn after_reset(mut frontier: Checkpoint, replaced: bool) -> Checkpoint {
     if replaced && !frontier.is_empty() {
         frontier.advance(&Replaced.id(), &Position::End);
     }
-    frontier
-        .retain(|name| !matches!(CheckpointEntry::of(name), None | Some(Range(..) | Scope(_) | Table(_) | Ended(_))));
+    frontier.retain(|name| {
+        !matches!(
+            CheckpointEntry::of(name),
+            None | Some(Range(..) | Scope(_) | Table(_) | Ended(_))
+        )
+    });
     frontier.advance(&Reset.id(), &Position::End);
     frontier
 }
@@ -194,10 +244,14 @@ impl CommitState {
             return Ok(Self::Next);
         }
         if record < number {
-            return Err(Error::bug(format!("the lane is at commit {record}, so commits before {number} are missing")));
+            return Err(Error::bug(format!(
+                "the lane is at commit {record}, so commits before {number} are missing"
+            )));
         }
         if record > sent.max(number) {
-            return Err(Error::bug(format!("the lane is at commit {record}, but its owner sent only up to {sent}")));
+            return Err(Error::bug(format!(
+                "the lane is at commit {record}, but its owner sent only up to {sent}"
+            )));
         }
         Ok(Self::Landed)
     }
@@ -211,8 +265,21 @@ mod tests {
 
     fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
         let (pipeline, owner) = (PipelineId::new("s"), Owner("me".into()));
-        let scope = Scope { layout: "items".into(), extent: String::new(), lanes, history: None };
-        Claim { pipeline, lane, owner, scope, seen_epoch, seen_commit, foreign: false }
+        let scope = Scope {
+            layout: "items".into(),
+            extent: String::new(),
+            lanes,
+            history: None,
+        };
+        Claim {
+            pipeline,
+            lane,
+            owner,
+            scope,
+            seen_epoch,
+            seen_commit,
+            foreign: false,
+        }
     }
 
     #[test]
@@ -231,8 +298,13 @@ mod tests {
             (2, None, None, LaneState::Missing, Some(Fault::Bug)),
         ];
         for (lane, seen_epoch, seen_commit, state, expected) in cases {
-            let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state).err().map(|error| error.fault());
-            assert_eq!(refused, expected, "{lane} {seen_epoch:?} {seen_commit:?} {state:?}");
+            let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state)
+                .err()
+                .map(|error| error.fault());
+            assert_eq!(
+                refused, expected,
+                "{lane} {seen_epoch:?} {seen_commit:?} {state:?}"
+            );
         }
     }
 
@@ -240,8 +312,15 @@ mod tests {
     fn claim_raises_the_epoch_above_every_earlier_one() {
         let record = |epochs: &[u64]| {
             let Claim { owner, scope, .. } = claim(0, epochs.len() as u16, None, None);
-            let lanes = epochs.iter().map(|epoch| LaneRecord { epoch: *epoch, number: 7, ..LaneRecord::default() });
-            PipelineRecord { lanes: lanes.collect(), ..PipelineRecord::new(owner, scope) }
+            let lanes = epochs.iter().map(|epoch| LaneRecord {
+                epoch: *epoch,
+                number: 7,
+                ..LaneRecord::default()
+            });
+            PipelineRecord {
+                lanes: lanes.collect(),
+                ..PipelineRecord::new(owner, scope)
+            }
         };
         // Each case has three parts. What the sink knows: the epochs of the lanes, their floor, whether the data is
         // gone. The claim: its lane, and its number of lanes. What is expected: the new epoch, whether the claim finds
@@ -255,16 +334,51 @@ mod tests {
             ((&[3, 5], 0, true), (1, 2), (6, false, true, 5)),
         ];
         for ((epochs, floor, replaced), (lane, lanes), expected) in cases {
-            let known = PipelineRecord { floor, ..record(epochs) };
-            let seen_epoch = known.lanes.get(usize::from(lane)).map(|lane| lane.epoch).filter(|epoch| *epoch > 0);
-            let taken = Takeover::of(&claim(lane, lanes, seen_epoch, None), "", Some(&known), replaced).unwrap();
-            let found = (taken.lane.epoch, !taken.creates, taken.resets, taken.record.floor);
-            assert_eq!(found, expected, "{epochs:?} {floor} {replaced}: lane {lane} of {lanes}");
+            let known = PipelineRecord {
+                floor,
+                ..record(epochs)
+            };
+            let seen_epoch = known
+                .lanes
+                .get(usize::from(lane))
+                .map(|lane| lane.epoch)
+                .filter(|epoch| *epoch > 0);
+            let taken = Takeover::of(
+                &claim(lane, lanes, seen_epoch, None),
+                "",
+                Some(&known),
+                replaced,
+            )
+            .unwrap();
+            let found = (
+                taken.lane.epoch,
+                !taken.creates,
+                taken.resets,
+                taken.record.floor,
+            );
+            assert_eq!(
+                found, expected,
+                "{epochs:?} {floor} {replaced}: lane {lane} of {lanes}"
+            );
         }
-        assert_eq!(Takeover::of(&claim(1, 2, None, None), "", None, false).unwrap().lane.epoch, 1);
-        let other = PipelineRecord { scope: Scope { layout: "raw".into(), ..record(&[1]).scope }, ..record(&[1]) };
         assert_eq!(
-            Takeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false).unwrap_err().fault(),
+            Takeover::of(&claim(1, 2, None, None), "", None, false)
+                .unwrap()
+                .lane
+                .epoch,
+            1
+        );
+        let other = PipelineRecord {
+            scope: Scope {
+                layout: "raw".into(),
+                ..record(&[1]).scope
+            },
+            ..record(&[1])
+        };
+        assert_eq!(
+            Takeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false)
+                .unwrap_err()
+                .fault(),
             Fault::Config
         );
     }
@@ -282,51 +396,107 @@ mod tests {
             ("s", false, &["s@0"], Some("s@0")),
         ];
         for (pipeline, foreign, writers, neighbour) in cases {
-            let claim = Claim { pipeline: PipelineId::new(pipeline), foreign, ..claim(0, 1, None, None) };
+            let claim = Claim {
+                pipeline: PipelineId::new(pipeline),
+                foreign,
+                ..claim(0, 1, None, None)
+            };
             let refused = refuse_neighbours(&claim, "table t", writers).err();
-            assert_eq!(refused.is_some(), neighbour.is_some(), "{pipeline} {foreign} {writers:?}");
+            assert_eq!(
+                refused.is_some(),
+                neighbour.is_some(),
+                "{pipeline} {foreign} {writers:?}"
+            );
             if let (Some(error), Some(neighbour)) = (refused, neighbour) {
                 assert_eq!(error.fault(), Fault::Config);
-                assert!(error.to_string().contains(&format!("table t belongs to pipeline {neighbour};")), "{error}");
+                assert!(
+                    error
+                        .to_string()
+                        .contains(&format!("table t belongs to pipeline {neighbour};")),
+                    "{error}"
+                );
             }
         }
     }
 
     #[test]
     fn a_reset_keeps_no_position_but_remembers_the_source() {
-        let mut known = Takeover::of(&claim(0, 1, None, None), "t", None, false).unwrap().record;
-        let names = ["p", "!snapshot/3", "!snapshot/3/..", "!scope/a", "!table/7", "!source/b", "!heartbeat/c"];
-        known.lanes[0].checkpoint = names.into_iter().map(|name| (PartitionId::new(name), Position::End)).collect();
-        let record = Takeover::of(&claim(0, 2, Some(1), None), "t", Some(&known), false).unwrap().record;
+        let mut known = Takeover::of(&claim(0, 1, None, None), "t", None, false)
+            .unwrap()
+            .record;
+        let names = [
+            "p",
+            "!snapshot/3",
+            "!snapshot/3/..",
+            "!scope/a",
+            "!table/7",
+            "!source/b",
+            "!heartbeat/c",
+        ];
+        known.lanes[0].checkpoint = names
+            .into_iter()
+            .map(|name| (PartitionId::new(name), Position::End))
+            .collect();
+        let record = Takeover::of(&claim(0, 2, Some(1), None), "t", Some(&known), false)
+            .unwrap()
+            .record;
         let expected = concat!(
             r#"{"format":2,"owner":"me","scope":{"layout":"items","extent":"","lanes":2},"foreign":false,"target":"t","#,
             r#""floor":1,"start":{"!heartbeat/c":"end","!reset":"end","!snapshot/3":"end","!source/b":"end"}}"#
         );
         assert_eq!(record.manifest(), expected);
-        assert_eq!(PipelineRecord::from_manifest(expected.as_bytes()).unwrap().checkpoints(), record.checkpoints());
+        assert_eq!(
+            PipelineRecord::from_manifest(expected.as_bytes())
+                .unwrap()
+                .checkpoints(),
+            record.checkpoints()
+        );
         let no_lanes = expected.replace(r#""lanes":2"#, r#""lanes":0"#);
-        for (json, fault) in [(r#"{"format":1}"#, Fault::Config), ("{}", Fault::Corrupt), (&no_lanes, Fault::Corrupt)] {
-            assert_eq!(PipelineRecord::from_manifest(json.as_bytes()).unwrap_err().fault(), fault, "{json}");
+        for (json, fault) in [
+            (r#"{"format":1}"#, Fault::Config),
+            ("{}", Fault::Corrupt),
+            (&no_lanes, Fault::Corrupt),
+        ] {
+            assert_eq!(
+                PipelineRecord::from_manifest(json.as_bytes())
+                    .unwrap_err()
+                    .fault(),
+                fault,
+                "{json}"
+            );
         }
     }
 
     #[test]
     fn slot_numbers_are_stable() {
         let named = ["!snapshot/1", "p", ""];
-        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 16)), [1, 3, 1]);
+        assert_eq!(
+            named.map(|name| slot_of(&PartitionId::new(name), 16)),
+            [1, 3, 1]
+        );
         let named = ["!snapshot/1", "!snapshot/1/..", "!loaded"];
-        assert_eq!(named.map(|name| slot_of(&PartitionId::new(name), 8)), [1, 3, 7]);
+        assert_eq!(
+            named.map(|name| slot_of(&PartitionId::new(name), 8)),
+            [1, 3, 7]
+        );
     }
 
     #[test]
     fn commit_number_in_the_record_tells_whether_it_landed() {
         for (record, number, sent) in [(4, 5, 5), (4, 5, 8), (0, 1, 1)] {
-            assert_eq!(CommitState::of(record, number, sent).unwrap(), CommitState::Next);
+            assert_eq!(
+                CommitState::of(record, number, sent).unwrap(),
+                CommitState::Next
+            );
         }
         for (record, number, sent) in [(5, 5, 5), (7, 5, 8), (8, 5, 8)] {
-            assert_eq!(CommitState::of(record, number, sent).unwrap(), CommitState::Landed);
+            assert_eq!(
+                CommitState::of(record, number, sent).unwrap(),
+                CommitState::Landed
+            );
         }
-        for (record, number, sent) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)] {
+        for (record, number, sent) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)]
+        {
             assert_eq!(
                 CommitState::of(record, number, sent).unwrap_err().fault(),
                 Fault::Bug,

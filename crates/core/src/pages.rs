@@ -25,8 +25,18 @@ impl<'a> Pages<'a> {
     }
 
     /// Creates a reader of the pages after the position `after`, of about `fill` bytes each.
-    pub fn starting_after(store: &'a dyn Store, range: &'a Range, fill: usize, after: Position) -> Self {
-        Self { store, range, after, fill }
+    pub fn starting_after(
+        store: &'a dyn Store,
+        range: &'a Range,
+        fill: usize,
+        after: Position,
+    ) -> Self {
+        Self {
+            store,
+            range,
+            after,
+            fill,
+        }
     }
 
     /// Reads the next page. Returns `None` after the last one.
@@ -39,13 +49,19 @@ impl<'a> Pages<'a> {
         }
         let mut page = Batch::unpooled();
         page.begin(&PartitionId::new("!repair"), self.after.clone(), Steps::Key);
-        let page = self.store.scan(self.range, &self.after, page, self.fill).await?;
+        let page = self
+            .store
+            .scan(self.range, &self.after, page, self.fill)
+            .await?;
         self.after = page.upto().clone();
         Ok(Some(page))
     }
 
     fn into_stream(self) -> stream::BoxStream<'a, Result<Batch>> {
-        stream::try_unfold(self, |mut pages| async move { Ok(pages.next().await?.map(|page| (page, pages))) }).boxed()
+        stream::try_unfold(self, |mut pages| async move {
+            Ok(pages.next().await?.map(|page| (page, pages)))
+        })
+        .boxed()
     }
 }
 
@@ -57,7 +73,10 @@ const PAGE_BYTES: (usize, usize) = (256 << 10, 2 << 20);
 ///
 /// # Errors
 /// When the store cannot be read, and the errors of `is_match`.
-pub async fn any_row(store: &dyn Store, mut is_match: impl FnMut(Row<'_>) -> Result<bool> + Send) -> Result<bool> {
+pub async fn any_row(
+    store: &dyn Store,
+    mut is_match: impl FnMut(Row<'_>) -> Result<bool> + Send,
+) -> Result<bool> {
     for range in store.ranges(1).await? {
         let mut pages = Pages::new(store, &range, PAGE_BYTES.0);
         while let Some(page) = pages.next().await? {
@@ -87,7 +106,10 @@ pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) 
         return Ok(());
     }
     let ranges = store.ranges(AT_ONCE).await?;
-    let all: Vec<_> = ranges.iter().map(|range| Pages::new(store, range, PAGE_BYTES.1).into_stream()).collect();
+    let all: Vec<_> = ranges
+        .iter()
+        .map(|range| Pages::new(store, range, PAGE_BYTES.1).into_stream())
+        .collect();
     let mut pages = stream::iter(all).flatten_unordered(AT_ONCE);
     while let Some(page) = pages.try_next().await? {
         page.rows().for_each(&mut visit);

@@ -33,7 +33,14 @@ impl Pool {
     pub fn new(count: usize, batch_bytes: usize) -> Self {
         let (spare_in, spare_out) = crossbeam_channel::bounded(count);
         let small = Arc::new(Semaphore::new(count * batch_bytes / 4 / SMALL));
-        Self(Arc::new(Inner { credits: Semaphore::new(count), small, spare_in, spare_out, batch_bytes, count }))
+        Self(Arc::new(Inner {
+            credits: Semaphore::new(count),
+            small,
+            spare_in,
+            spare_out,
+            batch_bytes,
+            count,
+        }))
     }
 
     /// Creates a pool that limits the changes in flight to `memory` bytes. Half of the memory is for batches, the other
@@ -53,7 +60,12 @@ impl Pool {
 
     /// Waits for an empty batch.
     pub async fn take(&self) -> Batch {
-        let permit = self.0.credits.acquire().await.expect("the pool's semaphore is never closed");
+        let permit = self
+            .0
+            .credits
+            .acquire()
+            .await
+            .expect("the pool's semaphore is never closed");
         permit.forget();
         let buffers = self.0.spare_out.try_recv().unwrap_or_default();
         Batch::with_buffers(buffers, Some(Arc::clone(&self.0) as Arc<dyn Recycler>))
@@ -66,7 +78,8 @@ impl Pool {
         if self.free() > self.count() / 2 || bytes > self.batch_bytes() / 4 {
             return batch;
         }
-        let Ok(room) = Arc::clone(&self.0.small).try_acquire_many_owned((bytes / SMALL + 1) as u32) else {
+        let Ok(room) = Arc::clone(&self.0.small).try_acquire_many_owned((bytes / SMALL + 1) as u32)
+        else {
             return batch;
         };
         let mut copy = Batch::with_buffers(Buffers::default(), Some(Arc::new(room)));
@@ -98,7 +111,11 @@ impl Recycler for Inner {
     fn recycle(&self, buffers: Buffers) {
         // Drop a buffer that grew for one large change. Otherwise each buffer of the pool could stay as large as the
         // largest change so far.
-        let buffers = if buffers.capacity() > 2 * self.batch_bytes { Buffers::default() } else { buffers };
+        let buffers = if buffers.capacity() > 2 * self.batch_bytes {
+            Buffers::default()
+        } else {
+            buffers
+        };
         // If the channel is full, the pool has enough buffers, and this one is dropped.
         drop(self.spare_in.try_send(buffers));
         self.credits.add_permits(1);

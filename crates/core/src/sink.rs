@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use crate::model::{Changes, Claim, Commit, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
+use crate::model::{
+    Changes, Claim, Commit, Finding, LaneRecord, PipelineId, PipelineRecord, Table,
+};
 use crate::source::Fut;
 use crate::store::Store;
 
@@ -72,7 +74,12 @@ pub trait Sink: Send + Sync {
 
     /// Looks for problems that would later make [`Sink::claim`], [`Sink::prepare`] or a write fail. Called before the
     /// copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
-    fn preflight<'a>(&'a self, _claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
+    fn preflight<'a>(
+        &'a self,
+        _claim: &'a Claim,
+        _tables: &'a [Arc<Table>],
+        _load: bool,
+    ) -> Fut<'a, Vec<Finding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 

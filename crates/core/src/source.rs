@@ -143,7 +143,9 @@ impl std::fmt::Display for Feed {
             Way::Compare => "compares the source in passes",
         };
         write!(f, "{way} (RPO about {:.0} s", self.delay_seconds.max(1.0))?;
-        self.dollars_a_month.iter().try_for_each(|dollars| write!(f, ", about ${:.0} a month", dollars.max(1.0)))?;
+        self.dollars_a_month
+            .iter()
+            .try_for_each(|dollars| write!(f, ", about ${:.0} a month", dollars.max(1.0)))?;
         f.write_str(")")
     }
 }

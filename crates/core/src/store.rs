@@ -47,7 +47,11 @@ impl Range {
     /// Returns the name of the subrange between the keys `from` and `to`, for [`Store::range`]. The store decides which
     /// of the two bounds is inclusive. Returns `None` unless `self` is the full range of a key-value layout.
     pub fn part(&self, from: &[u8], to: &[u8]) -> Option<String> {
-        Some(format!("{}{}", self.name.strip_suffix("..")?, between(from, to)))
+        Some(format!(
+            "{}{}",
+            self.name.strip_suffix("..")?,
+            between(from, to)
+        ))
     }
 
     /// Returns the lower bound of `part`, or `None` if `part` is not a subrange of `self`; see [`Range::part`].
@@ -93,7 +97,13 @@ pub trait Store: Send + Sync {
     ///
     /// Each call must read the current rows; `crates/engine/src/flow/window.rs` depends on that. Only a store from
     /// [`Store::frozen`] may continue its last query instead, which makes the first copy faster.
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch>;
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch>;
 
     /// Whether a row has the same position in every scan. If not, a resumed scan writes again what only some lanes have.
     fn has_stable_positions(&self) -> bool {
@@ -101,7 +111,12 @@ pub trait Store: Send + Sync {
     }
 
     /// Fills `batch` with one put for each of `keys` that exists in `table`, in any order.
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch>;
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch>;
 
     /// Waits until `scan` and `get` see every change that is in the source's log now, even if the tail has not returned
     /// that change yet. A commit may be in the log before other sessions see it. So this waits for the
@@ -123,8 +138,16 @@ mod tests {
 
     #[test]
     fn only_range_names_are_parsed() {
-        for (from, to) in [(&b""[..], &b""[..]), (b"/a", b""), (b"", b"b"), (b"/a\0\xff", b"/b")] {
-            assert_eq!(bounds(&between(from, to)), Some((from.to_vec(), to.to_vec())));
+        for (from, to) in [
+            (&b""[..], &b""[..]),
+            (b"/a", b""),
+            (b"", b"b"),
+            (b"/a\0\xff", b"/b"),
+        ] {
+            assert_eq!(
+                bounds(&between(from, to)),
+                Some((from.to_vec(), to.to_vec()))
+            );
         }
         for broken in ["", "2f", "2f..3", "xx..yy", "é..", "2f....", "+1..", "2f."] {
             assert_eq!(bounds(broken), None, "{broken}");

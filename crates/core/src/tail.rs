@@ -30,7 +30,11 @@ impl TaskTail {
         let (out, batches) = mpsc::channel(1);
         let mut task = JoinSet::new();
         task.spawn(follow(out));
-        Self { batches, task, at_end: Box::new(at_end) }
+        Self {
+            batches,
+            task,
+            at_end: Box::new(at_end),
+        }
     }
 }
 

@@ -86,7 +86,11 @@ pub fn left_out(pipeline: &str, why: &'static str, count: u64) {
 pub fn unstorable(pipeline: &str, why: &'static str, (item, what): (&str, &str), should_log: bool) {
     left_out(pipeline, why, 1);
     if should_log {
-        tracing::warn!(pipeline, item, "an item of the source is left out of the replica: {what}");
+        tracing::warn!(
+            pipeline,
+            item,
+            "an item of the source is left out of the replica: {what}"
+        );
     }
 }
 
@@ -102,10 +106,16 @@ pub fn unknown_family(pipeline: &str, family: &str) {
 
 /// Warns that a filter left out an item because a field of it could not be masked. Called once.
 pub fn not_json(pipeline: &str) {
-    tracing::warn!(pipeline, "cannot change a field in a value that is not JSON; the filter leaves such items out");
+    tracing::warn!(
+        pipeline,
+        "cannot change a field in a value that is not JSON; the filter leaves such items out"
+    );
 }
 
 /// Logs that a rule of the filter has masked nothing. `what` names the rule.
 pub fn missing_field(pipeline: &str, what: &str) {
-    tracing::warn!(pipeline, "{what} so far; if `field` is mistyped, these items are copied unmasked");
+    tracing::warn!(
+        pipeline,
+        "{what} so far; if `field` is mistyped, these items are copied unmasked"
+    );
 }

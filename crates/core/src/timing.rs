@@ -267,13 +267,23 @@ mod tests {
     #[test]
     fn derived_times_have_their_documented_defaults() {
         let Timing { periods, limits } = Timing::default();
-        assert_eq!([periods.position_delay(), periods.keepalive()].map(|time| time.as_millis()), [1_000, 2_500]);
-        let derived = [limits.long_owner_watch(), limits.keepalive_answer(), limits.rewatch()];
+        assert_eq!(
+            [periods.position_delay(), periods.keepalive()].map(|time| time.as_millis()),
+            [1_000, 2_500]
+        );
+        let derived = [
+            limits.long_owner_watch(),
+            limits.keepalive_answer(),
+            limits.rewatch(),
+        ];
         assert_eq!(derived.map(|time| time.as_millis()), [7_000, 2_500, 15_000]);
     }
 
     #[test]
     fn every_field_has_a_name() {
-        assert_eq!(Timing::default().fields().len() * size_of::<Duration>(), size_of::<Timing>());
+        assert_eq!(
+            Timing::default().fields().len() * size_of::<Duration>(),
+            size_of::<Timing>()
+        );
     }
 }

@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -52,7 +54,11 @@ impl Verifier {
     /// # Errors
     /// Config, if the system has no root certificates. The error message mentions `key`, the setting in which the user
     /// can name a file of root certificates instead.
-    pub fn with_system_roots(check: Check, key: &str, provider: &Arc<CryptoProvider>) -> Result<Self> {
+    pub fn with_system_roots(
+        check: Check,
+        key: &str,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self> {
         let system = rustls_platform_verifier::Verifier::new(Arc::clone(provider)).map_err(|error| {
             Error::config(format!(
                 "cannot set up TLS: the system has no root certificates; install ca-certificates, or name a file in \
@@ -60,7 +66,12 @@ impl Verifier {
             ))
             .because(error)
         })?;
-        Ok(Self::new(check, Some(Arc::new(system)), Vec::new(), provider))
+        Ok(Self::new(
+            check,
+            Some(Arc::new(system)),
+            Vec::new(),
+            provider,
+        ))
     }
 
     /// Creates a verifier that trusts the certificates in `roots`, both as roots and as a server's own certificate.
@@ -82,13 +93,18 @@ impl Verifier {
             drop(store.add(root.clone()));
         }
         if store.is_empty() {
-            return Err(Error::config(format!("cannot read {file}: it holds no usable certificate")));
+            return Err(Error::config(format!(
+                "cannot read {file}: it holds no usable certificate"
+            )));
         }
-        let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(provider))
-            .with_crls(revoked)
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|error| Error::config(format!("cannot set up TLS with {file}")).because(error))?;
+        let inner =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(provider))
+                .with_crls(revoked)
+                .allow_unknown_revocation_status()
+                .build()
+                .map_err(|error| {
+                    Error::config(format!("cannot set up TLS with {file}")).because(error)
+                })?;
         Ok(Self::new(check, Some(inner), roots, provider))
     }
 
@@ -98,7 +114,12 @@ impl Verifier {
         pinned: Vec<CertificateDer<'static>>,
         provider: &CryptoProvider,
     ) -> Self {
-        Self { check, inner, pinned, algorithms: provider.signature_verification_algorithms }
+        Self {
+            check,
+            inner,
+            pinned,
+            algorithms: provider.signature_verification_algorithms,
+        }
     }
 }
 
@@ -110,7 +131,9 @@ pub fn certificates(file: &str, text: &[u8]) -> Result<Vec<CertificateDer<'stati
     let all: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     let all = all.map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
     if all.is_empty() {
-        return Err(Error::config(format!("cannot read {file}: it holds no certificate in PEM")));
+        return Err(Error::config(format!(
+            "cannot read {file}: it holds no certificate in PEM"
+        )));
     }
     Ok(all)
 }
@@ -129,11 +152,19 @@ impl ServerCertVerifier for Verifier {
         }
         if self.pinned.iter().any(|pinned| pinned == end_entity) {
             if self.check == Check::ChainAndName {
-                rustls::client::verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+                rustls::client::verify_server_name(
+                    &ParsedCertificate::try_from(end_entity)?,
+                    server_name,
+                )?;
             }
             return Ok(ServerCertVerified::assertion());
         }
-        let inner = self.inner.as_ref().ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
+        let inner = self
+            .inner
+            .as_ref()
+            .ok_or(rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer,
+            ))?;
         match inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             // Only the name is wrong, because webpki checks it last. `Chain` ignores the name.
             Err(rustls::Error::InvalidCertificate(

@@ -50,7 +50,10 @@ pub trait Transform: Send + Sync {
         batch: Batch,
     ) -> Fut<'a, Batch> {
         Box::pin(async move {
-            let stored: Vec<_> = keys.iter().filter_map(|key| self.stored_key(table, key)).collect();
+            let stored: Vec<_> = keys
+                .iter()
+                .filter_map(|key| self.stored_key(table, key))
+                .collect();
             let stored: Vec<&[u8]> = stored.iter().map(AsRef::as_ref).collect();
             let mut rows = store.get(table, &stored, batch).await?;
             self.rows(&mut rows)?;
@@ -74,7 +77,10 @@ pub struct Transformed<T> {
 impl<T> Transformed<T> {
     /// Applies `transform` to everything that is read from `inner`.
     pub fn new(inner: T, transform: &Arc<dyn Transform>) -> Self {
-        Self { inner, transform: Arc::clone(transform) }
+        Self {
+            inner,
+            transform: Arc::clone(transform),
+        }
     }
 }
 
@@ -164,7 +170,9 @@ impl Store for Transformed<Arc<dyn Store>> {
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async {
             let tables = self.inner.tables().await?;
-            tables.iter().try_for_each(|table| self.transform.check_table(table))?;
+            tables
+                .iter()
+                .try_for_each(|table| self.transform.check_table(table))?;
             Ok(tables)
         })
     }
@@ -173,7 +181,13 @@ impl Store for Transformed<Arc<dyn Store>> {
         self.transform.ranges(&*self.inner, count)
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
             loop {
@@ -194,14 +208,21 @@ impl Store for Transformed<Arc<dyn Store>> {
         })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
         self.transform.get(&*self.inner, table, keys, batch)
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
         Box::pin(async {
             let frozen = self.inner.frozen().await?;
-            Ok(frozen.map(|inner| Box::new(Self::new(Arc::from(inner), &self.transform)) as Box<dyn Store>))
+            Ok(frozen.map(|inner| {
+                Box::new(Self::new(Arc::from(inner), &self.transform)) as Box<dyn Store>
+            }))
         })
     }
 }
@@ -210,7 +231,13 @@ impl Store for Transformed<Arc<dyn Store>> {
 /// foreign data nor remove them.
 impl Transform for Slice {
     fn rows(&self, batch: &mut Batch) -> Result<()> {
-        batch.edit(|row, _| Ok(if self.holds(&row.table.name, row.key) { Edit::Keep } else { Edit::LeaveOut }))
+        batch.edit(|row, _| {
+            Ok(if self.holds(&row.table.name, row.key) {
+                Edit::Keep
+            } else {
+                Edit::LeaveOut
+            })
+        })
     }
 
     fn stored_key<'k>(&self, table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {

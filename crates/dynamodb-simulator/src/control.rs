@@ -44,7 +44,11 @@ struct Look {
 }
 
 fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}".as_slice() } else { body };
+    let body = if body.iter().all(u8::is_ascii_whitespace) {
+        b"{}".as_slice()
+    } else {
+        body
+    };
     serde_json::from_slice(body).map_err(|error| format!("read the request: {error}"))
 }
 
@@ -72,21 +76,35 @@ impl World {
             }
             "options" => {
                 let changes: Map<String, Json> = parse(body)?;
-                self.options = self.options.with(&changes).map_err(|error| format!("change an option: {error}"))?;
+                self.options = self
+                    .options
+                    .with(&changes)
+                    .map_err(|error| format!("change an option: {error}"))?;
                 Ok(json!(self.options))
             }
             "rotate" | "split" => self.end_shards(&parse(body)?, name == "split"),
             "world" => Ok(self.look(&parse(body)?)),
-            _ => Err(format!("there is no call {name}: use advance, clock, script, options, rotate, split or world")),
+            _ => Err(format!(
+                "there is no call {name}: use advance, clock, script, options, rotate, split or world"
+            )),
         }
     }
 
     /// Ends all open shards of a table. Each gets two children if `split` is set, otherwise one.
     fn end_shards(&mut self, which: &Which, split: bool) -> Result<Json, String> {
         let off = || "end shards: the table does not exist, or its stream is off".to_owned();
-        let arn = self.tables.get(&which.table).and_then(|table| table.stream.as_ref()).ok_or_else(off)?;
+        let arn = self
+            .tables
+            .get(&which.table)
+            .and_then(|table| table.stream.as_ref())
+            .ok_or_else(off)?;
         let stream = self.streams.get_mut(arn).ok_or_else(off)?;
-        let ids: Vec<String> = stream.shards.iter().filter(|s| s.is_open()).map(|s| s.id.clone()).collect();
+        let ids: Vec<String> = stream
+            .shards
+            .iter()
+            .filter(|s| s.is_open())
+            .map(|s| s.id.clone())
+            .collect();
         for id in &ids {
             stream.end_shard(id, split, self.now, &self.options, &mut self.rng);
         }
@@ -105,7 +123,11 @@ impl World {
             }
             json
         });
-        let streams = self.streams.values().filter(|stream| wanted(&stream.table)).map(|s| stream(s, look.records));
+        let streams = self
+            .streams
+            .values()
+            .filter(|stream| wanted(&stream.table))
+            .map(|s| stream(s, look.records));
         let calls: Map<String, Json> = self
             .counts
             .iter()

@@ -50,25 +50,56 @@ impl ErrorKind {
         match self {
             Self::AccessDenied => ("com.amazon.coral.service#AccessDeniedException", 400),
             Self::Validation => ("com.amazon.coral.validate#ValidationException", 400),
-            Self::ResourceNotFound => ("com.amazonaws.dynamodb.v20120810#ResourceNotFoundException", 400),
-            Self::ResourceInUse => ("com.amazonaws.dynamodb.v20120810#ResourceInUseException", 400),
-            Self::ConditionalCheckFailed => ("com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException", 400),
-            Self::TransactionCanceled => ("com.amazonaws.dynamodb.v20120810#TransactionCanceledException", 400),
-            Self::TransactionConflict => ("com.amazonaws.dynamodb.v20120810#TransactionConflictException", 400),
-            Self::IdempotentParameterMismatch => {
-                ("com.amazonaws.dynamodb.v20120810#IdempotentParameterMismatchException", 400)
-            }
-            Self::ProvisionedThroughputExceeded => {
-                ("com.amazonaws.dynamodb.v20120810#ProvisionedThroughputExceededException", 400)
-            }
+            Self::ResourceNotFound => (
+                "com.amazonaws.dynamodb.v20120810#ResourceNotFoundException",
+                400,
+            ),
+            Self::ResourceInUse => (
+                "com.amazonaws.dynamodb.v20120810#ResourceInUseException",
+                400,
+            ),
+            Self::ConditionalCheckFailed => (
+                "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException",
+                400,
+            ),
+            Self::TransactionCanceled => (
+                "com.amazonaws.dynamodb.v20120810#TransactionCanceledException",
+                400,
+            ),
+            Self::TransactionConflict => (
+                "com.amazonaws.dynamodb.v20120810#TransactionConflictException",
+                400,
+            ),
+            Self::IdempotentParameterMismatch => (
+                "com.amazonaws.dynamodb.v20120810#IdempotentParameterMismatchException",
+                400,
+            ),
+            Self::ProvisionedThroughputExceeded => (
+                "com.amazonaws.dynamodb.v20120810#ProvisionedThroughputExceededException",
+                400,
+            ),
             Self::Throttling => ("com.amazon.coral.availability#ThrottlingException", 400),
-            Self::LimitExceeded => ("com.amazonaws.dynamodb.v20120810#LimitExceededException", 400),
-            Self::ExpiredIterator => ("com.amazonaws.dynamodb.v20120810#ExpiredIteratorException", 400),
-            Self::TrimmedDataAccess => ("com.amazonaws.dynamodb.v20120810#TrimmedDataAccessException", 400),
-            Self::InternalServerError => ("com.amazonaws.dynamodb.v20120810#InternalServerError", 500),
+            Self::LimitExceeded => (
+                "com.amazonaws.dynamodb.v20120810#LimitExceededException",
+                400,
+            ),
+            Self::ExpiredIterator => (
+                "com.amazonaws.dynamodb.v20120810#ExpiredIteratorException",
+                400,
+            ),
+            Self::TrimmedDataAccess => (
+                "com.amazonaws.dynamodb.v20120810#TrimmedDataAccessException",
+                400,
+            ),
+            Self::InternalServerError => {
+                ("com.amazonaws.dynamodb.v20120810#InternalServerError", 500)
+            }
             Self::Serialization => ("com.amazon.coral.service#SerializationException", 400),
             Self::UnknownOperation => ("com.amazon.coral.service#UnknownOperationException", 400),
-            Self::MissingAuthenticationToken => ("com.amazon.coral.service#MissingAuthenticationTokenException", 400),
+            Self::MissingAuthenticationToken => (
+                "com.amazon.coral.service#MissingAuthenticationTokenException",
+                400,
+            ),
         }
     }
 }
@@ -86,7 +117,11 @@ pub struct Reason {
 
 impl Reason {
     /// The entry of an action that did not make the transaction fail.
-    pub const NONE: Self = Self { code: "None", message: None, item: None };
+    pub const NONE: Self = Self {
+        code: "None",
+        message: None,
+        item: None,
+    };
 }
 
 /// An error that the service returns.
@@ -106,7 +141,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Creates an error of the type `kind`.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), reasons: Vec::new(), item: None }
+        Self {
+            kind,
+            message: message.into(),
+            reasons: Vec::new(),
+            item: None,
+        }
     }
 
     /// Creates the error for a request that breaks a rule.
@@ -116,7 +156,10 @@ impl Error {
 
     /// Creates the error for a parameter whose value breaks a rule.
     pub fn parameter(message: impl Into<String>) -> Self {
-        Self::invalid(format!("One or more parameter values were invalid: {}", message.into()))
+        Self::invalid(format!(
+            "One or more parameter values were invalid: {}",
+            message.into()
+        ))
     }
 
     /// Creates the error for a parameter that breaks a constraint. `must` says what the constraint asks for.
@@ -130,7 +173,13 @@ impl Error {
 
     /// Creates the error for a condition that does not hold. `item` is the item, if the request asked for it.
     pub fn condition(item: Option<Item>) -> Self {
-        Self { item, ..Self::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") }
+        Self {
+            item,
+            ..Self::new(
+                ErrorKind::ConditionalCheckFailed,
+                "The conditional request failed",
+            )
+        }
     }
 
     /// Creates the error for a canceled transaction. `reasons` has one entry for each action.
@@ -140,6 +189,9 @@ impl Error {
             "Transaction cancelled, please refer cancellation reasons for specific reasons [{}]",
             codes.join(", ")
         );
-        Self { reasons, ..Self::new(ErrorKind::TransactionCanceled, message) }
+        Self {
+            reasons,
+            ..Self::new(ErrorKind::TransactionCanceled, message)
+        }
     }
 }

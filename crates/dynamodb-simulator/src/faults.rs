@@ -67,7 +67,11 @@ pub struct Script {
 impl Script {
     /// Returns the fault of the first rule that fits this call; `None` if no rule fits, or if that rule skips the call.
     fn next(&mut self, operation: &str) -> Option<Fault> {
-        let meant = |rule: &Rule| rule.operation.as_deref().is_none_or(|name| name == operation);
+        let meant = |rule: &Rule| {
+            rule.operation
+                .as_deref()
+                .is_none_or(|name| name == operation)
+        };
         let at = self.rules.iter().position(meant)?;
         let rule = self.rules.get_mut(at)?;
         if rule.skip > 0 {
@@ -92,18 +96,29 @@ impl Script {
         let transaction = matches!(operation, "TransactWriteItems" | "TransactGetItems");
         let records = operation == "GetRecords";
         let paged = matches!(operation, "GetRecords" | "Query" | "Scan");
-        let half = if rng.below(2) == 0 { Fault::InternalError } else { Fault::InternalErrorDone };
+        let half = if rng.below(2) == 0 {
+            Fault::InternalError
+        } else {
+            Fault::InternalErrorDone
+        };
         let rolls = [
             (true, rates.throttle, Fault::Throttle),
             (true, rates.internal_error, half),
             (true, rates.lost_request, Fault::LostRequest),
             (true, rates.lost_answer, Fault::LostAnswer),
-            (transaction, rates.transaction_conflict, Fault::TransactionConflict),
+            (
+                transaction,
+                rates.transaction_conflict,
+                Fault::TransactionConflict,
+            ),
             (batch, rates.unprocessed, Fault::Unprocessed),
             (records, rates.empty_page, Fault::EmptyPage),
             (paged, rates.short_page, Fault::ShortPage),
         ];
-        rolls.into_iter().find(|(applies, rate, _)| *applies && rng.permille(*rate)).map(|(_, _, fault)| fault)
+        rolls
+            .into_iter()
+            .find(|(applies, rate, _)| *applies && rng.permille(*rate))
+            .map(|(_, _, fault)| fault)
     }
 }
 
@@ -139,9 +154,17 @@ mod tests {
 
     #[test]
     fn rule_skips_some_calls_and_then_fails_some() {
-        let rule = Rule { operation: Some("PutItem".into()), skip: 1, times: 2, fault: Fault::Throttle };
-        let mut script = Script { rules: [rule].into() };
-        let mut next = |operation: &str| script.fault(operation, &Rates::default(), &mut Rng::new(1));
+        let rule = Rule {
+            operation: Some("PutItem".into()),
+            skip: 1,
+            times: 2,
+            fault: Fault::Throttle,
+        };
+        let mut script = Script {
+            rules: [rule].into(),
+        };
+        let mut next =
+            |operation: &str| script.fault(operation, &Rates::default(), &mut Rng::new(1));
         assert_eq!(next("GetItem"), None);
         assert_eq!(next("PutItem"), None);
         assert_eq!(next("PutItem"), Some(Fault::Throttle));

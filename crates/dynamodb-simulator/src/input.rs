@@ -45,29 +45,42 @@ impl<'a> Input<'a> {
 
     /// Returns a parameter that must be present.
     pub fn required(&self, name: &str) -> Result<&'a Json> {
-        self.json(name).ok_or_else(|| Error::constraint(name, "null", "not be null"))
+        self.json(name)
+            .ok_or_else(|| Error::constraint(name, "null", "not be null"))
     }
 
     /// Returns a text; `None` if it is absent.
     pub fn text(&self, name: &str) -> Result<Option<&'a str>> {
-        self.json(name).map(|json| json.as_str().ok_or_else(|| wrong(name, "a string"))).transpose()
+        self.json(name)
+            .map(|json| json.as_str().ok_or_else(|| wrong(name, "a string")))
+            .transpose()
     }
 
     /// Returns a text that must be present.
     pub fn required_text(&self, name: &str) -> Result<&'a str> {
-        self.required(name)?.as_str().ok_or_else(|| wrong(name, "a string"))
+        self.required(name)?
+            .as_str()
+            .ok_or_else(|| wrong(name, "a string"))
     }
 
     /// Returns a boolean; false if it is absent.
     pub fn flag(&self, name: &str) -> Result<bool> {
-        self.json(name).map_or(Ok(false), |json| json.as_bool().ok_or_else(|| wrong(name, "a boolean")))
+        self.json(name).map_or(Ok(false), |json| {
+            json.as_bool().ok_or_else(|| wrong(name, "a boolean"))
+        })
     }
 
     /// Returns a number from `low` to `high`; `None` if it is absent.
     pub fn number(&self, name: &str, low: u64, high: u64) -> Result<Option<u64>> {
-        let Some(json) = self.json(name) else { return Ok(None) };
+        let Some(json) = self.json(name) else {
+            return Ok(None);
+        };
         let out = |side: &str, bound: u64| {
-            Error::constraint(name, &format!("'{json}'"), &format!("have value {side} than or equal to {bound}"))
+            Error::constraint(
+                name,
+                &format!("'{json}'"),
+                &format!("have value {side} than or equal to {bound}"),
+            )
         };
         let number = json.as_i64().ok_or_else(|| wrong(name, "an integer"))?;
         match u64::try_from(number) {
@@ -80,14 +93,19 @@ impl<'a> Input<'a> {
     /// Returns a list; an empty one if it is absent.
     pub fn list(&self, name: &str) -> Result<&'a [Json]> {
         match self.json(name) {
-            Some(json) => json.as_array().map(Vec::as_slice).ok_or_else(|| wrong(name, "a list")),
+            Some(json) => json
+                .as_array()
+                .map(Vec::as_slice)
+                .ok_or_else(|| wrong(name, "a list")),
             None => Ok(&[]),
         }
     }
 
     /// Returns a map; `None` if it is absent.
     pub fn map(&self, name: &str) -> Result<Option<&'a Map<String, Json>>> {
-        self.json(name).map(|json| json.as_object().ok_or_else(|| wrong(name, "an object"))).transpose()
+        self.json(name)
+            .map(|json| json.as_object().ok_or_else(|| wrong(name, "an object")))
+            .transpose()
     }
 
     /// Returns a parameter that has parameters of its own; `None` if it is absent.
@@ -99,13 +117,18 @@ impl<'a> Input<'a> {
     pub fn names(&self) -> Result<Names> {
         let mut names = BTreeMap::new();
         for (key, name) in self.map("ExpressionAttributeNames")?.into_iter().flatten() {
-            let name = name.as_str().ok_or_else(|| wrong("ExpressionAttributeNames", "a map of strings"))?;
+            let name = name
+                .as_str()
+                .ok_or_else(|| wrong("ExpressionAttributeNames", "a map of strings"))?;
             names.insert(key.clone(), name.to_owned());
         }
         let mut values = BTreeMap::new();
         for (key, value) in self.map("ExpressionAttributeValues")?.into_iter().flatten() {
             let value = wire::value(value).map_err(|error| Error {
-                message: format!("ExpressionAttributeValues contains invalid value: {} for key {key}", error.message),
+                message: format!(
+                    "ExpressionAttributeValues contains invalid value: {} for key {key}",
+                    error.message
+                ),
                 ..error
             })?;
             values.insert(key.clone(), value);
@@ -115,5 +138,8 @@ impl<'a> Input<'a> {
 }
 
 fn wrong(name: &str, expected: &str) -> Error {
-    Error::new(ErrorKind::Serialization, format!("Unexpected value type in payload: {name} must be {expected}"))
+    Error::new(
+        ErrorKind::Serialization,
+        format!("Unexpected value type in payload: {name} must be {expected}"),
+    )
 }

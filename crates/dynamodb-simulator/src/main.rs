@@ -41,7 +41,12 @@ struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 0)]
     split_permille: u32,
     /// Further options as JSON, as /_simulator/options takes them
-    #[arg(long, value_name = "JSON", default_value = "{}", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "JSON",
+        default_value = "{}",
+        hide_default_value = true
+    )]
     options: String,
     /// Print the address as JSON: {"event":"listening","address":…}
     #[arg(long)]
@@ -50,7 +55,10 @@ struct Arguments {
 
 /// Reads a factor such as `60x` or `60`.
 fn factor(text: &str) -> Result<u32, String> {
-    text.strip_suffix('x').unwrap_or(text).parse().map_err(|_| "must be a whole number, such as 60x".to_owned())
+    text.strip_suffix('x')
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| "must be a whole number, such as 60x".to_owned())
 }
 
 impl Arguments {
@@ -79,15 +87,30 @@ async fn main() -> ExitCode {
 }
 
 async fn run(arguments: &Arguments) -> Result<(), String> {
-    let options = arguments.options().map_err(|error| format!("read --options: {error}"))?;
-    let clock = Clock::new(arguments.start.map_or_else(SystemTime::now, SystemTime::from), arguments.speed);
-    let occupied =
-        |error: io::Error| format!("listen on {}: {error}; choose another address with --listen", arguments.listen);
+    let options = arguments
+        .options()
+        .map_err(|error| format!("read --options: {error}"))?;
+    let clock = Clock::new(
+        arguments
+            .start
+            .map_or_else(SystemTime::now, SystemTime::from),
+        arguments.speed,
+    );
+    let occupied = |error: io::Error| {
+        format!(
+            "listen on {}: {error}; choose another address with --listen",
+            arguments.listen
+        )
+    };
     let server = Server::bind(arguments.listen, options, clock).map_err(occupied)?;
     let address = server.address().map_err(occupied)?;
     // A script may stop the program as soon as the address is printed. So catch signals first.
-    let caught = |kind| signal(kind).map_err(|error: io::Error| format!("listen for signals: {error}"));
-    let (mut interrupt, mut terminate) = (caught(SignalKind::interrupt())?, caught(SignalKind::terminate())?);
+    let caught =
+        |kind| signal(kind).map_err(|error: io::Error| format!("listen for signals: {error}"));
+    let (mut interrupt, mut terminate) = (
+        caught(SignalKind::interrupt())?,
+        caught(SignalKind::terminate())?,
+    );
     if arguments.json {
         println!("{}", json!({ "event": "listening", "address": address }));
     } else {
@@ -106,14 +129,24 @@ mod tests {
     use super::*;
 
     fn options(flags: &[&str]) -> serde_json::Result<Options> {
-        Arguments::try_parse_from(["dynamodb-simulator"].iter().chain(flags)).unwrap().options()
+        Arguments::try_parse_from(["dynamodb-simulator"].iter().chain(flags))
+            .unwrap()
+            .options()
     }
 
     #[test]
     fn flags_and_json_options_are_combined() {
         let json = r#"{"faults":{"throttle":7},"shards":4}"#;
-        let options = options(&["--rotate-every", "5m", "--shards", "2", "--options", json]).unwrap();
-        assert_eq!((options.rotate_every_seconds, options.shards, options.faults.throttle), (300, 4, 7));
+        let options =
+            options(&["--rotate-every", "5m", "--shards", "2", "--options", json]).unwrap();
+        assert_eq!(
+            (
+                options.rotate_every_seconds,
+                options.shards,
+                options.faults.throttle
+            ),
+            (300, 4, 7)
+        );
     }
 
     #[test]

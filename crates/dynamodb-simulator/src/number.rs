@@ -73,16 +73,32 @@ impl Number {
                     return Err(Wrong::Text);
                 }
                 // Clamp a power with too many digits. Its sign still decides between overflow and underflow.
-                let far = if power.starts_with('-') { -100_000 } else { 100_000 };
-                (&rest[..at], power.parse::<i32>().unwrap_or(far).clamp(-100_000, 100_000))
+                let far = if power.starts_with('-') {
+                    -100_000
+                } else {
+                    100_000
+                };
+                (
+                    &rest[..at],
+                    power.parse::<i32>().unwrap_or(far).clamp(-100_000, 100_000),
+                )
             }
             None => (rest, 0),
         };
         let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        if whole.len() + part.len() == 0 || !whole.bytes().chain(part.bytes()).all(|b| b.is_ascii_digit()) {
+        if whole.len() + part.len() == 0
+            || !whole
+                .bytes()
+                .chain(part.bytes())
+                .all(|b| b.is_ascii_digit())
+        {
             return Err(Wrong::Text);
         }
-        let digits: Vec<u8> = whole.bytes().chain(part.bytes()).map(|b| b - b'0').collect();
+        let digits: Vec<u8> = whole
+            .bytes()
+            .chain(part.bytes())
+            .map(|b| b - b'0')
+            .collect();
         let exponent = i32::try_from(whole.len()).map_err(|_| Wrong::Text)? + power;
         Self::new(negative, digits, exponent)
     }
@@ -96,7 +112,11 @@ impl Number {
             digits.pop();
         }
         if digits.is_empty() {
-            return Ok(Self { negative: false, exponent: 0, digits });
+            return Ok(Self {
+                negative: false,
+                exponent: 0,
+                digits,
+            });
         }
         if exponent - 1 > LARGEST {
             return Err(Wrong::Overflow);
@@ -107,7 +127,11 @@ impl Number {
         if digits.len() > DIGITS {
             return Err(Wrong::Precision);
         }
-        Ok(Self { negative, exponent, digits })
+        Ok(Self {
+            negative,
+            exponent,
+            digits,
+        })
     }
 
     /// Returns the sum of two numbers.
@@ -115,7 +139,9 @@ impl Number {
     /// # Errors
     /// If DynamoDB cannot store the exact sum.
     pub fn plus(&self, other: &Self) -> Result<Self, Wrong> {
-        let lowest = |n: &Self| n.exponent - i32::try_from(n.digits.len()).expect("a number has at most 38 digits");
+        let lowest = |n: &Self| {
+            n.exponent - i32::try_from(n.digits.len()).expect("a number has at most 38 digits")
+        };
         if self.digits.is_empty() {
             return Ok(other.clone());
         }
@@ -137,7 +163,10 @@ impl Number {
 
     /// Returns the number with the opposite sign.
     pub fn negated(&self) -> Self {
-        Self { negative: !self.negative && !self.digits.is_empty(), ..self.clone() }
+        Self {
+            negative: !self.negative && !self.digits.is_empty(),
+            ..self.clone()
+        }
     }
 
     /// Returns the digits of the places from `10^(high-1)` down to `10^low`.
@@ -176,7 +205,11 @@ fn subtracted(a: &[u8], b: &[u8]) -> Vec<u8> {
     let mut borrow = 0;
     for at in (0..a.len()).rev() {
         let taken = b[at] + borrow;
-        (rest[at], borrow) = if a[at] >= taken { (a[at] - taken, 0) } else { (a[at] + 10 - taken, 1) };
+        (rest[at], borrow) = if a[at] >= taken {
+            (a[at] - taken, 0)
+        } else {
+            (a[at] + 10 - taken, 1)
+        };
     }
     rest
 }
@@ -189,8 +222,15 @@ impl Ord for Number {
             false => 1,
         };
         sign(self).cmp(&sign(other)).then_with(|| {
-            let magnitude = self.exponent.cmp(&other.exponent).then_with(|| self.digits.cmp(&other.digits));
-            if self.negative { magnitude.reverse() } else { magnitude }
+            let magnitude = self
+                .exponent
+                .cmp(&other.exponent)
+                .then_with(|| self.digits.cmp(&other.digits));
+            if self.negative {
+                magnitude.reverse()
+            } else {
+                magnitude
+            }
         })
     }
 }
@@ -219,7 +259,11 @@ impl fmt::Display for Number {
                 write!(f, "{first}{point}{rest}E{:+}", e - 1)
             }
             e if e <= 0 => write!(f, "0.{}{text}", "0".repeat(e.unsigned_abs() as usize)),
-            e if e >= count => write!(f, "{text}{}", "0".repeat((e - count).unsigned_abs() as usize)),
+            e if e >= count => write!(
+                f,
+                "{text}{}",
+                "0".repeat((e - count).unsigned_abs() as usize)
+            ),
             e => {
                 let (whole, part) = text.split_at(e.unsigned_abs() as usize);
                 write!(f, "{whole}.{part}")
@@ -238,7 +282,13 @@ mod tests {
 
     #[test]
     fn equal_numbers_compare_equal_in_any_notation() {
-        for same in [["1.0", "1"], ["-0", "0"], ["00100", "1E+2"], [".5", "5e-1"], ["1.50E3", "1500"]] {
+        for same in [
+            ["1.0", "1"],
+            ["-0", "0"],
+            ["00100", "1E+2"],
+            [".5", "5e-1"],
+            ["1.50E3", "1500"],
+        ] {
             assert_eq!(n(same[0]), n(same[1]));
         }
         assert_eq!(n("00100.2500").to_string(), "100.25");
@@ -247,7 +297,9 @@ mod tests {
 
     #[test]
     fn numbers_are_ordered_by_value() {
-        let ordered = ["-9e125", "-10", "-9", "-0.5", "0", "1e-130", "0.09", "0.1", "9", "10", "10.5", "9e125"];
+        let ordered = [
+            "-9e125", "-10", "-9", "-0.5", "0", "1e-130", "0.09", "0.1", "9", "10", "10.5", "9e125",
+        ];
         for pair in ordered.windows(2) {
             assert!(n(pair[0]) < n(pair[1]), "{pair:?}");
         }
@@ -257,8 +309,14 @@ mod tests {
     fn numbers_have_at_most_38_digits() {
         let longest = "12345678901234567890123456789012345678";
         assert_eq!(n(longest).to_string(), longest);
-        assert_eq!(Number::parse("123456789012345678901234567890123456789"), Err(Wrong::Precision));
-        assert_eq!(n(&format!("0.{longest}")).to_string(), format!("0.{longest}"));
+        assert_eq!(
+            Number::parse("123456789012345678901234567890123456789"),
+            Err(Wrong::Precision)
+        );
+        assert_eq!(
+            n(&format!("0.{longest}")).to_string(),
+            format!("0.{longest}")
+        );
         assert_eq!(n(&format!("{longest}00")).digits.len(), 38);
     }
 
@@ -273,7 +331,9 @@ mod tests {
 
     #[test]
     fn invalid_numbers_are_refused() {
-        for text in ["", "-", ".", "e5", "1e", "1e+", "1.2.3", "0x10", " 1", "NaN", "١"] {
+        for text in [
+            "", "-", ".", "e5", "1e", "1e+", "1.2.3", "0x10", " 1", "NaN", "١",
+        ] {
             assert_eq!(Number::parse(text), Err(Wrong::Text), "{text}");
         }
     }

@@ -43,7 +43,11 @@ impl Clock {
     /// `/_simulator/advance` moves it.
     pub fn new(start: SystemTime, speed: u32) -> Self {
         let start = start.duration_since(UNIX_EPOCH).map_or(0, milliseconds);
-        Self { start, started: Instant::now(), speed }
+        Self {
+            start,
+            started: Instant::now(),
+            speed,
+        }
     }
 
     fn now(&self) -> u64 {
@@ -76,8 +80,14 @@ impl Server {
     pub fn bind(address: SocketAddr, options: Options, clock: Clock) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
-        let shared = Shared { world: Mutex::new(World::new(options)), clock };
-        Ok(Self { listener: TcpListener::from_std(listener)?, shared: Arc::new(shared) })
+        let shared = Shared {
+            world: Mutex::new(World::new(options)),
+            clock,
+        };
+        Ok(Self {
+            listener: TcpListener::from_std(listener)?,
+            shared: Arc::new(shared),
+        })
     }
 
     /// Returns the address on which the server listens.
@@ -113,18 +123,32 @@ async fn converse(stream: TcpStream, shared: Arc<Shared>) {
     // Small responses must not wait for the client's next packet.
     drop(stream.set_nodelay(true));
     let service = service_fn(|request: HttpRequest<Incoming>| answer(&shared, request));
-    let served = http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
     // An error means that the client or a simulated fault has closed the connection.
     drop(served);
 }
 
-async fn answer(shared: &Shared, request: HttpRequest<Incoming>) -> io::Result<Response<Full<Bytes>>> {
+async fn answer(
+    shared: &Shared,
+    request: HttpRequest<Incoming>,
+) -> io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
-    let Ok(body) = Limited::new(body, LARGEST_BODY).collect().await.map(|body| body.to_bytes()) else {
-        let error = json!({ "error": "read the request: its body is too large, or the connection broke" });
+    let Ok(body) = Limited::new(body, LARGEST_BODY)
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+    else {
+        let error =
+            json!({ "error": "read the request: its body is too large, or the connection broke" });
         return Ok(plain(StatusCode::PAYLOAD_TOO_LARGE, &error));
     };
-    let mut world = shared.world.lock().expect("no earlier request has panicked");
+    let mut world = shared
+        .world
+        .lock()
+        .expect("no earlier request has panicked");
     let now = shared.clock.now();
     if let Some(name) = head.uri.path().strip_prefix("/_simulator/") {
         return Ok(match world.control(now, name, &body) {
@@ -132,9 +156,20 @@ async fn answer(shared: &Shared, request: HttpRequest<Incoming>) -> io::Result<R
             Err(why) => plain(StatusCode::BAD_REQUEST, &json!({ "error": why })),
         });
     }
-    let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok()).unwrap_or_default();
+    let target = head
+        .headers
+        .get("x-amz-target")
+        .and_then(|target| target.to_str().ok())
+        .unwrap_or_default();
     let signed = head.headers.contains_key(AUTHORIZATION);
-    let answer = world.handle(now, &Request { target, signed, body: &body });
+    let answer = world.handle(
+        now,
+        &Request {
+            target,
+            signed,
+            body: &body,
+        },
+    );
     let now = world.now;
     drop(world);
     match answer {
@@ -146,17 +181,26 @@ async fn answer(shared: &Shared, request: HttpRequest<Incoming>) -> io::Result<R
 fn plain(status: StatusCode, json: &Json) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(format!("{json}\n"))));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
 fn response(status: u16, body: Vec<u8>, id: &str, now: u64) -> Response<Full<Bytes>> {
     let sum = crc32(&body);
     let mut response = Response::new(Full::new(Bytes::from(body)));
-    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-amz-json-1.0"));
-    headers.insert(HeaderName::from_static("x-amz-crc32"), HeaderValue::from(sum));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("application/x-amz-json-1.0"),
+    );
+    headers.insert(
+        HeaderName::from_static("x-amz-crc32"),
+        HeaderValue::from(sum),
+    );
     if let Ok(date) = HeaderValue::from_str(&utc(now, HTTP_DATE)) {
         headers.insert(DATE, date);
     }
@@ -175,7 +219,11 @@ fn crc32(bytes: &[u8]) -> u32 {
             let mut sum = n as u32;
             let mut bit = 0;
             while bit < 8 {
-                sum = if sum & 1 == 1 { 0xedb8_8320 ^ (sum >> 1) } else { sum >> 1 };
+                sum = if sum & 1 == 1 {
+                    0xedb8_8320 ^ (sum >> 1)
+                } else {
+                    sum >> 1
+                };
                 bit += 1;
             }
             table[n] = sum;
@@ -183,7 +231,9 @@ fn crc32(bytes: &[u8]) -> u32 {
         }
         table
     };
-    !bytes.iter().fold(u32::MAX, |sum, byte| TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize] ^ (sum >> 8))
+    !bytes.iter().fold(u32::MAX, |sum, byte| {
+        TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize] ^ (sum >> 8)
+    })
 }
 
 #[cfg(test)]
@@ -192,7 +242,10 @@ mod tests {
 
     #[test]
     fn date_has_the_format_of_http() {
-        assert_eq!(utc(784_111_777_000, HTTP_DATE), "Sun, 06 Nov 1994 08:49:37 GMT");
+        assert_eq!(
+            utc(784_111_777_000, HTTP_DATE),
+            "Sun, 06 Nov 1994 08:49:37 GMT"
+        );
     }
 
     #[test]

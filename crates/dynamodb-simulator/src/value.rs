@@ -81,7 +81,12 @@ impl Value {
             Self::Ns(set) => set.iter().map(Number::size).sum(),
             Self::Bs(set) => set.iter().map(Vec::len).sum(),
             Self::L(list) => 3 + list.iter().map(|value| 1 + value.size()).sum::<usize>(),
-            Self::M(map) => 3 + map.iter().map(|(name, value)| 1 + name.len() + value.size()).sum::<usize>(),
+            Self::M(map) => {
+                3 + map
+                    .iter()
+                    .map(|(name, value)| 1 + name.len() + value.size())
+                    .sum::<usize>()
+            }
         }
     }
 
@@ -103,7 +108,9 @@ impl Value {
 
 /// Returns the size of an item in bytes: the lengths of its names and values.
 pub fn item_size(item: &Item) -> usize {
-    item.iter().map(|(name, value)| name.len() + value.size()).sum()
+    item.iter()
+        .map(|(name, value)| name.len() + value.size())
+        .sum()
 }
 
 #[cfg(test)]
@@ -116,8 +123,17 @@ mod tests {
         assert_eq!(Value::S("ä".into()).size(), 2);
         assert_eq!(number("1234").size(), 3);
         assert_eq!(Value::L(vec![]).size(), 3);
-        assert_eq!(Value::L(vec![Value::Null, Value::Bool(true)]).size(), 3 + 2 + 2);
-        assert_eq!(Value::M(Item::from([("ab".into(), Value::S("c".into()))])).size(), 3 + 1 + 2 + 1);
-        assert_eq!(item_size(&Item::from([("id".into(), Value::B(vec![0; 10]))])), 12);
+        assert_eq!(
+            Value::L(vec![Value::Null, Value::Bool(true)]).size(),
+            3 + 2 + 2
+        );
+        assert_eq!(
+            Value::M(Item::from([("ab".into(), Value::S("c".into()))])).size(),
+            3 + 1 + 2 + 1
+        );
+        assert_eq!(
+            item_size(&Item::from([("id".into(), Value::B(vec![0; 10]))])),
+            12
+        );
     }
 }

@@ -28,7 +28,11 @@ pub fn value(json: &Json) -> Result<Value> {
 
 /// Converts an item to the JSON of an answer.
 pub fn item_json(item: &Item) -> Json {
-    Json::Object(item.iter().map(|(name, value)| (name.clone(), value_json(value))).collect())
+    Json::Object(
+        item.iter()
+            .map(|(name, value)| (name.clone(), value_json(value)))
+            .collect(),
+    )
 }
 
 /// Converts a value to the JSON of an answer.
@@ -41,7 +45,9 @@ pub fn value_json(value: &Value) -> Json {
         Value::Null => json!({ "NULL": true }),
         Value::Ss(set) => json!({ "SS": set }),
         Value::Ns(set) => json!({ "NS": set.iter().map(Number::to_string).collect::<Vec<_>>() }),
-        Value::Bs(set) => json!({ "BS": set.iter().map(|bytes| BASE64.encode(bytes)).collect::<Vec<_>>() }),
+        Value::Bs(set) => {
+            json!({ "BS": set.iter().map(|bytes| BASE64.encode(bytes)).collect::<Vec<_>>() })
+        }
         Value::L(list) => json!({ "L": list.iter().map(value_json).collect::<Vec<_>>() }),
         Value::M(map) => json!({ "M": item_json(map) }),
     }
@@ -49,7 +55,10 @@ pub fn value_json(value: &Value) -> Json {
 
 /// Creates an object from its members, without those that are `None`.
 pub fn present<const N: usize>(members: [(&str, Option<Json>); N]) -> Json {
-    members.into_iter().filter_map(|(name, json)| Some((name, json?))).collect()
+    members
+        .into_iter()
+        .filter_map(|(name, json)| Some((name, json?)))
+        .collect()
 }
 
 fn serialization(message: &str) -> Error {
@@ -58,19 +67,24 @@ fn serialization(message: &str) -> Error {
 
 /// Returns the members of an object. Fails for any other JSON.
 pub fn object(json: &Json) -> Result<&Map<String, Json>> {
-    json.as_object().ok_or_else(|| serialization("Unexpected value type in payload: an object was expected"))
+    json.as_object()
+        .ok_or_else(|| serialization("Unexpected value type in payload: an object was expected"))
 }
 
 fn text(json: &Json) -> Result<&str> {
-    json.as_str().ok_or_else(|| serialization("Unexpected value type in payload: a string was expected"))
+    json.as_str()
+        .ok_or_else(|| serialization("Unexpected value type in payload: a string was expected"))
 }
 
 fn list(json: &Json) -> Result<&Vec<Json>> {
-    json.as_array().ok_or_else(|| serialization("Unexpected value type in payload: a list was expected"))
+    json.as_array()
+        .ok_or_else(|| serialization("Unexpected value type in payload: a list was expected"))
 }
 
 fn members(map: &Map<String, Json>, depth: usize) -> Result<Item> {
-    map.iter().map(|(name, json)| Ok((name.clone(), nested(json, depth)?))).collect()
+    map.iter()
+        .map(|(name, json)| Ok((name.clone(), nested(json, depth)?)))
+        .collect()
 }
 
 fn number(json: &Json) -> Result<Number> {
@@ -79,7 +93,9 @@ fn number(json: &Json) -> Result<Number> {
 }
 
 fn bytes(json: &Json) -> Result<Vec<u8>> {
-    BASE64.decode(text(json)?).map_err(|_| serialization("Invalid base64 in a binary value"))
+    BASE64
+        .decode(text(json)?)
+        .map_err(|_| serialization("Invalid base64 in a binary value"))
 }
 
 fn set<T: Ord>(json: &Json, what: &str, one: impl Fn(&Json) -> Result<T>) -> Result<BTreeSet<T>> {
@@ -90,7 +106,10 @@ fn set<T: Ord>(json: &Json, what: &str, one: impl Fn(&Json) -> Result<T>) -> Res
     let set: BTreeSet<T> = list.iter().map(one).collect::<Result<_>>()?;
     if set.len() < list.len() {
         let shown: Vec<&str> = list.iter().filter_map(Json::as_str).collect();
-        return Err(Error::parameter(format!("Input collection [{}] contains duplicates.", shown.join(", "))));
+        return Err(Error::parameter(format!(
+            "Input collection [{}] contains duplicates.",
+            shown.join(", ")
+        )));
     }
     Ok(set)
 }
@@ -117,13 +136,28 @@ fn nested(json: &Json, depth: usize) -> Result<Value> {
         "S" => Value::S(text(inner)?.to_owned()),
         "N" => Value::N(number(inner)?),
         "B" => Value::B(bytes(inner)?),
-        "BOOL" => Value::Bool(inner.as_bool().ok_or_else(|| serialization("A BOOL must be true or false"))?),
+        "BOOL" => Value::Bool(
+            inner
+                .as_bool()
+                .ok_or_else(|| serialization("A BOOL must be true or false"))?,
+        ),
         "NULL" if inner.as_bool() == Some(true) => Value::Null,
-        "NULL" => return Err(Error::parameter("Null attribute value types must have the value of true")),
-        "SS" => Value::Ss(set(inner, "An string set  may not be empty", |one| Ok(text(one)?.to_owned()))?),
+        "NULL" => {
+            return Err(Error::parameter(
+                "Null attribute value types must have the value of true",
+            ));
+        }
+        "SS" => Value::Ss(set(inner, "An string set  may not be empty", |one| {
+            Ok(text(one)?.to_owned())
+        })?),
         "NS" => Value::Ns(set(inner, "An number set  may not be empty", number)?),
         "BS" => Value::Bs(set(inner, "Binary sets should not be empty", bytes)?),
-        "L" => Value::L(list(inner)?.iter().map(|one| nested(one, depth + 1)).collect::<Result<_>>()?),
+        "L" => Value::L(
+            list(inner)?
+                .iter()
+                .map(|one| nested(one, depth + 1))
+                .collect::<Result<_>>()?,
+        ),
         "M" => Value::M(members(object(inner)?, depth + 1)?),
         _ => {
             return Err(Error::invalid(
@@ -137,7 +171,11 @@ impl Error {
     /// Returns the JSON body of the response.
     pub fn body(&self) -> Json {
         // Only the error for a canceled transaction has `Message` with a capital letter.
-        let word = if self.kind == ErrorKind::TransactionCanceled { "Message" } else { "message" };
+        let word = if self.kind == ErrorKind::TransactionCanceled {
+            "Message"
+        } else {
+            "message"
+        };
         let reason = |reason: &Reason| {
             present([
                 ("Code", Some(reason.code.into())),
@@ -149,7 +187,10 @@ impl Error {
             ("__type", Some(self.kind.wire().0.into())),
             (word, Some(self.message.as_str().into())),
             ("Item", self.item.as_ref().map(item_json)),
-            ("CancellationReasons", (!self.reasons.is_empty()).then(|| self.reasons.iter().map(reason).collect())),
+            (
+                "CancellationReasons",
+                (!self.reasons.is_empty()).then(|| self.reasons.iter().map(reason).collect()),
+            ),
         ])
     }
 }
@@ -180,16 +221,25 @@ mod tests {
             json!({"X": "a"}),
         ];
         for json in refused {
-            assert_eq!(value(&json).unwrap_err().kind, ErrorKind::Validation, "{json}");
+            assert_eq!(
+                value(&json).unwrap_err().kind,
+                ErrorKind::Validation,
+                "{json}"
+            );
         }
         for json in [json!({"S": 1}), json!({"B": "*"}), json!("a")] {
-            assert_eq!(value(&json).unwrap_err().kind, ErrorKind::Serialization, "{json}");
+            assert_eq!(
+                value(&json).unwrap_err().kind,
+                ErrorKind::Serialization,
+                "{json}"
+            );
         }
     }
 
     #[test]
     fn nesting_beyond_32_levels_is_refused() {
-        let deep = |levels| (0..levels).fold(json!({"NULL": true}), |inner, _| json!({"L": [inner]}));
+        let deep =
+            |levels| (0..levels).fold(json!({"NULL": true}), |inner, _| json!({"L": [inner]}));
         assert!(value(&deep(31)).is_ok());
         assert!(value(&deep(32)).is_err());
     }

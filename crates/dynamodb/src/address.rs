@@ -23,7 +23,9 @@ impl LastAddress {
             Some(_) if has_split_password() => format!(
                 "{url} through a proxy that an environment variable sets; percent-encode the password in that variable"
             ),
-            Some(proxy) => format!("{url} through the proxy {proxy}, which an environment variable sets"),
+            Some(proxy) => {
+                format!("{url} through the proxy {proxy}, which an environment variable sets")
+            }
             None => url,
         })
     }
@@ -31,16 +33,23 @@ impl LastAddress {
 
 /// Whether the password of a proxy has a character that ends a URL's host. Then a piece of it is taken for the host.
 fn has_split_password() -> bool {
-    std::env::vars_os().filter(|(name, _)| name.to_string_lossy().to_lowercase().ends_with("_proxy")).any(|(_, url)| {
-        let url = url.to_string_lossy().replacen("://", "", 1);
-        url.rsplit_once('@').is_some_and(|(login, _)| login.contains(['/', '?', '#']))
-    })
+    std::env::vars_os()
+        .filter(|(name, _)| name.to_string_lossy().to_lowercase().ends_with("_proxy"))
+        .any(|(_, url)| {
+            let url = url.to_string_lossy().replacen("://", "", 1);
+            url.rsplit_once('@')
+                .is_some_and(|(login, _)| login.contains(['/', '?', '#']))
+        })
 }
 
 /// Returns host and port of the proxy that the client uses for `url`; never its user and password.
 fn proxy(url: &str, rules: &Matcher) -> Option<String> {
     let found = rules.intercept(&url.parse().ok()?)?;
-    let port = found.uri().port().map(|port| format!(":{port}")).unwrap_or_default();
+    let port = found
+        .uri()
+        .port()
+        .map(|port| format!(":{port}"))
+        .unwrap_or_default();
     Some(format!("{}{port}", found.uri().host()?))
 }
 
@@ -55,7 +64,8 @@ impl Intercept for LastAddress {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let url = parts(context.request().uri()).map(|(scheme, address)| format!("{scheme}://{address}"));
+        let url =
+            parts(context.request().uri()).map(|(scheme, address)| format!("{scheme}://{address}"));
         *self.0.lock() = url;
         Ok(())
     }
@@ -67,9 +77,15 @@ mod tests {
 
     #[test]
     fn proxy_is_shown_without_its_password() {
-        let rules = Matcher::builder().all("http://user:planted@10.0.0.9:3128").no("localhost").build();
+        let rules = Matcher::builder()
+            .all("http://user:planted@10.0.0.9:3128")
+            .no("localhost")
+            .build();
         let named = |url| proxy(url, &rules);
-        assert_eq!(named("https://dynamodb.eu-west-1.amazonaws.com").as_deref(), Some("10.0.0.9:3128"));
+        assert_eq!(
+            named("https://dynamodb.eu-west-1.amazonaws.com").as_deref(),
+            Some("10.0.0.9:3128")
+        );
         assert_eq!(named("http://localhost:8000"), None);
     }
 }

@@ -65,7 +65,10 @@ pub(crate) struct AuditTable {
 impl AuditTable {
     /// Describes the table as Teleport creates it. Adds a stream, which a copy in the reverse direction needs.
     pub(crate) fn new() -> Result<Self> {
-        let part = |name: &str, kind| Part { name: name.to_owned(), kind };
+        let part = |name: &str, kind| Part {
+            name: name.to_owned(),
+            kind,
+        };
         let search = Index {
             name: "timesearchV2".to_owned(),
             key: vec![(DATE.to_owned(), true), (CREATED.to_owned(), false)],
@@ -79,8 +82,15 @@ impl AuditTable {
             global: vec![search],
             ..Shape::teleport(None)
         };
-        let table = Arc::new(Table { name: String::new(), shape: shape.encode()? });
-        Ok(Self { table, keys: Keys::raw(&shape), shape })
+        let table = Arc::new(Table {
+            name: String::new(),
+            shape: shape.encode()?,
+        });
+        Ok(Self {
+            table,
+            keys: Keys::raw(&shape),
+            shape,
+        })
     }
 }
 
@@ -119,29 +129,49 @@ impl Events for AuditTable {
         let (fields, text) = match item.get(FIELDS) {
             Some(AttributeValue::M(members)) => (object(members)?, None),
             // Old versions of Teleport wrote the fields as JSON text.
-            _ => string("Fields").and_then(|text| Some((serde_json::from_str(text).ok()?, Some(text.clone()))))?,
+            _ => string("Fields")
+                .and_then(|text| Some((serde_json::from_str(text).ok()?, Some(text.clone()))))?,
         };
         let (partition, index) = (string(SESSION)?, number(INDEX)?.parse().ok()?);
         let (session, id) = identify(partition, index, &fields);
         let created = seconds(number(CREATED)?)?.checked_mul(SECOND)?;
         // Use the origin only if it matches the item's key. Otherwise a copy of an item under another key would get the
         // original's id.
-        let is_own = |(_, id): &(Micros, Uuid)| key_of(session.as_deref(), *id) == (partition.clone(), index);
+        let is_own = |(_, id): &(Micros, Uuid)| {
+            key_of(session.as_deref(), *id) == (partition.clone(), index)
+        };
         let origin = string(ORIGIN).and_then(|text| origin(text)).filter(is_own);
         let (time, id) = origin.unwrap_or((Event::time_within(&fields, created), id));
-        let expires = number(EXPIRES).and_then(|at| seconds(at)).map(|at| at.saturating_mul(SECOND));
-        Some(Event { time, id, kind: string(KIND)?.clone(), session, fields, text, created, expires })
+        let expires = number(EXPIRES)
+            .and_then(|at| seconds(at))
+            .map(|at| at.saturating_mul(SECOND));
+        Some(Event {
+            time,
+            id,
+            kind: string(KIND)?.clone(),
+            session,
+            fields,
+            text,
+            created,
+            expires,
+        })
     }
 
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
         let (partition, index) = key_of(event.session.as_deref(), event.id);
         let created = event.time.div_euclid(SECOND);
-        let date = Timestamp::from_second(created).map_err(|_| LeftOut::Malformed)?.strftime("%Y-%m-%d").to_string();
+        let date = Timestamp::from_second(created)
+            .map_err(|_| LeftOut::Malformed)?
+            .strftime("%Y-%m-%d")
+            .to_string();
         let mut numbers = 0;
         let fields = map(&event.fields, 1, &mut numbers).ok_or(LeftOut::Malformed)?;
-        let implied =
-            (Event::time_within(&event.fields, created * SECOND), identify(&partition, index, &event.fields).1);
-        let origin = (implied != (event.time, event.id)).then(|| format!("{} {}", event.time, event.id));
+        let implied = (
+            Event::time_within(&event.fields, created * SECOND),
+            identify(&partition, index, &event.fields).1,
+        );
+        let origin =
+            (implied != (event.time, event.id)).then(|| format!("{} {}", event.time, event.id));
         let is_too_long = partition.len() > LONGEST_SESSION;
         let all = [
             (SESSION, Some(AttributeValue::S(partition))),
@@ -154,29 +184,52 @@ impl Events for AuditTable {
             (EXPIRES, event.expires.map(|at| n(at.div_euclid(SECOND)))),
             (ORIGIN, origin.map(AttributeValue::S)),
         ];
-        let item: Attributes = all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+        let item: Attributes = all
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+            .collect();
         // DynamoDB may count up to two bytes more for a number than `body::size` does. So add a margin: a rejected item
         // would stop the pipeline.
-        let size = item.iter().map(|(name, value)| body::size(name, value) + 2).sum::<usize>() + 2 * numbers;
+        let size = item
+            .iter()
+            .map(|(name, value)| body::size(name, value) + 2)
+            .sum::<usize>()
+            + 2 * numbers;
         if size > LARGEST || is_too_long {
             return Err(LeftOut::TooLarge);
         }
         let mut body = Vec::new();
         body::encode(&item, &[SESSION, INDEX], &mut body).map_err(|_| LeftOut::Malformed)?;
-        Ok((self.keys.key(&item).ok().flatten().ok_or(LeftOut::Malformed)?, body))
+        Ok((
+            self.keys
+                .key(&item)
+                .ok()
+                .flatten()
+                .ok_or(LeftOut::Malformed)?,
+            body,
+        ))
     }
 }
 
 /// Returns the `SessionID` and the `EventIndex` of an event.
 fn key_of(session: Option<&str>, id: Uuid) -> (String, i64) {
-    session.map_or_else(|| (id.to_string(), 0), |session| (session.to_owned(), index_of(session, id)))
+    session.map_or_else(
+        || (id.to_string(), 0),
+        |session| (session.to_owned(), index_of(session, id)),
+    )
 }
 
 /// Derives an event's session and id from the two parts of its item's key: `partition` and `index`. If the event has no
 /// session, Teleport uses a made-up UUID as the partition key, and that UUID becomes the id.
 fn identify(partition: &str, index: i64, fields: &Map<String, Value>) -> (Option<String>, Uuid) {
     match Uuid::try_parse(partition) {
-        Ok(id) if index == 0 && Event::sid(fields) != Some(partition) && id.to_string() == partition => (None, id),
+        Ok(id)
+            if index == 0
+                && Event::sid(fields) != Some(partition)
+                && id.to_string() == partition =>
+        {
+            (None, id)
+        }
         _ => (Some(partition.to_owned()), id_of(partition, index)),
     }
 }
@@ -202,7 +255,11 @@ fn index_of(session: &str, id: Uuid) -> i64 {
     if id_of(session, last(id)) == id {
         return last(id);
     }
-    HASHED | (last(Uuid::new_v5(&HASHES, &[id.as_bytes(), session.as_bytes()].concat())) & (HASHED - 1))
+    HASHED
+        | (last(Uuid::new_v5(
+            &HASHES,
+            &[id.as_bytes(), session.as_bytes()].concat(),
+        )) & (HASHED - 1))
 }
 
 fn origin(text: &str) -> Option<(Micros, Uuid)> {
@@ -214,7 +271,10 @@ fn object(members: &Attributes) -> Option<Map<String, Value>> {
     // Sort the members, so that an item always gives the same JSON text.
     let mut members: Vec<_> = members.iter().collect();
     members.sort_unstable_by_key(|(name, _)| *name);
-    members.into_iter().map(|(name, value)| Some((name.clone(), json(value)?))).collect()
+    members
+        .into_iter()
+        .map(|(name, value)| Some((name.clone(), json(value)?)))
+        .collect()
 }
 
 /// Converts an attribute to JSON. Returns `None` for bytes and sets, which Teleport never writes.
@@ -232,9 +292,16 @@ fn json(value: &AttributeValue) -> Option<Value> {
 
 fn map(members: &Map<String, Value>, depth: u32, numbers: &mut usize) -> Option<AttributeValue> {
     let member = |(name, value): (&String, &Value)| {
-        Some((name.clone(), attribute(value, depth + 1, numbers).filter(|_| !name.is_empty())?))
+        Some((
+            name.clone(),
+            attribute(value, depth + 1, numbers).filter(|_| !name.is_empty())?,
+        ))
     };
-    members.iter().map(member).collect::<Option<_>>().map(AttributeValue::M)
+    members
+        .iter()
+        .map(member)
+        .collect::<Option<_>>()
+        .map(AttributeValue::M)
 }
 
 /// Converts JSON to an attribute. Increments `numbers` for each number in `value`. Returns `None` if DynamoDB would
@@ -247,15 +314,21 @@ fn attribute(value: &Value, depth: u32, numbers: &mut usize) -> Option<Attribute
         Value::String(text) => AttributeValue::S(text.clone()),
         Value::Number(number) => {
             *numbers += 1;
-            number.as_f64().map(f64::abs).filter(|size| *size == 0.0 || (1e-130..1e126).contains(size))?;
+            number
+                .as_f64()
+                .map(f64::abs)
+                .filter(|size| *size == 0.0 || (1e-130..1e126).contains(size))?;
             AttributeValue::N(number.to_string())
         }
         Value::Bool(truth) => AttributeValue::Bool(*truth),
         Value::Null => AttributeValue::Null(true),
         Value::Object(members) => map(members, depth, numbers)?,
-        Value::Array(values) => {
-            AttributeValue::L(values.iter().map(|value| attribute(value, depth + 1, numbers)).collect::<Option<_>>()?)
-        }
+        Value::Array(values) => AttributeValue::L(
+            values
+                .iter()
+                .map(|value| attribute(value, depth + 1, numbers))
+                .collect::<Option<_>>()?,
+        ),
     })
 }
 
@@ -272,26 +345,55 @@ mod tests {
     const ID: &str = "7d0f3c52-9a41-4b6e-8c27-5e1d0a9b3f64";
 
     fn event(session: Option<&str>, id: Uuid, fields: &Value) -> Event {
-        let (fields, session) = (fields.as_object().unwrap().clone(), session.map(str::to_owned));
+        let (fields, session) = (
+            fields.as_object().unwrap().clone(),
+            session.map(str::to_owned),
+        );
         let expires = Some(T + 365 * 86_400 * SECOND);
-        Event { time: T, id, kind: "user.login".into(), session, fields, text: None, created: T, expires }
+        Event {
+            time: T,
+            id,
+            kind: "user.login".into(),
+            session,
+            fields,
+            text: None,
+            created: T,
+            expires,
+        }
     }
 
     fn decode(key: &[u8], body: &[u8]) -> Option<Event> {
         let codec = AuditTable::new().unwrap();
-        codec.decode(Row { op: Op::Put, fresh: false, table: codec.table(), key, body, from: None, at: 0 })
+        codec.decode(Row {
+            op: Op::Put,
+            fresh: false,
+            table: codec.table(),
+            key,
+            body,
+            from: None,
+            at: 0,
+        })
     }
 
     fn item(event: &Event) -> Attributes {
         let codec = AuditTable::new().unwrap();
         let (key, body) = codec.encode(event).unwrap();
         assert!(decode(&key, &body).unwrap().is_same(event));
-        codec.keys.attributes(&key).unwrap().into_iter().chain(body::decode(&body).unwrap()).collect()
+        codec
+            .keys
+            .attributes(&key)
+            .unwrap()
+            .into_iter()
+            .chain(body::decode(&body).unwrap())
+            .collect()
     }
 
     #[test]
     fn a_login_becomes_the_item_that_teleport_writes() {
-        let (s, n) = (|text: &str| AttributeValue::S(text.into()), |text: &str| AttributeValue::N(text.into()));
+        let (s, n) = (
+            |text: &str| AttributeValue::S(text.into()),
+            |text: &str| AttributeValue::N(text.into()),
+        );
         let wanted = [
             ("SessionID", s(ID)),
             ("EventIndex", n("0")),
@@ -299,16 +401,25 @@ mod tests {
             ("CreatedAt", n("1775044800")),
             ("CreatedAtDate", s("2026-04-01")),
             ("EventNamespace", s("default")),
-            ("FieldsMap", AttributeValue::M([("ei".to_owned(), n("1"))].into())),
+            (
+                "FieldsMap",
+                AttributeValue::M([("ei".to_owned(), n("1"))].into()),
+            ),
             ("Expires", n("1806580800")),
         ];
         let found = item(&event(None, ID.parse().unwrap(), &json!({"ei": 1.0})));
-        assert_eq!(found, wanted.map(|(name, value)| (name.to_owned(), value)).into());
+        assert_eq!(
+            found,
+            wanted.map(|(name, value)| (name.to_owned(), value)).into()
+        );
     }
 
     #[test]
     fn legacy_fields_keep_their_text_and_give_the_exact_time() {
-        let (codec, text) = (AuditTable::new().unwrap(), r#"{"time": "2026-04-01T12:00:00.1234567Z"}"#);
+        let (codec, text) = (
+            AuditTable::new().unwrap(),
+            r#"{"time": "2026-04-01T12:00:00.1234567Z"}"#,
+        );
         let mut old = item(&event(None, ID.parse().unwrap(), &json!({})));
         old.remove(FIELDS);
         let read = |item: &Attributes| {
@@ -319,24 +430,46 @@ mod tests {
         assert!(read(&old).is_none());
         old.insert("Fields".into(), AttributeValue::S(text.into()));
         let event = read(&old).unwrap();
-        assert_eq!((event.time, event.text.as_deref()), (T + 123_456, Some(text)));
+        assert_eq!(
+            (event.time, event.text.as_deref()),
+            (T + 123_456, Some(text))
+        );
     }
 
     #[test]
     fn events_that_dynamodb_would_refuse_are_left_out() {
-        let why = |fields: Value| AuditTable::new().unwrap().encode(&event(None, Uuid::nil(), &fields)).err();
-        assert_eq!(why(json!({"a": "x".repeat(LARGEST)})), Some(LeftOut::TooLarge));
+        let why = |fields: Value| {
+            AuditTable::new()
+                .unwrap()
+                .encode(&event(None, Uuid::nil(), &fields))
+                .err()
+        };
+        assert_eq!(
+            why(json!({"a": "x".repeat(LARGEST)})),
+            Some(LeftOut::TooLarge)
+        );
         assert_eq!(why(json!({"a": "x".repeat(LARGEST - 1024)})), None);
         let deep = (0..DEPTH).fold(json!(1), |inner, _| json!([inner]));
-        for fields in [json!({"a": {"": 1}}), json!({"a": 1e200}), json!({"a": -1e-200}), json!({"a": deep})] {
+        for fields in [
+            json!({"a": {"": 1}}),
+            json!({"a": 1e200}),
+            json!({"a": -1e-200}),
+            json!({"a": deep}),
+        ] {
             assert_eq!(why(fields), Some(LeftOut::Malformed));
         }
     }
 
     #[test]
     fn derived_ids_and_indexes_are_stable() {
-        assert_eq!(id_of("not-a-uuid", 7).to_string(), "b5ffa4dd-3264-8d00-9100-000000000007");
-        assert_eq!(index_of("not-a-uuid", ID.parse().unwrap()), 6_163_488_286_987_376);
+        assert_eq!(
+            id_of("not-a-uuid", 7).to_string(),
+            "b5ffa4dd-3264-8d00-9100-000000000007"
+        );
+        assert_eq!(
+            index_of("not-a-uuid", ID.parse().unwrap()),
+            6_163_488_286_987_376
+        );
     }
 
     proptest! {

@@ -34,7 +34,11 @@ pub(crate) type Attributes = HashMap<String, AttributeValue>;
 
 /// The attributes that DynamoDB itself writes into each item of a global table of version 2017. They are not copied,
 /// because they describe only the source's own replication.
-const OF_REPLICATION: [&str; 3] = ["aws:rep:deleting", "aws:rep:updateregion", "aws:rep:updatetime"];
+const OF_REPLICATION: [&str; 3] = [
+    "aws:rep:deleting",
+    "aws:rep:updateregion",
+    "aws:rep:updatetime",
+];
 
 /// Encodes `attributes` and appends them to `out`. Leaves out the attributes in `leave` and in `OF_REPLICATION`.
 pub(crate) fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
@@ -48,7 +52,11 @@ pub(crate) fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>)
 pub(crate) fn decode(bytes: &[u8]) -> Result<Attributes> {
     let mut read = Decoder::begin(bytes)?;
     let attributes = read.map(0)?;
-    if read.0.is_empty() { Ok(attributes) } else { Err(broken()) }
+    if read.0.is_empty() {
+        Ok(attributes)
+    } else {
+        Err(broken())
+    }
 }
 
 /// An attribute's value, as [`each`] passes it to its callback. Only texts, numbers, bytes and null are decoded.
@@ -72,10 +80,18 @@ pub(crate) fn each<'a>(bytes: &'a [u8], mut take: impl FnMut(&'a str, Simple<'a>
     for _ in 0..read.number()? {
         take(read.text()?, read.simple(0)?);
     }
-    if read.0.is_empty() { Ok(()) } else { Err(broken()) }
+    if read.0.is_empty() {
+        Ok(())
+    } else {
+        Err(broken())
+    }
 }
 
-fn put_map(mut members: Vec<(&String, &AttributeValue)>, depth: u32, out: &mut Vec<u8>) -> Result<()> {
+fn put_map(
+    mut members: Vec<(&String, &AttributeValue)>,
+    depth: u32,
+    out: &mut Vec<u8>,
+) -> Result<()> {
     members.sort_unstable_by_key(|(name, _)| name.as_bytes());
     put_number(members.len(), out)?;
     for (name, value) in members {
@@ -87,7 +103,9 @@ fn put_map(mut members: Vec<(&String, &AttributeValue)>, depth: u32, out: &mut V
 
 fn put_value(value: &AttributeValue, depth: u32, out: &mut Vec<u8>) -> Result<()> {
     if depth > DEPTH {
-        return Err(Error::corrupt("cannot read an item: its maps and lists are nested deeper than DynamoDB allows"));
+        return Err(Error::corrupt(
+            "cannot read an item: its maps and lists are nested deeper than DynamoDB allows",
+        ));
     }
     match value {
         AttributeValue::S(text) => put_tagged(b'S', text.as_bytes(), out)?,
@@ -103,15 +121,31 @@ fn put_value(value: &AttributeValue, depth: u32, out: &mut Vec<u8>) -> Result<()
         AttributeValue::L(values) => {
             out.push(b'L');
             put_number(values.len(), out)?;
-            values.iter().try_for_each(|value| put_value(value, depth + 1, out))?;
+            values
+                .iter()
+                .try_for_each(|value| put_value(value, depth + 1, out))?;
         }
-        AttributeValue::Ss(texts) => put_set(b's', texts.iter().map(|text| text.as_bytes().to_vec()).collect(), out)?,
-        AttributeValue::Bs(all) => put_set(b'b', all.iter().map(|bytes| bytes.as_ref().to_vec()).collect(), out)?,
+        AttributeValue::Ss(texts) => put_set(
+            b's',
+            texts.iter().map(|text| text.as_bytes().to_vec()).collect(),
+            out,
+        )?,
+        AttributeValue::Bs(all) => put_set(
+            b'b',
+            all.iter().map(|bytes| bytes.as_ref().to_vec()).collect(),
+            out,
+        )?,
         AttributeValue::Ns(texts) => {
-            let numbers = texts.iter().map(|text| number(text).map(String::into_bytes));
+            let numbers = texts
+                .iter()
+                .map(|text| number(text).map(String::into_bytes));
             put_set(b'n', numbers.collect::<Result<_>>()?, out)?;
         }
-        _ => return Err(Error::corrupt("cannot read an item: an attribute has a type that driftless does not know")),
+        _ => {
+            return Err(Error::corrupt(
+                "cannot read an item: an attribute has a type that driftless does not know",
+            ));
+        }
     }
     Ok(())
 }
@@ -135,14 +169,16 @@ fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
 }
 
 fn put_number(number: usize, out: &mut Vec<u8>) -> Result<()> {
-    let number = u32::try_from(number).map_err(|_| Error::corrupt("cannot read an item: it is larger than 4 GiB"))?;
+    let number = u32::try_from(number)
+        .map_err(|_| Error::corrupt("cannot read an item: it is larger than 4 GiB"))?;
     out.extend_from_slice(&number.to_le_bytes());
     Ok(())
 }
 
 fn number(text: &str) -> Result<String> {
     // The error does not show the text, because an item's values may be secret.
-    canonical(text).ok_or_else(|| Error::corrupt("cannot read an item: one of its numbers is not valid"))
+    canonical(text)
+        .ok_or_else(|| Error::corrupt("cannot read an item: one of its numbers is not valid"))
 }
 
 /// Decodes a body. Holds the bytes that are not decoded yet.
@@ -258,14 +294,26 @@ fn size_of(value: &AttributeValue) -> usize {
     let number = |text: &String| {
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
         let significant = mantissa.trim_matches(['-', '+', '.', '0']);
-        significant.bytes().filter(u8::is_ascii_digit).count().div_ceil(2) + 1
+        significant
+            .bytes()
+            .filter(u8::is_ascii_digit)
+            .count()
+            .div_ceil(2)
+            + 1
     };
     match value {
         AttributeValue::S(text) => text.len(),
         AttributeValue::N(text) => number(text),
         AttributeValue::B(bytes) => bytes.as_ref().len(),
-        AttributeValue::M(members) => 3 + members.iter().map(|(name, value)| 1 + size(name, value)).sum::<usize>(),
-        AttributeValue::L(values) => 3 + values.iter().map(|value| 1 + size_of(value)).sum::<usize>(),
+        AttributeValue::M(members) => {
+            3 + members
+                .iter()
+                .map(|(name, value)| 1 + size(name, value))
+                .sum::<usize>()
+        }
+        AttributeValue::L(values) => {
+            3 + values.iter().map(|value| 1 + size_of(value)).sum::<usize>()
+        }
         AttributeValue::Ss(texts) => texts.iter().map(String::len).sum(),
         AttributeValue::Ns(texts) => texts.iter().map(number).sum(),
         AttributeValue::Bs(all) => all.iter().map(|bytes| bytes.as_ref().len()).sum(),
@@ -290,7 +338,9 @@ mod tests {
     }
 
     fn item(all: &[(&str, AttributeValue)]) -> Attributes {
-        all.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()
+        all.iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect()
     }
 
     fn n(text: &str) -> AttributeValue {
@@ -302,8 +352,20 @@ mod tests {
         let all = item(&[
             ("b", AttributeValue::B(Blob::new([0, 255]))),
             ("a", n("1E2")),
-            ("c", AttributeValue::M(item(&[("y", AttributeValue::Bool(true)), ("x", AttributeValue::Null(true))]))),
-            ("d", AttributeValue::L(vec![AttributeValue::S(String::new()), AttributeValue::Bool(false)])),
+            (
+                "c",
+                AttributeValue::M(item(&[
+                    ("y", AttributeValue::Bool(true)),
+                    ("x", AttributeValue::Null(true)),
+                ])),
+            ),
+            (
+                "d",
+                AttributeValue::L(vec![
+                    AttributeValue::S(String::new()),
+                    AttributeValue::Bool(false),
+                ]),
+            ),
             ("e", AttributeValue::Ns(vec!["2".into(), "10".into()])),
             ("left out", n("1")),
         ]);
@@ -318,37 +380,62 @@ mod tests {
         assert_eq!(out, wanted);
         assert!(decode(&[9]).unwrap_err().to_string().contains("format 9"));
         for cut in 0..out.len() {
-            assert!(decode(&out[..cut]).is_err() && each(&out[..cut], |_, _| ()).is_err(), "{cut}");
+            assert!(
+                decode(&out[..cut]).is_err() && each(&out[..cut], |_, _| ()).is_err(),
+                "{cut}"
+            );
         }
         assert!(decode(&[&out[..], b"x"].concat()).is_err());
     }
 
     #[test]
     fn equal_items_have_equal_bytes_in_any_order() {
-        let one = item(&[("s", AttributeValue::Ss(vec!["a".into(), "b".into()])), ("n", n("1.0"))]);
-        let other = item(&[("n", n("10E-1")), ("s", AttributeValue::Ss(vec!["b".into(), "a".into()]))]);
+        let one = item(&[
+            ("s", AttributeValue::Ss(vec!["a".into(), "b".into()])),
+            ("n", n("1.0")),
+        ]);
+        let other = item(&[
+            ("n", n("10E-1")),
+            ("s", AttributeValue::Ss(vec!["b".into(), "a".into()])),
+        ]);
         assert_eq!(encoded(&one), encoded(&other));
         let list = |a: &str, b: &str| item(&[("l", AttributeValue::L(vec![n(a), n(b)]))]);
-        assert_ne!(encoded(&list("1", "2")), encoded(&list("2", "1")), "the bytes must keep the order of a list");
+        assert_ne!(
+            encoded(&list("1", "2")),
+            encoded(&list("2", "1")),
+            "the bytes must keep the order of a list"
+        );
     }
 
     #[test]
     fn simple_attributes_are_read_among_nested_ones() {
         let all = item(&[
-            ("a", AttributeValue::M(item(&[("x", AttributeValue::L(vec![n("1")]))]))),
+            (
+                "a",
+                AttributeValue::M(item(&[("x", AttributeValue::L(vec![n("1")]))])),
+            ),
             ("b", AttributeValue::Bs(vec![Blob::new("x")])),
             ("c", AttributeValue::S("text".into())),
             ("d", AttributeValue::Null(true)),
         ]);
         let (bytes, mut found) = (encoded(&all), Vec::new());
         each(&bytes, |name, value| found.push((name, value))).unwrap();
-        let wanted = [("a", Simple::Other), ("b", Simple::Other), ("c", Simple::S("text")), ("d", Simple::Null)];
+        let wanted = [
+            ("a", Simple::Other),
+            ("b", Simple::Other),
+            ("c", Simple::S("text")),
+            ("d", Simple::Null),
+        ];
         assert_eq!(found, wanted);
     }
 
     #[test]
     fn too_deep_nesting_is_refused() {
-        let deep = |levels| (0..levels).fold(AttributeValue::Null(true), |inner, _| AttributeValue::L(vec![inner]));
+        let deep = |levels| {
+            (0..levels).fold(AttributeValue::Null(true), |inner, _| {
+                AttributeValue::L(vec![inner])
+            })
+        };
         let bytes = encoded(&item(&[("x", deep(32))]));
         assert!(decode(&bytes).is_ok());
         assert!(encode(&item(&[("x", deep(100))]), &[], &mut Vec::new()).is_err());
@@ -361,27 +448,33 @@ mod tests {
 
     #[test]
     fn encoding_error_shows_no_value() {
-        let said = encode(&item(&[("x", n("planted"))]), &[], &mut Vec::new()).unwrap_err().to_string();
+        let said = encode(&item(&[("x", n("planted"))]), &[], &mut Vec::new())
+            .unwrap_err()
+            .to_string();
         assert!(!said.contains("planted"), "{said}");
     }
 
     fn value() -> impl Strategy<Value = AttributeValue> {
         let text = "\\PC{0,6}";
-        let number = (any::<i64>(), -90i32..90).prop_map(|(n, power)| canonical(&format!("{n}E{power}")).unwrap());
+        let number = (any::<i64>(), -90i32..90)
+            .prop_map(|(n, power)| canonical(&format!("{n}E{power}")).unwrap());
         let leaf = prop_oneof![
             text.prop_map(AttributeValue::S),
             number.prop_map(AttributeValue::N),
-            proptest::collection::vec(any::<u8>(), 0..9).prop_map(|bytes| AttributeValue::B(Blob::new(bytes))),
+            proptest::collection::vec(any::<u8>(), 0..9)
+                .prop_map(|bytes| AttributeValue::B(Blob::new(bytes))),
             any::<bool>().prop_map(AttributeValue::Bool),
             Just(AttributeValue::Null(true)),
-            proptest::collection::btree_set(text, 1..4).prop_map(|set| AttributeValue::Ss(set.into_iter().collect())),
+            proptest::collection::btree_set(text, 1..4)
+                .prop_map(|set| AttributeValue::Ss(set.into_iter().collect())),
             proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 0..5), 1..4)
                 .prop_map(|set| AttributeValue::Bs(set.into_iter().map(Blob::new).collect())),
         ];
         leaf.prop_recursive(4, 24, 4, |inner| {
             prop_oneof![
                 proptest::collection::vec(inner.clone(), 0..4).prop_map(AttributeValue::L),
-                proptest::collection::hash_map("\\PC{0,6}", inner, 0..4).prop_map(AttributeValue::M),
+                proptest::collection::hash_map("\\PC{0,6}", inner, 0..4)
+                    .prop_map(AttributeValue::M),
             ]
         })
     }

@@ -25,8 +25,13 @@ pub(crate) struct WriteBudget {
 impl WriteBudget {
     /// Returns when a transaction of `units` may be sent.
     pub(crate) fn reserve(&mut self, now: Instant, units: u64) -> Instant {
-        let Some(rate) = &mut self.rate else { return now };
-        let (turn, seconds) = (self.next_turn.map_or(now, |next| next.max(now)), (units as f64 / *rate).min(LONGEST));
+        let Some(rate) = &mut self.rate else {
+            return now;
+        };
+        let (turn, seconds) = (
+            self.next_turn.map_or(now, |next| next.max(now)),
+            (units as f64 / *rate).min(LONGEST),
+        );
         self.next_turn = Some(turn + Duration::from_secs_f64(seconds));
         *rate *= 1.0 + 0.03 * seconds;
         turn
@@ -34,7 +39,10 @@ impl WriteBudget {
 
     /// Notes a refusal by a table that is `provisioned` with these units. Those within a second count as one.
     pub(crate) fn throttled(&mut self, now: Instant, provisioned: Option<i64>) {
-        if self.lowered.is_none_or(|at| now >= at + Duration::from_secs(1)) {
+        if self
+            .lowered
+            .is_none_or(|at| now >= at + Duration::from_secs(1))
+        {
             let sure = 0.8 * provisioned.unwrap_or(PARTITION).clamp(1, PARTITION) as f64;
             let rate = self.rate.unwrap_or(provisioned.unwrap_or(PARTITION) as f64);
             (self.rate, self.lowered) = (Some((0.8 * rate).max(sure)), Some(now));

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure, TransactWriteItem, Update};
+use aws_sdk_dynamodb::types::{
+    AttributeValue, ReturnValuesOnConditionCheckFailure, TransactWriteItem, Update,
+};
 use driftless_core::error::Result;
 
 use crate::body::Attributes;
@@ -24,7 +26,10 @@ pub(crate) struct Change {
 impl Change {
     /// Begins a change of the item with this `key`.
     pub(crate) fn of(key: Attributes) -> Self {
-        Self { key, ..Self::default() }
+        Self {
+            key,
+            ..Self::default()
+        }
     }
 
     fn name(&mut self, name: &str) -> String {
@@ -49,15 +54,26 @@ impl Change {
     /// Requires that the item does not exist.
     pub(crate) fn require_absent(&mut self) {
         let short = self.name(ledger::PIPELINE);
-        self.conditions.push(format!("attribute_not_exists({short})"));
+        self.conditions
+            .push(format!("attribute_not_exists({short})"));
     }
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
     pub(crate) fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
         let (pipeline, short) = (self.name(ledger::PIPELINE), self.name(name));
-        let values: Vec<String> = (0..texts.len()).map(|index| format!(":or{index}")).collect();
-        self.values.extend(values.iter().cloned().zip(texts.iter().map(|text| ledger::s(text))));
-        self.conditions.push(format!("(attribute_not_exists({pipeline}) OR {short} IN ({}))", values.join(", ")));
+        let values: Vec<String> = (0..texts.len())
+            .map(|index| format!(":or{index}"))
+            .collect();
+        self.values.extend(
+            values
+                .iter()
+                .cloned()
+                .zip(texts.iter().map(|text| ledger::s(text))),
+        );
+        self.conditions.push(format!(
+            "(attribute_not_exists({pipeline}) OR {short} IN ({}))",
+            values.join(", ")
+        ));
     }
 
     /// Returns the change as an action of a transaction on `table`. If a condition does not hold, DynamoDB's error

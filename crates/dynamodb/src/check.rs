@@ -22,19 +22,28 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
     if access.options().region.is_none()
         && let Ok(region) = access.region().await
     {
-        let what = format!("`region` is not set; driftless looks for table {} in {region}", access.table());
+        let what = format!(
+            "`region` is not set; driftless looks for table {} in {region}",
+            access.table()
+        );
         found.push(Finding::note(what));
     }
     match describe(access, access.table()).await {
         Err(error) => found.push(Finding::of_error(&error)),
         Ok(Some(table)) => check_table(access, &table, &mut found).await,
         Ok(None) if role == Role::Sink => {
-            let what = format!("table {} does not exist yet; `run` and `clone` create it", access.table());
+            let what = format!(
+                "table {} does not exist yet; `run` and `clone` create it",
+                access.table()
+            );
             found.push(Finding::note(what));
         }
         Ok(None) => {
             let what = access.at(&format!("table {} does not exist", access.table()));
-            found.push(Finding::error(what, "check `table_name`, `region` and the account"));
+            found.push(Finding::error(
+                what,
+                "check `table_name`, `region` and the account",
+            ));
         }
     }
     if role == Role::Sink {
@@ -58,7 +67,10 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
         Err(error) => found.push(Finding::of_error(&error)),
         Ok(false) if options.role == Role::Source => {
             let what = format!("table {} holds no Teleport items", options.table);
-            found.push(Finding::error(what, "set `table_name` to the table in Teleport's own configuration"));
+            found.push(Finding::error(
+                what,
+                "set `table_name` to the table in Teleport's own configuration",
+            ));
         }
         Ok(_) => {}
     }
@@ -68,8 +80,7 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
     match options.role {
         Role::Source => {
             if table.shape.kms {
-                let what =
-                    "the table is encrypted with a KMS key; a table that driftless creates gets DynamoDB's own key";
+                let what = "the table is encrypted with a KMS key; a table that driftless creates gets DynamoDB's own key";
                 let advice = "to use your own key there, too, create the table yourself, or set its key later with \
                               `aws dynamodb update-table --sse-specification`";
                 found.push(Finding::new(Level::Note, what, advice));
@@ -96,7 +107,9 @@ async fn check_expiry(access: &Access, found: &mut Vec<Finding>) {
     let what = match expiry(access).await {
         Err(error) => return found.push(Finding::of_error(&error)),
         Ok(Some(attribute)) if attribute == EXPIRES => return,
-        Ok(Some(_)) => format!("items of table {table} expire by an attribute other than `{EXPIRES}`"),
+        Ok(Some(_)) => {
+            format!("items of table {table} expire by an attribute other than `{EXPIRES}`")
+        }
         Ok(None) => format!("items of table {table} do not expire"),
     };
     found.push(Finding::warning(what, advice));
@@ -106,17 +119,34 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
     let provisioned = table.shape.units.map(|(read, _)| read);
     let limit = options.max_read_units(provisioned);
     let units = table.bytes.div_ceil(4 << 10).max(table.items.div_ceil(4));
-    let time = |rate: u32| format!(" ({} s at {rate} a second)", units.div_ceil(u64::from(rate)));
+    let time = |rate: u32| {
+        format!(
+            " ({} s at {rate} a second)",
+            units.div_ceil(u64::from(rate))
+        )
+    };
     let time = limit.map(time).unwrap_or_default();
     // Keys are read with eventual consistency, which takes half as many units.
     let probes = match options.layout {
-        Layout::Cluster => units.saturating_mul(MAX_KEYS as u64).checked_div(table.items).unwrap_or(0).min(units) / 2,
+        Layout::Cluster => {
+            units
+                .saturating_mul(MAX_KEYS as u64)
+                .checked_div(table.items)
+                .unwrap_or(0)
+                .min(units)
+                / 2
+        }
         Layout::Raw => 0,
     };
-    let probes =
-        if probes > 0 { format!(", and up to {probes} more to divide the keys into ranges") } else { String::new() };
-    let what =
-        format!("the table has about {} items; one copy takes about {units} read units{time}{probes}", table.items);
+    let probes = if probes > 0 {
+        format!(", and up to {probes} more to divide the keys into ranges")
+    } else {
+        String::new()
+    };
+    let what = format!(
+        "the table has about {} items; one copy takes about {units} read units{time}{probes}",
+        table.items
+    );
     found.push(Finding::note(what));
     if let (Some(limit), Some(provisioned)) = (options.read_limit, provisioned)
         && i64::from(limit) > provisioned / 2
@@ -142,8 +172,17 @@ async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Findin
     }
     let arn = match stream::followable(access.options(), table) {
         Ok(Some(arn)) => arn,
-        Ok(None) => return found.push(Finding::note("the table has no stream; `run` turns on a stream of new images")),
-        Err(error) => return found.push(Finding::error(error.to_string(), "`clone` and `verify` need no stream")),
+        Ok(None) => {
+            return found.push(Finding::note(
+                "the table has no stream; `run` turns on a stream of new images",
+            ));
+        }
+        Err(error) => {
+            return found.push(Finding::error(
+                error.to_string(),
+                "`clone` and `verify` need no stream",
+            ));
+        }
     };
     let (streams, reader) = (Streams::new(access), TableReader::new(access));
     let (listing, servers) = match tokio::join!(streams.list(&arn), reader.servers()) {
@@ -155,16 +194,24 @@ async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Findin
         "the table's stream has {} shards, {open} of them without child shards; DynamoDB keeps changes for 24 hours",
         listing.shards.len()
     );
-    found.push(Finding::new(Level::Note, what, "`reader_budget` sets how often driftless reads a shard"));
+    found.push(Finding::new(
+        Level::Note,
+        what,
+        "`reader_budget` sets how often driftless reads a shard",
+    ));
     let stream = cost::stream(options, open, servers >= 2, servers >= 2);
     if servers < 2 {
         return found.push(Finding::info(format!("driftless {stream}")));
     }
     let (refused, advice) = match options.changes {
-        Changes::Auto => {
-            (passes.to_string(), "`status` shows the way in use; `changes: compare` never reads the stream")
-        }
-        _ => ("falls behind".to_owned(), "set `changes: auto`, which then compares the table in passes"),
+        Changes::Auto => (
+            passes.to_string(),
+            "`status` shows the way in use; `changes: compare` never reads the stream",
+        ),
+        _ => (
+            "falls behind".to_owned(),
+            "set `changes: auto`, which then compares the table in passes",
+        ),
     };
     let what = format!(
         "{servers} auth servers read the table's stream, and AWS promises only two readers; driftless lets them go \
@@ -174,7 +221,9 @@ async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Findin
 }
 
 fn check_writing(table: &Described, found: &mut Vec<Finding>) {
-    let Some(write) = table.shape.write_capacity() else { return };
+    let Some(write) = table.shape.write_capacity() else {
+        return;
+    };
     found.push(Finding::warning(
         format!("the table and its indexes allow {write} write units a second; a transaction takes two per KiB"),
         "raise this limit for the initial snapshot, or switch the table to on-demand billing",
@@ -187,7 +236,9 @@ async fn check_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
         Err(error) => found.push(Finding::of_error(&error)),
         Ok(None) => {
             let name = &access.options().checkpoints;
-            let what = format!("table {name}, for checkpoints, does not exist yet; `run` and `clone` create it");
+            let what = format!(
+                "table {name}, for checkpoints, does not exist yet; `run` and `clone` create it"
+            );
             found.push(Finding::note(what));
         }
         Ok(Some(_)) => {}
@@ -195,14 +246,28 @@ async fn check_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
 }
 
 /// Warns of a provisioned table that is too small for all agents at once. `storage` has the auth servers' keys.
-pub(crate) fn server_capacity(options: &Options, table: &Described, storage: &serde_json::Value) -> Option<Finding> {
+pub(crate) fn server_capacity(
+    options: &Options,
+    table: &Described,
+    storage: &serde_json::Value,
+) -> Option<Finding> {
     /// The units of a table that Teleport creates.
     const USUAL: i64 = 10;
     let (read, write) = table.shape.units?;
     let least = |key: &str| storage[key].as_i64().unwrap_or(0).max(USUAL);
-    let scaling = if storage["auto_scaling"] == true { ", and auto scaling takes minutes" } else { "" };
+    let scaling = if storage["auto_scaling"] == true {
+        ", and auto scaling takes minutes"
+    } else {
+        ""
+    };
     let most = |key: &str, now: i64| storage[key].as_i64().unwrap_or(10 * now);
-    let (name, region) = (&options.table, options.region.as_ref().map(|region| format!(" --region {region}")));
+    let (name, region) = (
+        &options.table,
+        options
+            .region
+            .as_ref()
+            .map(|region| format!(" --region {region}")),
+    );
     let what = format!(
         "table {name} is at its minimum capacity, {read} read and {write} write units; after a failover all agents \
          reconnect at once{scaling}"
@@ -214,5 +279,6 @@ pub(crate) fn server_capacity(options: &Options, table: &Described, storage: &se
         most("read_max_capacity", read),
         most("write_max_capacity", write)
     );
-    (read <= least("read_min_capacity") || write <= least("write_min_capacity")).then(|| Finding::warning(what, advice))
+    (read <= least("read_min_capacity") || write <= least("write_min_capacity"))
+        .then(|| Finding::warning(what, advice))
 }

@@ -66,23 +66,49 @@ pub(crate) async fn claim(
     }
     let lane = inspect::lane(access, &claim.pipeline, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.lane.epoch);
-    let lane = lane.ok_or_else(|| Error::fenced(format!("cannot {claim}: another process has claimed the lane")))?;
+    let lane = lane.ok_or_else(|| {
+        Error::fenced(format!(
+            "cannot {claim}: another process has claimed the lane"
+        ))
+    })?;
     if let Some(StoredPipeline { own, .. }) = stored {
         // Ignore a failure. Old records do no harm, because their names are never used again.
-        let old = if takeover.resets { &own.records[..] } else { &[] };
-        remove(access, &claim.pipeline, own.leftovers.iter().chain(old)).await.unwrap_or_default();
+        let old = if takeover.resets {
+            &own.records[..]
+        } else {
+            &[]
+        };
+        remove(access, &claim.pipeline, own.leftovers.iter().chain(old))
+            .await
+            .unwrap_or_default();
     }
     let record = lane.record();
     let positions = super::writer::Positions::of(&record, &lane);
-    Ok(Some(Claimed { record, positions, lane: DynamoLane::new(access, claim, &division, takeover.lane.epoch) }))
+    Ok(Some(Claimed {
+        record,
+        positions,
+        lane: DynamoLane::new(access, claim, &division, takeover.lane.epoch),
+    }))
 }
 
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
-fn lane_record(access: &Access, claim: &Claim, takeover: &Takeover, division: &str) -> Result<TransactWriteItem> {
-    let mut lane = Change::of(ledger::key(claim.pipeline.as_str(), &ledger::lane(division, claim.lane)));
+fn lane_record(
+    access: &Access,
+    claim: &Claim,
+    takeover: &Takeover,
+    division: &str,
+) -> Result<TransactWriteItem> {
+    let mut lane = Change::of(ledger::key(
+        claim.pipeline.as_str(),
+        &ledger::lane(division, claim.lane),
+    ));
     lane.set("Epoch", n(takeover.lane.epoch));
     if takeover.creates {
-        let start = takeover.lane.checkpoint.iter().map(|(name, at)| (name.clone(), Some(at.clone())));
+        let start = takeover
+            .lane
+            .checkpoint
+            .iter()
+            .map(|(name, at)| (name.clone(), Some(at.clone())));
         lane.set("Ahead", ledger::ahead(&start.collect()));
         lane.set("Number", n(0));
         lane.require_absent();
@@ -103,7 +129,9 @@ fn end_lanes(
     stored: &StoredPipeline<Own>,
     must_be_idle: bool,
 ) -> Result<Vec<TransactWriteItem>> {
-    let claimed = (0..).zip(&stored.record.lanes).filter(|(_, lane)| lane.epoch > 0);
+    let claimed = (0..)
+        .zip(&stored.record.lanes)
+        .filter(|(_, lane)| lane.epoch > 0);
     let end = |(number, lane): (u16, &LaneRecord)| {
         let record = ledger::lane(&stored.own.division, number);
         let mut same = vec![("Epoch", n(lane.epoch))];
@@ -114,8 +142,16 @@ fn end_lanes(
 }
 
 /// Builds the action that deletes a record, if its attributes have the values in `same`.
-fn delete(access: &Access, pipeline: &str, record: &str, same: &[(&str, AttributeValue)]) -> Result<TransactWriteItem> {
-    let conditions: Vec<_> = same.iter().map(|(name, _)| format!("#{name} = :{name}")).collect();
+fn delete(
+    access: &Access,
+    pipeline: &str,
+    record: &str,
+    same: &[(&str, AttributeValue)],
+) -> Result<TransactWriteItem> {
+    let conditions: Vec<_> = same
+        .iter()
+        .map(|(name, _)| format!("#{name} = :{name}"))
+        .collect();
     let mut delete = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(ledger::key(pipeline, record)))
@@ -125,12 +161,18 @@ fn delete(access: &Access, pipeline: &str, record: &str, same: &[(&str, Attribut
             .expression_attribute_names(format!("#{name}"), *name)
             .expression_attribute_values(format!(":{name}"), value.clone());
     }
-    Ok(TransactWriteItem::builder().delete(delete.build().map_err(|_| incomplete())?).build())
+    Ok(TransactWriteItem::builder()
+        .delete(delete.build().map_err(|_| incomplete())?)
+        .build())
 }
 
 /// Builds the action that reserves the data table for the pipeline of `pipeline`. If a removed pipeline has left its
 /// reservation behind, `holder` names that pipeline, and the action takes over the reservation.
-fn reserve(access: &Access, pipeline: &PipelineId, holder: Option<&str>) -> Result<TransactWriteItem> {
+fn reserve(
+    access: &Access,
+    pipeline: &PipelineId,
+    holder: Option<&str>,
+) -> Result<TransactWriteItem> {
     let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
     let name = Slice::pipeline(pipeline.as_str());
     held.set("By", s(name));
@@ -147,7 +189,13 @@ pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str)
     record.require("TableId", s(""));
     // If a condition does not hold, another claim has already recorded the id.
     let action = record.action(&access.options().checkpoints)?;
-    write(access, &format!("record which table pipeline {pipeline} writes to"), vec![action]).await.map(drop)
+    write(
+        access,
+        &format!("record which table pipeline {pipeline} writes to"),
+        vec![action],
+    )
+    .await
+    .map(drop)
 }
 
 /// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a
@@ -156,37 +204,72 @@ pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str)
 async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
     let is_throttled = |error: &Error| matches!(error.fault(), Fault::Throttled(_));
     CONFLICTS
-        .retry(|| write_once(access, attempt, actions.clone()), |written| written.as_ref().is_err_and(is_throttled))
+        .retry(
+            || write_once(access, attempt, actions.clone()),
+            |written| written.as_ref().is_err_and(is_throttled),
+        )
         .await
 }
 
-async fn write_once(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
+async fn write_once(
+    access: &Access,
+    attempt: &str,
+    actions: Vec<TransactWriteItem>,
+) -> Result<bool> {
     let client = access.client().await?;
-    match client.transact_write_items().set_transact_items(Some(actions)).send().await {
+    match client
+        .transact_write_items()
+        .set_transact_items(Some(actions))
+        .send()
+        .await
+    {
         Ok(_) => Ok(true),
         Err(error) if matches!(cause(&error), Cause::Canceled) => {
             let reasons = match error.as_service_error() {
-                Some(TransactWriteItemsError::TransactionCanceledException(error)) => error.cancellation_reasons(),
+                Some(TransactWriteItemsError::TransactionCanceledException(error)) => {
+                    error.cancellation_reasons()
+                }
                 _ => &[],
             };
             let is_error = |cause: &Cause| {
-                *cause == Cause::Throttled || (*cause != Cause::ConditionFailed && !is_transient(*cause))
+                *cause == Cause::Throttled
+                    || (*cause != Cause::ConditionFailed && !is_transient(*cause))
             };
-            reasons.iter().filter_map(of_reason).find(is_error).map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
+            reasons
+                .iter()
+                .filter_map(of_reason)
+                .find(is_error)
+                .map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
         }
         Err(error) if cause(&error) == Cause::Conflict => Ok(false),
         Err(error) => Err(access.fault(attempt, &error)),
     }
 }
 
-async fn remove(access: &Access, pipeline: &PipelineId, records: impl Iterator<Item = &String>) -> Result<()> {
+async fn remove(
+    access: &Access,
+    pipeline: &PipelineId,
+    records: impl Iterator<Item = &String>,
+) -> Result<()> {
     /// LIMIT: deletes in flight. Each needs a connection.
     const AT_ONCE: usize = 8;
     stream::iter(records.cloned().map(Ok).collect::<Vec<_>>())
         .try_for_each_concurrent(AT_ONCE, |record| async move {
-            let (table, key) = (&access.options().checkpoints, ledger::key(pipeline.as_str(), &record));
-            let delete = |client: Client| client.delete_item().table_name(table).set_key(Some(key.clone())).send();
-            access.send("delete old checkpoint records", delete).await.map(drop)
+            let (table, key) = (
+                &access.options().checkpoints,
+                ledger::key(pipeline.as_str(), &record),
+            );
+            let delete = |client: Client| {
+                client
+                    .delete_item()
+                    .table_name(table)
+                    .set_key(Some(key.clone()))
+                    .send()
+            };
+            access
+                .send("delete old checkpoint records", delete)
+                .await
+                .map(drop)
         })
         .await
 }
@@ -198,13 +281,18 @@ pub(crate) async fn keepalive(
     number: u16,
     stored: &StoredPipeline<Own>,
 ) -> Result<()> {
-    let Some(lane) = stored.record.lanes.get(usize::from(number)) else { return Ok(()) };
+    let Some(lane) = stored.record.lanes.get(usize::from(number)) else {
+        return Ok(());
+    };
     let answer = access
         .client()
         .await?
         .update_item()
         .table_name(&access.options().checkpoints)
-        .set_key(Some(ledger::key(pipeline.as_str(), &ledger::keepalive(&stored.own.division, number))))
+        .set_key(Some(ledger::key(
+            pipeline.as_str(),
+            &ledger::keepalive(&stored.own.division, number),
+        )))
         .update_expression("SET #epoch = :epoch ADD #count :one")
         // A late keepalive of an older epoch must not count for a newer epoch.
         .condition_expression("attribute_not_exists(#epoch) OR #epoch <= :epoch")
@@ -217,20 +305,37 @@ pub(crate) async fn keepalive(
     match answer {
         Ok(_) => Ok(()),
         Err(error) if cause(&error) == Cause::ConditionFailed => Ok(()),
-        Err(error) => Err(access.fault(&format!("send a keepalive for lane {number} of pipeline {pipeline}"), &error)),
+        Err(error) => Err(access.fault(
+            &format!("send a keepalive for lane {number} of pipeline {pipeline}"),
+            &error,
+        )),
     }
 }
 
 /// Deletes the records of a pipeline. Returns false if the pipeline was claimed since `stored` was read.
-pub(crate) async fn forget(access: &Access, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
+pub(crate) async fn forget(
+    access: &Access,
+    pipeline: &PipelineId,
+    stored: &StoredPipeline<Own>,
+) -> Result<bool> {
     let mut actions = end_lanes(access, pipeline, stored, false)?;
-    actions.push(delete(access, pipeline.as_str(), ledger::MAIN, &[("Version", n(stored.own.version))])?);
+    actions.push(delete(
+        access,
+        pipeline.as_str(),
+        ledger::MAIN,
+        &[("Version", n(stored.own.version))],
+    )?);
     if !stored.record.foreign {
         actions.push(release(access, pipeline)?);
     }
     let is_gone = write(access, &format!("forget pipeline {pipeline}"), actions).await?;
     if is_gone {
-        remove(access, pipeline, stored.own.leftovers.iter().chain(&stored.own.records)).await?;
+        remove(
+            access,
+            pipeline,
+            stored.own.leftovers.iter().chain(&stored.own.records),
+        )
+        .await?;
     }
     Ok(is_gone)
 }
@@ -252,12 +357,23 @@ fn release(access: &Access, pipeline: &PipelineId) -> Result<TransactWriteItem> 
 impl ControlStore for Access {
     fn load(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
-            let (table, key) = (&self.options().checkpoints, ledger::key(ledger::CONTROL, self.table()));
+            let (table, key) = (
+                &self.options().checkpoints,
+                ledger::key(ledger::CONTROL, self.table()),
+            );
             let get = |client: Client| {
-                client.get_item().table_name(table).set_key(Some(key.clone())).consistent_read(true).send()
+                client
+                    .get_item()
+                    .table_name(table)
+                    .set_key(Some(key.clone()))
+                    .consistent_read(true)
+                    .send()
             };
             match self.try_send(get).await? {
-                Ok(answer) => answer.item.map(|item| ledger::text(&item, ledger::JSON)).transpose(),
+                Ok(answer) => answer
+                    .item
+                    .map(|item| ledger::text(&item, ledger::JSON))
+                    .transpose(),
                 Err(error) if cause(&error) == Cause::Missing => Ok(None),
                 Err(error) => Err(self.fault("read the control record", &error)),
             }
@@ -274,9 +390,16 @@ impl ControlStore for Access {
             }
             crate::create::checkpoint_table(self).await?;
             // With one token for all attempts, DynamoDB reports success if only an answer was lost.
-            let (action, token) = (record.action(&self.options().checkpoints)?, uuid::Uuid::new_v4().to_string());
+            let (action, token) = (
+                record.action(&self.options().checkpoints)?,
+                uuid::Uuid::new_v4().to_string(),
+            );
             let send = |client: Client| {
-                client.transact_write_items().client_request_token(&token).transact_items(action.clone()).send()
+                client
+                    .transact_write_items()
+                    .client_request_token(&token)
+                    .transact_items(action.clone())
+                    .send()
             };
             let attempt = || async {
                 match self.try_send(send).await? {
@@ -288,8 +411,12 @@ impl ControlStore for Access {
                     Err(error) => Err(self.fault("write the control record", &error)),
                 }
             };
-            let written = CONFLICTS.retry(attempt, |written| matches!(written, Ok(None))).await?;
-            written.ok_or_else(|| Error::transient("cannot write the control record: the checkpoint table stays busy"))
+            let written = CONFLICTS
+                .retry(attempt, |written| matches!(written, Ok(None)))
+                .await?;
+            written.ok_or_else(|| {
+                Error::transient("cannot write the control record: the checkpoint table stays busy")
+            })
         })
     }
 }

@@ -15,7 +15,12 @@ pub(crate) async fn ahead(access: &Access) -> Result<Option<i64>> {
     let clock = Clock::default();
     // Every response has a `Date` header, even the error for a missing table.
     let answer = access.try_send(|client| {
-        client.describe_table().table_name(access.table()).customize().interceptor(clock.clone()).send()
+        client
+            .describe_table()
+            .table_name(access.table())
+            .customize()
+            .interceptor(clock.clone())
+            .send()
     });
     drop(answer.await?);
     Ok(clock.second().map(|second| second - local_time()))
@@ -23,7 +28,11 @@ pub(crate) async fn ahead(access: &Access) -> Result<Option<i64>> {
 
 /// Returns this machine's time, in seconds since the Unix epoch. It is the fallback if a response has no time.
 pub(crate) fn local_time() -> i64 {
-    std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
+    std::time::SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |since| {
+            i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+        })
 }
 
 /// An interceptor that saves the `Date` header of each response.

@@ -23,13 +23,33 @@ pub(crate) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
 impl Columns for DynamoColumns {
     fn describe(&self, table: &Arc<Table>) -> Result<Description> {
         let shape = Shape::decode(&table.shape)?;
-        let parts = [Some(&shape.hash), shape.range.as_ref()].into_iter().flatten();
-        let mut columns: Vec<_> =
-            parts.map(|part| (part.name.clone(), if part.kind == 'B' { Type::Bytes } else { Type::Text })).collect();
+        let parts = [Some(&shape.hash), shape.range.as_ref()]
+            .into_iter()
+            .flatten();
+        let mut columns: Vec<_> = parts
+            .map(|part| {
+                (
+                    part.name.clone(),
+                    if part.kind == 'B' {
+                        Type::Bytes
+                    } else {
+                        Type::Text
+                    },
+                )
+            })
+            .collect();
         let key = (0..columns.len()).collect();
         let is_taken = columns.iter().any(|(name, _)| name == "item");
-        columns.push((if is_taken { "__item" } else { "item" }.to_owned(), Type::Json));
-        Ok(Description { columns, key, signature: shape.key(), ..Description::default() })
+        columns.push((
+            if is_taken { "__item" } else { "item" }.to_owned(),
+            Type::Json,
+        ));
+        Ok(Description {
+            columns,
+            key,
+            signature: shape.key(),
+            ..Description::default()
+        })
     }
 
     fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
@@ -59,7 +79,11 @@ impl Columns for DynamoColumns {
 }
 
 fn typed_map(attributes: &Attributes) -> Value {
-    attributes.iter().map(|(name, value)| (name.clone(), typed(value))).collect::<Map<_, _>>().into()
+    attributes
+        .iter()
+        .map(|(name, value)| (name.clone(), typed(value)))
+        .collect::<Map<_, _>>()
+        .into()
 }
 
 fn typed(value: &AttributeValue) -> Value {
@@ -72,7 +96,9 @@ fn typed(value: &AttributeValue) -> Value {
         AttributeValue::L(list) => json!({ "L": list.iter().map(typed).collect::<Vec<_>>() }),
         AttributeValue::Ss(texts) => json!({ "SS": texts }),
         AttributeValue::Ns(texts) => json!({ "NS": texts }),
-        AttributeValue::Bs(blobs) => json!({ "BS": blobs.iter().map(|blob| bytes(blob.as_ref())).collect::<Vec<_>>() }),
+        AttributeValue::Bs(blobs) => {
+            json!({ "BS": blobs.iter().map(|blob| bytes(blob.as_ref())).collect::<Vec<_>>() })
+        }
         _ => json!({ "NULL": true }),
     }
 }

@@ -102,8 +102,13 @@ impl Access {
     /// Records the table's capacity in units a second, and adjusts the read limit. `read` is `None` for an on-demand
     /// table. `write` is `None` if writes have no limit.
     pub(crate) fn set_capacity(&self, read: Option<i64>, write: Option<i64>) {
-        let burst = if read.is_some() { BURST } else { Duration::ZERO };
-        self.reads().limit(self.options().max_read_units(read), burst);
+        let burst = if read.is_some() {
+            BURST
+        } else {
+            Duration::ZERO
+        };
+        self.reads()
+            .limit(self.options().max_read_units(read), burst);
         *self.0.write_units.lock() = write;
     }
 
@@ -120,12 +125,20 @@ impl Access {
     /// Returns the region and the credentials. Looks for them on first use.
     async fn sdk_config(&self) -> Result<&SdkConfig> {
         // Boxed, because the future that finds credentials is large.
-        self.0.found.get_or_try_init(|| Box::pin(async { find(&account(self.options())).await })).await
+        self.0
+            .found
+            .get_or_try_init(|| Box::pin(async { find(&account(self.options())).await }))
+            .await
     }
 
     /// Returns the region that requests go to.
     pub async fn region(&self) -> Result<String> {
-        Ok(self.sdk_config().await?.region().map(ToString::to_string).unwrap_or_default())
+        Ok(self
+            .sdk_config()
+            .await?
+            .region()
+            .map(ToString::to_string)
+            .unwrap_or_default())
     }
 
     /// Appends table, region and address to `attempt`, for an error message.
@@ -140,10 +153,24 @@ impl Access {
     }
 
     fn named(&self, attempt: &str, address: &LastAddress) -> String {
-        let table = Some(self.table()).filter(|table| !attempt.contains(table)).map(|table| format!("table {table}"));
-        let region = self.0.found.get().and_then(SdkConfig::region).map(|region| format!("region {region}"));
-        let location: Vec<String> = [table, region, address.name()].into_iter().flatten().collect();
-        if location.is_empty() { attempt.to_owned() } else { format!("{attempt} ({})", location.join(", ")) }
+        let table = Some(self.table())
+            .filter(|table| !attempt.contains(table))
+            .map(|table| format!("table {table}"));
+        let region = self
+            .0
+            .found
+            .get()
+            .and_then(SdkConfig::region)
+            .map(|region| format!("region {region}"));
+        let location: Vec<String> = [table, region, address.name()]
+            .into_iter()
+            .flatten()
+            .collect();
+        if location.is_empty() {
+            attempt.to_owned()
+        } else {
+            format!("{attempt} ({})", location.join(", "))
+        }
     }
 
     /// Translates an error of the AWS client. `attempt` says what was being done.
@@ -153,10 +180,19 @@ impl Access {
 
     /// Translates an error of the AWS client. `at` says what was being done, with table, region and address. If the
     /// service rejects credentials that worked before, the error is transient, because a key rotation is likely.
-    pub fn translate<E: ApiError, R: Debug + 'static>(&self, at: &str, error: &SdkError<E, R>) -> Error {
+    pub fn translate<E: ApiError, R: Debug + 'static>(
+        &self,
+        at: &str,
+        error: &SdkError<E, R>,
+    ) -> Error {
         let translated = fault(at, error);
-        let is_replaced = cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
-        if is_replaced { Error::transient(translated.to_string()) } else { translated }
+        let is_replaced =
+            cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
+        if is_replaced {
+            Error::transient(translated.to_string())
+        } else {
+            translated
+        }
     }
 
     /// Returns the client for the table, and creates it on first use.
@@ -167,7 +203,12 @@ impl Access {
                 .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
                 .timeout_config(timeouts(&self.0.options.timing.limits));
-            config.set_endpoint_url(endpoint(found, &account(options), options.endpoint.as_ref(), "DynamoDB")?);
+            config.set_endpoint_url(endpoint(
+                found,
+                &account(options),
+                options.endpoint.as_ref(),
+                "DynamoDB",
+            )?);
             Ok(Client::from_conf(config.build()))
         };
         self.0.client.get_or_try_init(make).await
@@ -186,7 +227,8 @@ impl Access {
             let address = endpoint(found, &account(options), named, "DynamoDB Streams")?;
             // AWS_ENDPOINT_URL names one address for all services. If that is AWS's own address for tables, it serves
             // no streams, and driftless uses the region's own address for them.
-            let address = address.filter(|url| options.streams_endpoint.is_some() || has_streams(url));
+            let address =
+                address.filter(|url| options.streams_endpoint.is_some() || has_streams(url));
             if let (None, Some(_)) = (&address, &options.endpoint) {
                 tracing::info!(
                     table = options.table,
@@ -201,16 +243,25 @@ impl Access {
     }
 
     /// Sends a request that is safe to repeat. Retries with backoff after a transient error.
-    pub async fn send<T, E: ApiError, F>(&self, attempt: &str, request: impl Fn(Client) -> F) -> Result<T>
+    pub async fn send<T, E: ApiError, F>(
+        &self,
+        attempt: &str,
+        request: impl Fn(Client) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Answer<T, E>>,
     {
-        self.try_send(request).await?.map_err(|error| self.fault(attempt, &error))
+        self.try_send(request)
+            .await?
+            .map_err(|error| self.fault(attempt, &error))
     }
 
     /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`Access::send`], returns
     /// the AWS client's own error, so that the caller can inspect it.
-    pub async fn try_send<T, E: ApiError, F>(&self, request: impl Fn(Client) -> F) -> Result<Answer<T, E>>
+    pub async fn try_send<T, E: ApiError, F>(
+        &self,
+        request: impl Fn(Client) -> F,
+    ) -> Result<Answer<T, E>>
     where
         F: Future<Output = Answer<T, E>>,
     {
@@ -228,9 +279,14 @@ impl Access {
                 Some(Cause::Throttled) => self.0.reads.throttled(),
                 Some(_) => {}
             }
-            !self.should_give_up(*asked, failure == Some(Cause::Unavailable)) && failure.is_some_and(is_transient)
+            !self.should_give_up(*asked, failure == Some(Cause::Unavailable))
+                && failure.is_some_and(is_transient)
         };
-        Ok(Backoff::new(FIRST, LONGEST).tries(TRIES).retry(attempt, should_retry).await.1)
+        Ok(Backoff::new(FIRST, LONGEST)
+            .tries(TRIES)
+            .retry(attempt, should_retry)
+            .await
+            .1)
     }
 
     /// Whether to stop retrying a failed request because the service seems to be down. True if the service was already
@@ -251,13 +307,33 @@ impl Access {
 pub(crate) fn is_transient(cause: Cause) -> bool {
     matches!(
         cause,
-        Cause::Throttled | Cause::Conflict | Cause::Unavailable | Cause::Unreadable | Cause::Expired | Cause::InUse
+        Cause::Throttled
+            | Cause::Conflict
+            | Cause::Unavailable
+            | Cause::Unreadable
+            | Cause::Expired
+            | Cause::InUse
     )
 }
 
 fn account(options: &Options) -> Account {
-    let Options { table, region, profile, role_arn, keys, insecure, .. } = options.clone();
-    Account { resource: format!("table {table}"), region, profile, role_arn, keys, insecure }
+    let Options {
+        table,
+        region,
+        profile,
+        role_arn,
+        keys,
+        insecure,
+        ..
+    } = options.clone();
+    Account {
+        resource: format!("table {table}"),
+        region,
+        profile,
+        role_arn,
+        keys,
+        insecure,
+    }
 }
 
 /// The suffixes of AWS's own host names, in each of AWS's partitions.
@@ -282,13 +358,20 @@ const AWS: [&str; 14] = [
 /// serves streams at separate addresses, such as `streams.dynamodb.…`, `streams-dynamodb.…` or, for a private endpoint,
 /// `vpce-….streams.dynamodb.…`.
 fn has_streams(url: &str) -> bool {
-    let host = parts(url).map_or("", |(_, address)| address.split(':').next().unwrap_or_default()).to_ascii_lowercase();
+    let host = parts(url)
+        .map_or("", |(_, address)| {
+            address.split(':').next().unwrap_or_default()
+        })
+        .to_ascii_lowercase();
     let is_of_aws = AWS.iter().any(|end| host.ends_with(end));
     !is_of_aws || host.split('.').any(|label| label.starts_with("streams"))
 }
 
 fn timeouts(limits: &Limits) -> TimeoutConfig {
-    TimeoutConfig::builder().connect_timeout(limits.connect).operation_attempt_timeout(limits.request).build()
+    TimeoutConfig::builder()
+        .connect_timeout(limits.connect)
+        .operation_attempt_timeout(limits.request)
+        .build()
 }
 
 #[cfg(test)]
@@ -298,11 +381,17 @@ mod tests {
     #[test]
     fn aws_endpoints_without_streams_are_detected() {
         for (url, has) in [
-            ("https://vpce-1a2b-3c4d.dynamodb.us-east-1.vpce.amazonaws.com", false),
+            (
+                "https://vpce-1a2b-3c4d.dynamodb.us-east-1.vpce.amazonaws.com",
+                false,
+            ),
             ("https://dynamodb-fips.us-east-1.amazonaws.com:443", false),
             ("https://DynamoDB.cn-north-1.amazonaws.com.cn/", false),
             ("https://123456789012.ddb.eu-west-1.api.aws", false),
-            ("https://vpce-1a2b-3c4d.streams.dynamodb.us-east-1.vpce.amazonaws.com", true),
+            (
+                "https://vpce-1a2b-3c4d.streams.dynamodb.us-east-1.vpce.amazonaws.com",
+                true,
+            ),
             ("https://streams-dynamodb.us-east-1.api.aws", true),
             ("http://localhost:8000", true),
             ("http://[::1]:8000", true),

@@ -74,9 +74,17 @@ impl Bodies for Dynamodb {
         View::of(row.body).map(|view| Some(Cow::Borrowed(view.value)))
     }
 
-    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        _: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         // The key is not part of the body, so a new key changes nothing here.
-        value.map_or(Ok(false), |value| item::with_value(row.body, value, out).map(|()| true))
+        value.map_or(Ok(false), |value| {
+            item::with_value(row.body, value, out).map(|()| true)
+        })
     }
 }
 
@@ -89,7 +97,11 @@ pub(crate) struct Raw {
 
 impl Converter for Raw {
     fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(if self.expired(row, false, now)? { Verdict::Delete } else { Verdict::AsIs })
+        Ok(if self.expired(row, false, now)? {
+            Verdict::Delete
+        } else {
+            Verdict::AsIs
+        })
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {

@@ -21,25 +21,38 @@ const PASS_UNITS: f64 = 125.0;
 /// Returns how often to compare a table of `bytes`. Passes take at most half of the time, and half of the `limit` on
 /// read units a second. The rest is for snapshots and `verify`.
 pub(crate) fn pace(options: &Options, limit: Option<u32>, bytes: u64, took: Duration) -> Pace {
-    let (units, rescan) = (bytes.div_ceil(4 << 10) as f64, options.timing.periods.rescan);
+    let (units, rescan) = (
+        bytes.div_ceil(4 << 10) as f64,
+        options.timing.periods.rescan,
+    );
     let thrifty = Duration::from_secs_f64(units / PASS_UNITS).clamp(rescan * 2, rescan * 10);
     let interval = thrifty.max(took.max(read_time(limit, bytes)) * 2);
-    Pace { interval, dollars_a_month: Some(units / interval.as_secs_f64() * READ_UNIT) }
+    Pace {
+        interval,
+        dollars_a_month: Some(units / interval.as_secs_f64() * READ_UNIT),
+    }
 }
 
 /// Returns how long it takes to read `bytes` within a `limit` on read units a second.
 pub(crate) fn read_time(limit: Option<u32>, bytes: u64) -> Duration {
-    limit.map_or(Duration::ZERO, |limit| Duration::from_secs(bytes.div_ceil(4 << 10)) / limit.max(1))
+    limit.map_or(Duration::ZERO, |limit| {
+        Duration::from_secs(bytes.div_ceil(4 << 10)) / limit.max(1)
+    })
 }
 
 /// Describes the reading of a stream with this many open `shards`, if all are busy.
 pub(crate) fn stream(options: &Options, shards: usize, is_crowded: bool, may_pause: bool) -> Feed {
     let (pause, periods) = (options.shard_pause(is_crowded), options.timing.periods);
-    let giving_way = if may_pause { periods.give_way } else { Duration::ZERO };
+    let giving_way = if may_pause {
+        periods.give_way
+    } else {
+        Duration::ZERO
+    };
     Feed {
         way: Way::Stream,
         evidence: Evidence::Estimated,
-        delay_seconds: (options.stream_settle + pause.max(periods.quiet_shard) + giving_way).as_secs_f64(),
+        delay_seconds: (options.stream_settle + pause.max(periods.quiet_shard) + giving_way)
+            .as_secs_f64(),
         dollars_a_month: Some(shards as f64 / pause.as_secs_f64().max(0.05) * GET_RECORDS),
         is_answering: false,
     }
@@ -53,10 +66,24 @@ mod tests {
     #[test]
     fn passes_slow_down_with_the_size_and_obey_the_read_limit() {
         let of = |limit, bytes| {
-            let pace = pace(&Options::new("p", Role::Source, "t"), Some(limit), bytes, Duration::ZERO);
-            format!("{} s, ${:.0}", pace.interval.as_secs(), pace.dollars_a_month.unwrap())
+            let pace = pace(
+                &Options::new("p", Role::Source, "t"),
+                Some(limit),
+                bytes,
+                Duration::ZERO,
+            );
+            format!(
+                "{} s, ${:.0}",
+                pace.interval.as_secs(),
+                pace.dollars_a_month.unwrap()
+            )
         };
-        let all = [of(1000, 100 << 10), of(1000, 5 << 20), of(1000, 50 << 20), of(10, 5 << 20)];
+        let all = [
+            of(1000, 100 << 10),
+            of(1000, 5 << 20),
+            of(1000, 50 << 20),
+            of(10, 5 << 20),
+        ];
         assert_eq!(all, ["2 s, $4", "10 s, $41", "25 s, $162", "256 s, $2"]);
     }
 }

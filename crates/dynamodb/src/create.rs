@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{
-    AttributeDefinition, BillingMode, GlobalSecondaryIndex, KeySchemaElement, KeyType, LocalSecondaryIndex,
-    OnDemandThroughput, PointInTimeRecoverySpecification, Projection, ProjectionType, ProvisionedThroughput,
-    ScalarAttributeType, StreamSpecification, StreamViewType, TableClass, TimeToLiveSpecification,
+    AttributeDefinition, BillingMode, GlobalSecondaryIndex, KeySchemaElement, KeyType,
+    LocalSecondaryIndex, OnDemandThroughput, PointInTimeRecoverySpecification, Projection,
+    ProjectionType, ProvisionedThroughput, ScalarAttributeType, StreamSpecification,
+    StreamViewType, TableClass, TimeToLiveSpecification,
 };
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
@@ -33,8 +34,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 fn checkpoint_shape() -> Shape {
-    let text = |name: &str| Part { name: name.to_owned(), kind: 'S' };
-    Shape { hash: text(PIPELINE), range: Some(text(RECORD)), expiry: None, stream: None, ..Shape::teleport(None) }
+    let text = |name: &str| Part {
+        name: name.to_owned(),
+        kind: 'S',
+    };
+    Shape {
+        hash: text(PIPELINE),
+        range: Some(text(RECORD)),
+        expiry: None,
+        stream: None,
+        ..Shape::teleport(None)
+    }
 }
 
 /// Returns the description of the checkpoint table, if the table exists.
@@ -88,7 +98,11 @@ pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String>
     let table = match find_data_table(access, shape).await? {
         Some(found) => {
             warn_if_expiry_differs(access, shape).await;
-            if found.ready { found } else { wait(access, name).await? }
+            if found.ready {
+                found
+            } else {
+                wait(access, name).await?
+            }
         }
         None => {
             let paid = shape.clone().with_billing(&access.options().capacity);
@@ -107,7 +121,9 @@ pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String>
 
 /// Logs how the new table, `made`, differs from the source's table.
 fn log_differences(access: &Access, source: &Shape, made: &Shape) {
-    let (table, write) = (access.table(), |shape: &Shape| shape.units.map(|(_, write)| write));
+    let (table, write) = (access.table(), |shape: &Shape| {
+        shape.units.map(|(_, write)| write)
+    });
     if source.kms {
         tracing::warn!(
             table,
@@ -115,7 +131,9 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
              source's KMS key; to use a key of yours, run `aws dynamodb update-table --sse-specification`"
         );
     }
-    if let (Some(source_units), Some(units), None) = (write(source), write(made), access.options().capacity.write) {
+    if let (Some(source_units), Some(units), None) =
+        (write(source), write(made), access.options().capacity.write)
+    {
         tracing::info!(
             table,
             "creating the table with {units} write units a second, where the source has {source_units}; driftless \
@@ -143,34 +161,87 @@ async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
 
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &Access) -> Result<()> {
-    let (ours, item) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let put = |client: Client| client.put_item().table_name(ours).set_item(Some(item.clone())).send();
-    access.send("record that the table is being created", put).await.map(drop)
+    let (ours, item) = (
+        &access.options().checkpoints,
+        ledger::key(ledger::UNFINISHED, access.table()),
+    );
+    let put = |client: Client| {
+        client
+            .put_item()
+            .table_name(ours)
+            .set_item(Some(item.clone()))
+            .send()
+    };
+    access
+        .send("record that the table is being created", put)
+        .await
+        .map(drop)
 }
 
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &Access) -> Result<bool> {
-    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let get =
-        |client: Client| client.get_item().table_name(ours).set_key(Some(key.clone())).consistent_read(true).send();
-    Ok(access.send("check whether the table was fully created", get).await?.item.is_some())
+    let (ours, key) = (
+        &access.options().checkpoints,
+        ledger::key(ledger::UNFINISHED, access.table()),
+    );
+    let get = |client: Client| {
+        client
+            .get_item()
+            .table_name(ours)
+            .set_key(Some(key.clone()))
+            .consistent_read(true)
+            .send()
+    };
+    Ok(access
+        .send("check whether the table was fully created", get)
+        .await?
+        .item
+        .is_some())
 }
 
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &Access) -> Result<()> {
-    let (ours, key) = (&access.options().checkpoints, ledger::key(ledger::UNFINISHED, access.table()));
-    let delete = |client: Client| client.delete_item().table_name(ours).set_key(Some(key.clone())).send();
-    access.send("record that the table is fully created", delete).await.map(drop)
+    let (ours, key) = (
+        &access.options().checkpoints,
+        ledger::key(ledger::UNFINISHED, access.table()),
+    );
+    let delete = |client: Client| {
+        client
+            .delete_item()
+            .table_name(ours)
+            .set_key(Some(key.clone()))
+            .send()
+    };
+    access
+        .send("record that the table is fully created", delete)
+        .await
+        .map(drop)
 }
 
 async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
     let attributes = definitions(shape)?;
-    let (key, global) = (key_of(shape)?, shape.global.iter().map(global).collect::<Result<Vec<_>>>()?);
+    let (key, global) = (
+        key_of(shape)?,
+        shape
+            .global
+            .iter()
+            .map(global)
+            .collect::<Result<Vec<_>>>()?,
+    );
     let local = shape.local.iter().map(local).collect::<Result<Vec<_>>>()?;
     let units = shape.units.map(units).transpose()?;
-    let billing = if units.is_some() { BillingMode::Provisioned } else { BillingMode::PayPerRequest };
+    let billing = if units.is_some() {
+        BillingMode::Provisioned
+    } else {
+        BillingMode::PayPerRequest
+    };
     let view = shape.stream.as_deref().map(StreamViewType::from);
-    let stream = view.map(|view| StreamSpecification::builder().stream_enabled(true).stream_view_type(view).build());
+    let stream = view.map(|view| {
+        StreamSpecification::builder()
+            .stream_enabled(true)
+            .stream_view_type(view)
+            .build()
+    });
     let stream = stream.transpose().map_err(|_| incomplete())?;
     let create = |client: Client| {
         client
@@ -185,7 +256,11 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
             .set_stream_specification(stream.clone())
             .set_on_demand_throughput(most(shape.most))
             .set_deletion_protection_enabled(shape.protected.then_some(true))
-            .set_table_class(shape.infrequent.then_some(TableClass::StandardInfrequentAccess))
+            .set_table_class(
+                shape
+                    .infrequent
+                    .then_some(TableClass::StandardInfrequentAccess),
+            )
             .send()
     };
     // `InUse` means that another process has created the table, or that the answer to the first try was lost.
@@ -200,21 +275,39 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
 async fn wait(access: &Access, name: &str) -> Result<Described> {
     let ready = || async { Result::Ok(describe(access, name).await?.filter(|found| found.ready)) };
     let polls = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1).within(READY_TIMEOUT);
-    let late = || Error::transient(format!("cannot use table {name}: it is not ready after ten minutes"));
-    polls.retry(ready, |found| matches!(found, Ok(None))).await?.ok_or_else(late)
+    let late = || {
+        Error::transient(format!(
+            "cannot use table {name}: it is not ready after ten minutes"
+        ))
+    };
+    polls
+        .retry(ready, |found| matches!(found, Ok(None)))
+        .await?
+        .ok_or_else(late)
 }
 
 async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
-    let Some(attribute) = &shape.expiry else { return Ok(()) };
-    let is_set = async || Ok::<_, Error>(describe::expiry(access).await?.as_ref() == Some(attribute));
+    let Some(attribute) = &shape.expiry else {
+        return Ok(());
+    };
+    let is_set =
+        async || Ok::<_, Error>(describe::expiry(access).await?.as_ref() == Some(attribute));
     // The service refuses to set an expiry that is set already.
     if is_set().await? {
         return Ok(());
     }
-    let ttl = TimeToLiveSpecification::builder().enabled(true).attribute_name(attribute).build();
+    let ttl = TimeToLiveSpecification::builder()
+        .enabled(true)
+        .attribute_name(attribute)
+        .build();
     let (name, ttl) = (access.table(), ttl.map_err(|_| incomplete())?);
-    let set =
-        |client: Client| client.update_time_to_live().table_name(name).time_to_live_specification(ttl.clone()).send();
+    let set = |client: Client| {
+        client
+            .update_time_to_live()
+            .table_name(name)
+            .time_to_live_specification(ttl.clone())
+            .send()
+    };
     match access.try_send(set).await? {
         Ok(_) => Ok(()),
         // An earlier try succeeded, but its answer was lost.
@@ -227,36 +320,70 @@ async fn enable_backups(access: &Access) -> Result<()> {
     if !access.options().recoverable {
         return Ok(());
     }
-    let backups = PointInTimeRecoverySpecification::builder().point_in_time_recovery_enabled(true).build();
+    let backups = PointInTimeRecoverySpecification::builder()
+        .point_in_time_recovery_enabled(true)
+        .build();
     let (name, backups) = (access.table(), backups.map_err(|_| incomplete())?);
     let set = |client: Client| {
-        client.update_continuous_backups().table_name(name).point_in_time_recovery_specification(backups.clone()).send()
+        client
+            .update_continuous_backups()
+            .table_name(name)
+            .point_in_time_recovery_specification(backups.clone())
+            .send()
     };
-    access.send(&format!("turn on the continuous backups of table {name}"), set).await.map(drop)
+    access
+        .send(
+            &format!("turn on the continuous backups of table {name}"),
+            set,
+        )
+        .await
+        .map(drop)
 }
 
 fn definitions(shape: &Shape) -> Result<Vec<AttributeDefinition>> {
     let one = |part: &Part| {
         let kind = ScalarAttributeType::from(part.kind.to_string().as_str());
-        AttributeDefinition::builder().attribute_name(&part.name).attribute_type(kind).build().map_err(|_| incomplete())
+        AttributeDefinition::builder()
+            .attribute_name(&part.name)
+            .attribute_type(kind)
+            .build()
+            .map_err(|_| incomplete())
     };
-    std::iter::once(&shape.hash).chain(&shape.range).chain(&shape.others).map(one).collect()
+    std::iter::once(&shape.hash)
+        .chain(&shape.range)
+        .chain(&shape.others)
+        .map(one)
+        .collect()
 }
 
 fn key_of(shape: &Shape) -> Result<Vec<KeySchemaElement>> {
-    let range = shape.range.as_ref().map(|range| (range.name.clone(), false));
-    [Some((shape.hash.name.clone(), true)), range].into_iter().flatten().map(|part| element(&part)).collect()
+    let range = shape
+        .range
+        .as_ref()
+        .map(|range| (range.name.clone(), false));
+    [Some((shape.hash.name.clone(), true)), range]
+        .into_iter()
+        .flatten()
+        .map(|part| element(&part))
+        .collect()
 }
 
 fn element((name, hash): &(String, bool)) -> Result<KeySchemaElement> {
     let role = if *hash { KeyType::Hash } else { KeyType::Range };
-    KeySchemaElement::builder().attribute_name(name).key_type(role).build().map_err(|_| incomplete())
+    KeySchemaElement::builder()
+        .attribute_name(name)
+        .key_type(role)
+        .build()
+        .map_err(|_| incomplete())
 }
 
 fn projection(index: &Index) -> Projection {
     let include = Some(index.include.clone()).filter(|names| !names.is_empty());
     let kind = ProjectionType::from(index.projection.as_str());
-    Projection::builder().projection_type(kind).set_non_key_attributes(include).build()
+    Projection::builder()
+        .projection_type(kind)
+        .set_non_key_attributes(include)
+        .build()
 }
 
 fn global(index: &Index) -> Result<GlobalSecondaryIndex> {
@@ -273,12 +400,19 @@ fn global(index: &Index) -> Result<GlobalSecondaryIndex> {
 
 fn local(index: &Index) -> Result<LocalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
-    let local = LocalSecondaryIndex::builder().index_name(&index.name).set_key_schema(Some(key));
-    local.projection(projection(index)).build().map_err(|_| incomplete())
+    let local = LocalSecondaryIndex::builder()
+        .index_name(&index.name)
+        .set_key_schema(Some(key));
+    local
+        .projection(projection(index))
+        .build()
+        .map_err(|_| incomplete())
 }
 
 fn units((read, write): (i64, i64)) -> Result<ProvisionedThroughput> {
-    let units = ProvisionedThroughput::builder().read_capacity_units(read).write_capacity_units(write);
+    let units = ProvisionedThroughput::builder()
+        .read_capacity_units(read)
+        .write_capacity_units(write);
     units.build().map_err(|_| incomplete())
 }
 
@@ -286,7 +420,11 @@ fn units((read, write): (i64, i64)) -> Result<ProvisionedThroughput> {
 /// driftless writes in transactions, which take twice as many units as plain writes. With the source's write limit, the
 /// copy would never catch up.
 fn most((read, _): MaxThroughput) -> Option<OnDemandThroughput> {
-    read.map(|read| OnDemandThroughput::builder().max_read_request_units(read).build())
+    read.map(|read| {
+        OnDemandThroughput::builder()
+            .max_read_request_units(read)
+            .build()
+    })
 }
 
 fn incomplete() -> Error {

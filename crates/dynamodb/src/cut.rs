@@ -67,21 +67,38 @@ where
             0 => return Ok(None),
             left => *left -= 1,
         }
-        (self.ask)(from.to_owned(), end.to_owned(), query).await.map(Some)
+        (self.ask)(from.to_owned(), end.to_owned(), query)
+            .await
+            .map(Some)
     }
 
     /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order, or
     /// `None` if the requests run out.
     async fn split(&self, whole: &Branch) -> Result<Option<Vec<Branch>>> {
-        let Some(last) = self.ask(&whole.first, &whole.end, KeyQuery::Last).await?.and_then(|mut keys| keys.pop())
+        let Some(last) = self
+            .ask(&whole.first, &whole.end, KeyQuery::Last)
+            .await?
+            .and_then(|mut keys| keys.pop())
         else {
             return Ok(None);
         };
-        let depth = whole.first.chars().zip(last.chars()).take_while(|(one, other)| one == other).count();
+        let depth = whole
+            .first
+            .chars()
+            .zip(last.chars())
+            .take_while(|(one, other)| one == other)
+            .count();
         let (mut found, mut from) = (Vec::new(), whole.first.clone());
         while from <= last {
-            let Some(keys) = self.ask(&from, &whole.end, KeyQuery::First(PROBE_KEYS)).await? else { return Ok(None) };
-            let mut branches: Vec<_> = keys.chunk_by(|one, other| prefix_end(one, depth) > *other).collect();
+            let Some(keys) = self
+                .ask(&from, &whole.end, KeyQuery::First(PROBE_KEYS))
+                .await?
+            else {
+                return Ok(None);
+            };
+            let mut branches: Vec<_> = keys
+                .chunk_by(|one, other| prefix_end(one, depth) > *other)
+                .collect();
             // A full probe may end within a branch. The next one counts that.
             if keys.len() == PROBE_KEYS && branches.len() > 1 {
                 branches.pop();
@@ -89,7 +106,12 @@ where
             for keys in branches {
                 from = prefix_end(&keys[0], depth);
                 let end = from.clone().min(whole.end.clone());
-                found.push(Branch { first: keys[0].clone(), end, count: keys.len(), is_split: false });
+                found.push(Branch {
+                    first: keys[0].clone(),
+                    end,
+                    count: keys.len(),
+                    is_split: false,
+                });
             }
             if keys.len() < PROBE_KEYS {
                 break;
@@ -113,17 +135,38 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let prober = Prober { ask, left: Mutex::new(REQUESTS) };
-    let seen = prober.ask(from, end, KeyQuery::First(PROBE_KEYS)).await?.unwrap_or_default();
-    let Some(first) = seen.first() else { return Ok(Vec::new()) };
-    let mut all = vec![Branch { first: first.clone(), end: end.to_owned(), count: seen.len(), is_split: false }];
+    let prober = Prober {
+        ask,
+        left: Mutex::new(REQUESTS),
+    };
+    let seen = prober
+        .ask(from, end, KeyQuery::First(PROBE_KEYS))
+        .await?
+        .unwrap_or_default();
+    let Some(first) = seen.first() else {
+        return Ok(Vec::new());
+    };
+    let mut all = vec![Branch {
+        first: first.clone(),
+        end: end.to_owned(),
+        count: seen.len(),
+        is_split: false,
+    }];
     let (mut level, mut families) = (0..1, Vec::new());
     let heavy = |all: &[Branch]| all.iter().filter(|branch| branch.heavy()).count();
     while (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
         let next = all.len();
-        for some in level.filter(|at| all[*at].heavy()).collect::<Vec<_>>().chunks(AT_ONCE) {
+        for some in level
+            .filter(|at| all[*at].heavy())
+            .collect::<Vec<_>>()
+            .chunks(AT_ONCE)
+        {
             let split = try_join_all(some.iter().map(|at| prober.split(&all[*at]))).await?;
-            for (at, inner) in some.iter().zip(split).filter_map(|(at, inner)| Some((*at, inner?))) {
+            for (at, inner) in some
+                .iter()
+                .zip(split)
+                .filter_map(|(at, inner)| Some((*at, inner?)))
+            {
                 families.push((at, all.len()..all.len() + inner.len()));
                 all.extend(inner);
             }
@@ -144,16 +187,28 @@ where
 /// Returns how many keys `branches` have together. The count of a heavy branch that was not split is only a lower
 /// bound, so this function first raises that count to the mean count of the split branches.
 fn weigh(branches: &mut [Branch]) -> usize {
-    let known: Vec<usize> = branches.iter().filter(|branch| branch.is_split).map(|branch| branch.count).collect();
+    let known: Vec<usize> = branches
+        .iter()
+        .filter(|branch| branch.is_split)
+        .map(|branch| branch.count)
+        .collect();
     let mean = known.iter().sum::<usize>() / known.len().max(1);
-    for branch in branches.iter_mut().filter(|branch| !branch.is_split && branch.heavy()) {
+    for branch in branches
+        .iter_mut()
+        .filter(|branch| !branch.is_split && branch.heavy())
+    {
         branch.count = branch.count.max(mean);
     }
     branches.iter().map(|branch| branch.count).sum()
 }
 
 fn evenly(branches: Vec<Branch>, parts: usize) -> Vec<String> {
-    let part = branches.iter().map(|branch| branch.count).sum::<usize>().div_ceil(parts).max(1);
+    let part = branches
+        .iter()
+        .map(|branch| branch.count)
+        .sum::<usize>()
+        .div_ceil(parts)
+        .max(1);
     let (mut cuts, mut passed) = (Vec::new(), 0);
     for branch in branches {
         if passed >= part * (cuts.len() + 1) && cuts.len() + 1 < parts {
@@ -173,7 +228,10 @@ fn prefix_end(key: &str, depth: usize) -> String {
     let head = key.get(..at).unwrap_or_default();
     // Skips surrogates, which are not characters.
     let next = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32);
-    next.map_or_else(|| format!("{head}{last}{}", char::MAX), |next| format!("{head}{next}"))
+    next.map_or_else(
+        || format!("{head}{last}{}", char::MAX),
+        |next| format!("{head}{next}"),
+    )
 }
 
 #[cfg(test)]
@@ -194,19 +252,29 @@ mod tests {
             read.set(read.get() + found.len());
             async move { Ok(found) }
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         let cuts = runtime.block_on(cuts("t", "u", parts, ask)).unwrap();
         assert!(cuts.is_sorted() && cuts.len() < parts.max(1));
         let begins = std::iter::once("t".to_owned()).chain(cuts.iter().cloned());
         let ends = cuts.iter().cloned().chain(["u".to_owned()]);
-        let sizes: Vec<_> = begins.zip(ends).map(|(from, end)| keys.range(from..end).count()).collect();
-        assert_eq!(sizes.iter().sum::<usize>(), keys.len(), "the parts must contain every key");
+        let sizes: Vec<_> = begins
+            .zip(ends)
+            .map(|(from, end)| keys.range(from..end).count())
+            .collect();
+        assert_eq!(
+            sizes.iter().sum::<usize>(),
+            keys.len(),
+            "the parts must contain every key"
+        );
         (sizes, read.get())
     }
 
     #[test]
     fn parts_are_of_similar_size_and_few_keys_are_read() {
-        let nodes = (0..40_000u32).map(|n| format!("t/nodes/default/{:08x}", n.wrapping_mul(2_654_435_761)));
+        let nodes = (0..40_000u32)
+            .map(|n| format!("t/nodes/default/{:08x}", n.wrapping_mul(2_654_435_761)));
         let rest = (0..300).map(|n| format!("t/web/users/user-{n}/pwd"));
         let keys: BTreeSet<_> = nodes.chain(rest).collect();
         for parts in [2, 4, 16] {
@@ -225,7 +293,12 @@ mod tests {
             vec![],
             vec!["t".to_owned()],
             vec!["t".into(), "t\0".into(), "t\0\0".into()],
-            vec![format!("t{max}"), format!("t{max}{max}"), "t\u{d7ff}".into(), "t\u{e000}".into()],
+            vec![
+                format!("t{max}"),
+                format!("t{max}{max}"),
+                "t\u{d7ff}".into(),
+                "t\u{e000}".into(),
+            ],
         ] {
             let keys: BTreeSet<_> = keys.into_iter().collect();
             for parts in 1..5 {

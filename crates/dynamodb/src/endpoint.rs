@@ -3,16 +3,26 @@
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
-use driftless_core::endpoint::{Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{
+    Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint,
+};
 use driftless_core::model::{Checkpoint, Finding, Layout, Table};
 use driftless_core::passes;
 use driftless_core::source::Fut;
 use serde_json::Value;
 
-use crate::{Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam, units};
+use crate::{
+    Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam,
+    units,
+};
 
 pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
-    let access = access(settings, pipeline, Role::Source, u32::try_from(pipeline.readers).unwrap_or(u32::MAX));
+    let access = access(
+        settings,
+        pipeline,
+        Role::Source,
+        u32::try_from(pipeline.readers).unwrap_or(u32::MAX),
+    );
     let source = Arc::new(DynamoSource::new(&access));
     let store = passes::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
@@ -24,12 +34,17 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Sour
 
 pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
     let access = access(settings, pipeline, Role::Sink, 1);
-    let (sink, store) = (Arc::new(DynamoSink::new(&access)), Arc::new(DynamoStore::new(&access)));
+    let (sink, store) = (
+        Arc::new(DynamoSink::new(&access)),
+        Arc::new(DynamoStore::new(&access)),
+    );
     let capacity = Capacity {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
         largest: Largest::default(),
         unit_price: Some(crate::cost::WRITE_UNIT),
-        write_units: Some(|key, body| Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))),
+        write_units: Some(|key, body| {
+            Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))
+        }),
     };
     let options = options_in_region(&access);
     SinkEndpoint {
@@ -44,9 +59,17 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
 }
 
 fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
-    let heartbeat_prefix = (settings.layout == Layout::Cluster).then_some(pipeline.heartbeat_prefix);
+    let heartbeat_prefix =
+        (settings.layout == Layout::Cluster).then_some(pipeline.heartbeat_prefix);
     let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
-    Access::new(&Options { pipeline, role, readers, manage_stream, heartbeat_prefix, ..settings.clone() })
+    Access::new(&Options {
+        pipeline,
+        role,
+        readers,
+        manage_stream,
+        heartbeat_prefix,
+        ..settings.clone()
+    })
 }
 
 /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
@@ -86,17 +109,24 @@ impl Inspect for TableInspector {
         Box::pin(async { Ok(Some(describe::present(&self.access).await?.id)) })
     }
 
-    fn rollback<'a>(&'a self, lineage: Option<&'a str>, _: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn rollback<'a>(
+        &'a self,
+        lineage: Option<&'a str>,
+        _: &'a Checkpoint,
+    ) -> Fut<'a, Option<String>> {
         Box::pin(async move {
             let is_new = lineage.is_some() && self.lineage().await?.as_deref() != lineage;
-            Ok(is_new.then(|| "its table is a new one, as after a restore from a backup".to_owned()))
+            Ok(is_new
+                .then(|| "its table is a new one, as after a restore from a backup".to_owned()))
         })
     }
 
     fn server_findings<'a>(&'a self, storage: &'a Value) -> Fut<'a, Vec<Finding>> {
         Box::pin(async {
             let found = describe::describe(&self.access, self.access.table()).await?;
-            Ok(Vec::from_iter(found.and_then(|table| check::server_capacity(self.access.options(), &table, storage))))
+            Ok(Vec::from_iter(found.and_then(|table| {
+                check::server_capacity(self.access.options(), &table, storage)
+            })))
         })
     }
 
@@ -109,7 +139,9 @@ impl Inspect for TableInspector {
             let (access, mut facts) = (&self.access, Facts::default());
             facts.clock_ahead = clock::ahead(access).await?;
             // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
-            if access.options().layout == Layout::Raw && describe::describe(access, access.table()).await?.is_some() {
+            if access.options().layout == Layout::Raw
+                && describe::describe(access, access.table()).await?.is_some()
+            {
                 // If an access policy forbids this request, the expiry stays unknown.
                 facts.expiry = describe::expiry(access).await.ok();
             }

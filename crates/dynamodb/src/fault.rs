@@ -69,8 +69,15 @@ pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> 
             if meta.code().is_none() && status(service.raw()).is_some_and(|status| status < 300) {
                 return Cause::Unreadable;
             }
-            match of_code(meta.code().unwrap_or_default(), meta.message().unwrap_or_default()) {
-                Cause::Unavailable if meta.code().is_some() && status(service.raw()) == Some(400) => Cause::Unknown,
+            match of_code(
+                meta.code().unwrap_or_default(),
+                meta.message().unwrap_or_default(),
+            ) {
+                Cause::Unavailable
+                    if meta.code().is_some() && status(service.raw()) == Some(400) =>
+                {
+                    Cause::Unknown
+                }
                 cause => cause,
             }
         }
@@ -110,7 +117,8 @@ fn of_code(code: &str, message: &str) -> Cause {
         // The clock of this machine or of the service is off by minutes. The client learns the difference from this
         // answer, and corrects the time of the next request.
         "InvalidSignatureException"
-            if message.contains("Signature expired") || message.contains("Signature not yet current") =>
+            if message.contains("Signature expired")
+                || message.contains("Signature not yet current") =>
         {
             Cause::Expired
         }
@@ -123,10 +131,18 @@ fn of_code(code: &str, message: &str) -> Cause {
         | "SignatureDoesNotMatch" => Cause::BadCredentials,
         "ExpiredTokenException" | "ExpiredToken" | "RequestExpired" => Cause::Expired,
         "LimitExceededException" => Cause::Limit,
-        "ItemCollectionSizeLimitExceededException" | "ItemCollectionSizeLimitExceeded" => Cause::TooLarge,
+        "ItemCollectionSizeLimitExceededException" | "ItemCollectionSizeLimitExceeded" => {
+            Cause::TooLarge
+        }
         // This case must come before the search for "size": the message may name an attribute with that word.
-        "ValidationException" | "ValidationError" if is_index_mismatch(message) => Cause::IndexMismatch,
-        "ValidationException" | "ValidationError" if message.to_ascii_lowercase().contains("size") => Cause::TooLarge,
+        "ValidationException" | "ValidationError" if is_index_mismatch(message) => {
+            Cause::IndexMismatch
+        }
+        "ValidationException" | "ValidationError"
+            if message.to_ascii_lowercase().contains("size") =>
+        {
+            Cause::TooLarge
+        }
         "UnknownOperationException" => Cause::Unsupported,
         "ValidationException"
         | "ValidationError"
@@ -137,8 +153,10 @@ fn of_code(code: &str, message: &str) -> Cause {
 }
 
 /// Fragments of DynamoDB's messages for an index key whose value is empty or has the wrong type.
-const INDEX_MISMATCH: [&str; 2] =
-    ["Type mismatch for Index Key ", "A value specified for a secondary index key is not supported"];
+const INDEX_MISMATCH: [&str; 2] = [
+    "Type mismatch for Index Key ",
+    "A value specified for a secondary index key is not supported",
+];
 
 fn is_index_mismatch(message: &str) -> bool {
     INDEX_MISMATCH.iter().any(|said| message.contains(said))
@@ -165,18 +183,30 @@ impl IndexMismatch {
             attribute: attribute.to_owned(),
             kind: kind.map(str::to_owned),
         };
-        let (_, rest) = message.split_once(INDEX_MISMATCH[0]).or_else(|| message.split_once(INDEX_MISMATCH[1]))?;
+        let (_, rest) = message
+            .split_once(INDEX_MISMATCH[0])
+            .or_else(|| message.split_once(INDEX_MISMATCH[1]))?;
         if let Some((attribute, rest)) = rest.split_once(" Expected: ") {
             let (kind, rest) = rest.split_once(" Actual: ")?;
-            return Some(owned(rest.split_once(" IndexName: ")?.1, attribute, Some(kind)));
+            return Some(owned(
+                rest.split_once(" IndexName: ")?.1,
+                attribute,
+                Some(kind),
+            ));
         }
-        let (index, attribute) = rest.split_once("IndexName: ")?.1.split_once(", IndexKey: ")?;
+        let (index, attribute) = rest
+            .split_once("IndexName: ")?
+            .1
+            .split_once(", IndexKey: ")?;
         Some(owned(index, attribute.trim(), None))
     }
 }
 
 /// Translates an error of the AWS client. `attempt` says what was being done.
-pub(crate) fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkError<E, R>) -> Error {
+pub(crate) fn fault<E: ApiError, R: Debug + 'static>(
+    attempt: &str,
+    error: &SdkError<E, R>,
+) -> Error {
     let cause = cause(error);
     let said = match error {
         SdkError::ServiceError(service) => Some(describe_response(service.err(), service.raw())),
@@ -191,34 +221,65 @@ pub(crate) fn fault<E: ApiError, R: Debug + 'static>(attempt: &str, error: &SdkE
 /// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
 pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
     let (fault, what) = match cause {
-        Cause::Missing => (Fault::Refused, "the table does not exist; check `table_name`, `region` and the account"),
-        Cause::InUse => (Fault::Transient, "the table is being created, changed or deleted"),
+        Cause::Missing => (
+            Fault::Refused,
+            "the table does not exist; check `table_name`, `region` and the account",
+        ),
+        Cause::InUse => (
+            Fault::Transient,
+            "the table is being created, changed or deleted",
+        ),
         Cause::Throttled => (
             Fault::Throttled(Duration::from_secs(1)),
             "the capacity of the table, or a limit of the account, is used up",
         ),
-        Cause::Conflict => (Fault::Transient, "another transaction is changing the same items"),
+        Cause::Conflict => (
+            Fault::Transient,
+            "another transaction is changing the same items",
+        ),
         Cause::Canceled => (Fault::Transient, "DynamoDB canceled the transaction"),
         Cause::ConditionFailed => (Fault::Bug, "a condition of the request does not hold"),
         Cause::Denied => (
             Fault::Refused,
             "AWS does not allow this; `driftless check --print-iam` prints the policy that driftless needs",
         ),
-        Cause::BadCredentials => (Fault::Refused, "AWS rejects the credentials; check them and this machine's clock"),
-        Cause::Expired => (Fault::Transient, "the credentials have expired, or a clock is wrong"),
-        Cause::TooLarge => (Fault::Rejected, "an item, or a key of an index, is larger than DynamoDB allows"),
+        Cause::BadCredentials => (
+            Fault::Refused,
+            "AWS rejects the credentials; check them and this machine's clock",
+        ),
+        Cause::Expired => (
+            Fault::Transient,
+            "the credentials have expired, or a clock is wrong",
+        ),
+        Cause::TooLarge => (
+            Fault::Rejected,
+            "an item, or a key of an index, is larger than DynamoDB allows",
+        ),
         Cause::IndexMismatch => (Fault::Rejected, "an index of the table cannot hold an item"),
-        Cause::Limit => {
-            (Fault::Transient, "the account has reached its limit of tables, or of simultaneous changes to tables")
-        }
-        Cause::BadConfig => (Fault::Config, "the AWS client rejects the settings; check `region` and `endpoint`"),
-        Cause::Unavailable => (Fault::Transient, "DynamoDB does not answer or is unavailable"),
+        Cause::Limit => (
+            Fault::Transient,
+            "the account has reached its limit of tables, or of simultaneous changes to tables",
+        ),
+        Cause::BadConfig => (
+            Fault::Config,
+            "the AWS client rejects the settings; check `region` and `endpoint`",
+        ),
+        Cause::Unavailable => (
+            Fault::Transient,
+            "DynamoDB does not answer or is unavailable",
+        ),
         Cause::Unreadable => (
             Fault::Transient,
             "the answer is truncated, or not from DynamoDB; check `endpoint`, and any proxy in front of it",
         ),
-        Cause::Unsupported => (Fault::Config, "the server does not support this DynamoDB request; check `endpoint`"),
-        Cause::Unknown => (Fault::Rejected, "DynamoDB rejects the request; look up the code in its documentation"),
+        Cause::Unsupported => (
+            Fault::Config,
+            "the server does not support this DynamoDB request; check `endpoint`",
+        ),
+        Cause::Unknown => (
+            Fault::Rejected,
+            "DynamoDB rejects the request; look up the code in its documentation",
+        ),
         Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
     };
     Error::new(fault, format!("cannot {attempt}: {what}"))
@@ -227,7 +288,9 @@ pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
 /// Returns what the operating system says about a connection, such as refused, reset or no route.
 fn by_system(error: &(dyn StdError + 'static)) -> Option<String> {
     let mut errors = chain(error).filter_map(|error| error.downcast_ref::<std::io::Error>());
-    errors.find(|io| io.raw_os_error().is_some()).map(ToString::to_string)
+    errors
+        .find(|io| io.raw_os_error().is_some())
+        .map(ToString::to_string)
 }
 
 #[cfg(test)]
@@ -255,7 +318,10 @@ mod tests {
     }
 
     fn said(code: &str, message: &str) -> SdkError<Said, ()> {
-        SdkError::service_error(Said(ErrorMetadata::builder().code(code).message(message).build()), ())
+        SdkError::service_error(
+            Said(ErrorMetadata::builder().code(code).message(message).build()),
+            (),
+        )
     }
 
     const MISMATCH: &str = "One or more parameter values were invalid: Type mismatch for Index Key size of it \
@@ -267,12 +333,30 @@ mod tests {
     #[test]
     fn index_requirement_is_read_from_the_error_message() {
         let wants = |index: &str, attribute: &str, kind: Option<&str>| {
-            let (index, attribute, kind) = (index.to_owned(), attribute.to_owned(), kind.map(str::to_owned));
-            Some(super::IndexMismatch { index, attribute, kind })
+            let (index, attribute, kind) = (
+                index.to_owned(),
+                attribute.to_owned(),
+                kind.map(str::to_owned),
+            );
+            Some(super::IndexMismatch {
+                index,
+                attribute,
+                kind,
+            })
         };
-        assert_eq!(super::IndexMismatch::read(MISMATCH), wants("by-size", "size of it", Some("S")));
-        assert_eq!(super::IndexMismatch::read(EMPTY), wants("by-size", "size", None));
-        for other in ["", "Type mismatch for Index Key ", "Type mismatch for key k expected: S actual: N"] {
+        assert_eq!(
+            super::IndexMismatch::read(MISMATCH),
+            wants("by-size", "size of it", Some("S"))
+        );
+        assert_eq!(
+            super::IndexMismatch::read(EMPTY),
+            wants("by-size", "size", None)
+        );
+        for other in [
+            "",
+            "Type mismatch for Index Key ",
+            "Type mismatch for key k expected: S actual: N",
+        ] {
             assert_eq!(super::IndexMismatch::read(other), None, "{other}");
         }
     }
@@ -281,11 +365,31 @@ mod tests {
     fn each_error_code_has_its_cause_and_fault() {
         use Cause::*;
         for (code, message, wanted, reaction) in [
-            ("ResourceNotFoundException", "Requested resource not found", Missing, Fault::Refused),
-            ("ThrottlingException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
-            ("ProvisionedThroughputExceededException", "", Throttled, Fault::Throttled(Duration::from_secs(1))),
+            (
+                "ResourceNotFoundException",
+                "Requested resource not found",
+                Missing,
+                Fault::Refused,
+            ),
+            (
+                "ThrottlingException",
+                "",
+                Throttled,
+                Fault::Throttled(Duration::from_secs(1)),
+            ),
+            (
+                "ProvisionedThroughputExceededException",
+                "",
+                Throttled,
+                Fault::Throttled(Duration::from_secs(1)),
+            ),
             ("TransactionConflict", "", Conflict, Fault::Transient),
-            ("UnrecognizedClientException", "", BadCredentials, Fault::Refused),
+            (
+                "UnrecognizedClientException",
+                "",
+                BadCredentials,
+                Fault::Refused,
+            ),
             ("ExpiredTokenException", "", Expired, Fault::Transient),
             (
                 "InvalidSignatureException",
@@ -300,8 +404,18 @@ mod tests {
                 Fault::Refused,
             ),
             ("AccessDeniedException", "", Denied, Fault::Refused),
-            ("ValidationException", "Item size has exceeded the maximum allowed size", TooLarge, Fault::Rejected),
-            ("ValidationException", "One or more parameter values were invalid", InvalidRequest, Fault::Bug),
+            (
+                "ValidationException",
+                "Item size has exceeded the maximum allowed size",
+                TooLarge,
+                Fault::Rejected,
+            ),
+            (
+                "ValidationException",
+                "One or more parameter values were invalid",
+                InvalidRequest,
+                Fault::Bug,
+            ),
             ("ValidationError", MISMATCH, IndexMismatch, Fault::Rejected),
             ("ValidationException", EMPTY, IndexMismatch, Fault::Rejected),
             ("UnknownOperationException", "", Unsupported, Fault::Config),
@@ -316,10 +430,25 @@ mod tests {
 
     #[test]
     fn only_permission_messages_are_shown() {
-        let denied = said("AccessDeniedException", "User: arn:x is not authorized to perform: dynamodb:Scan");
-        assert!(fault("scan", &denied).to_string().ends_with("perform: dynamodb:Scan"));
-        for code in ["ValidationException", "InternalServerError", "ResourceNotFoundException"] {
-            let told = fault("scan", &said(code, "cannot be converted to a numeric value: planted")).to_string();
+        let denied = said(
+            "AccessDeniedException",
+            "User: arn:x is not authorized to perform: dynamodb:Scan",
+        );
+        assert!(
+            fault("scan", &denied)
+                .to_string()
+                .ends_with("perform: dynamodb:Scan")
+        );
+        for code in [
+            "ValidationException",
+            "InternalServerError",
+            "ResourceNotFoundException",
+        ] {
+            let told = fault(
+                "scan",
+                &said(code, "cannot be converted to a numeric value: planted"),
+            )
+            .to_string();
             assert!(!told.contains("planted"), "{told}");
         }
     }
@@ -327,19 +456,28 @@ mod tests {
     #[test]
     fn missing_credentials_differ_from_an_unreachable_service() {
         let missing = || CredentialsError::not_loaded("planted");
-        let wrapped = SdkError::<Said, ()>::dispatch_failure(ConnectorError::other(missing().into(), None));
+        let wrapped =
+            SdkError::<Said, ()>::dispatch_failure(ConnectorError::other(missing().into(), None));
         assert_eq!(cause(&wrapped), Cause::Expired);
-        assert_eq!(cause(&SdkError::<Said, ()>::timeout_error("planted")), Cause::Unavailable);
+        assert_eq!(
+            cause(&SdkError::<Said, ()>::timeout_error("planted")),
+            Cause::Unavailable
+        );
         // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
         let told = |error| of_credentials("find credentials", "there are none", &error);
         assert_eq!(told(missing()).fault(), Fault::Refused);
-        let people =
-            "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: sso. ";
+        let people = "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: sso. ";
         let people = told(CredentialsError::invalid_configuration(people));
-        assert!(people.fault() == Fault::Config && people.to_string().contains("IAM Identity Center"), "{people}");
+        assert!(
+            people.fault() == Fault::Config && people.to_string().contains("IAM Identity Center"),
+            "{people}"
+        );
         assert!(!told(missing()).to_string().contains("planted"));
         let away = SdkError::<Said, ()>::dispatch_failure(ConnectorError::io("planted".into()));
-        assert_eq!(told(CredentialsError::provider_error(away)).fault(), Fault::Transient);
+        assert_eq!(
+            told(CredentialsError::provider_error(away)).fault(),
+            Fault::Transient
+        );
         let refused = CredentialsError::provider_error(said("AccessDenied", "planted"));
         assert_eq!(told(refused).fault(), Fault::Refused);
     }

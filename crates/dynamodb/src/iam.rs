@@ -39,7 +39,10 @@ pub(crate) fn server_policy(options: &Options) -> Value {
         allow(options, &options.checkpoints, &["GetItem", "Query"]),
     ];
     if options.is_auto_scaled {
-        let actions = ["application-autoscaling:PutScalingPolicy", "application-autoscaling:RegisterScalableTarget"];
+        let actions = [
+            "application-autoscaling:PutScalingPolicy",
+            "application-autoscaling:RegisterScalableTarget",
+        ];
         allowed.push(json!({"Effect": "Allow", "Action": actions, "Resource": "*"}));
         let service = json!({"StringEquals": {"iam:AWSServiceName": "dynamodb.application-autoscaling.amazonaws.com"}});
         allowed.push(
@@ -53,20 +56,32 @@ pub(crate) fn server_policy(options: &Options) -> Value {
 /// stream. The statement applies to every account. If no region is configured, it applies to every region, too.
 fn allow(options: &Options, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
-    let actions: Vec<_> = actions.iter().map(|action| format!("dynamodb:{action}")).collect();
-    let resource = format!("arn:{}:dynamodb:{region}:*:table/{table}", partition(region));
+    let actions: Vec<_> = actions
+        .iter()
+        .map(|action| format!("dynamodb:{action}"))
+        .collect();
+    let resource = format!(
+        "arn:{}:dynamodb:{region}:*:table/{table}",
+        partition(region)
+    );
     json!({"Effect": "Allow", "Action": actions, "Resource": resource})
 }
 
 /// Returns the policy for the side with these `options`.
 pub(crate) fn policy(options: &Options) -> Value {
     let allow = |table: &str, actions: &[&str]| allow(options, table, actions);
-    let walk = if options.layout == Layout::Raw { "Scan" } else { "Query" };
+    let walk = if options.layout == Layout::Raw {
+        "Scan"
+    } else {
+        "Query"
+    };
     let read = ["DescribeTable", "DescribeTimeToLive", "BatchGetItem", walk];
     let mut statements = match options.role {
         Role::Source => {
             let stream = ["DescribeStream", "GetShardIterator", "GetRecords"];
-            let manage = options.manage_stream.then(|| allow(&options.table, &["UpdateTable"]));
+            let manage = options
+                .manage_stream
+                .then(|| allow(&options.table, &["UpdateTable"]));
             let all = [
                 allow(&options.table, &read),
                 allow(&format!("{}/stream/*", options.table), &stream),
@@ -77,7 +92,13 @@ pub(crate) fn policy(options: &Options) -> Value {
         }
         Role::Sink => {
             // If the source's table is emptied (TRUNCATE), the destination is scanned for the items to delete.
-            let mut data = vec!["DescribeTable", "DescribeTimeToLive", "BatchGetItem", "Query", "Scan"];
+            let mut data = vec![
+                "DescribeTable",
+                "DescribeTimeToLive",
+                "BatchGetItem",
+                "Query",
+                "Scan",
+            ];
             data.extend(["PutItem", "DeleteItem", "CreateTable", "UpdateTimeToLive"]);
             if options.recoverable {
                 data.push("UpdateContinuousBackups");
@@ -93,7 +114,10 @@ pub(crate) fn policy(options: &Options) -> Value {
                 "DeleteItem",
                 "ConditionCheckItem",
             ];
-            vec![allow(&options.table, &data), allow(&options.checkpoints, &ours)]
+            vec![
+                allow(&options.table, &data),
+                allow(&options.checkpoints, &ours),
+            ]
         }
     };
     if let Some(role) = &options.role_arn {
@@ -110,23 +134,48 @@ mod tests {
 
     #[test]
     fn iam_policy_grants_the_minimum_on_named_tables() {
-        let options = Options { region: Some("cn-north-1".into()), ..Options::new("s", Role::Source, "teleport") };
+        let options = Options {
+            region: Some("cn-north-1".into()),
+            ..Options::new("s", Role::Source, "teleport")
+        };
         let text = policy(&options).to_string();
-        assert!(text.contains("arn:aws-cn:dynamodb:cn-north-1:*:table/teleport\""), "{text}");
-        assert!(text.contains(":table/teleport/stream/*\"") && text.contains("dynamodb:GetRecords"), "{text}");
+        assert!(
+            text.contains("arn:aws-cn:dynamodb:cn-north-1:*:table/teleport\""),
+            "{text}"
+        );
+        assert!(
+            text.contains(":table/teleport/stream/*\"") && text.contains("dynamodb:GetRecords"),
+            "{text}"
+        );
         for word in ["Put", "Delete", "Update", "Create", "Scan"] {
             assert!(!text.contains(word), "{word}: {text}");
         }
         let role = Some("arn:aws:iam::1:role/r".into());
-        let text = policy(&Options { manage_stream: true, role_arn: role, ..options }).to_string();
-        assert!(text.contains("dynamodb:UpdateTable\"") && text.contains("sts:AssumeRole"), "{text}");
+        let text = policy(&Options {
+            manage_stream: true,
+            role_arn: role,
+            ..options
+        })
+        .to_string();
+        assert!(
+            text.contains("dynamodb:UpdateTable\"") && text.contains("sts:AssumeRole"),
+            "{text}"
+        );
         let sink = policy(&Options::new("s", Role::Sink, "teleport")).to_string();
-        assert!(sink.contains("table/teleport_driftless\"") && !sink.contains("table/*"), "{sink}");
+        assert!(
+            sink.contains("table/teleport_driftless\"") && !sink.contains("table/*"),
+            "{sink}"
+        );
         let server = server_policy(&Options::new("s", Role::Sink, "teleport")).to_string();
         assert!(
-            server.contains("table/teleport/stream/*\"") && server.contains("table/teleport_driftless\""),
+            server.contains("table/teleport/stream/*\"")
+                && server.contains("table/teleport_driftless\""),
             "{server}"
         );
-        assert!(!sink.contains("UpdateTable\"") && !sink.contains("DeleteTable") && !sink.contains("UpdateContinuous"));
+        assert!(
+            !sink.contains("UpdateTable\"")
+                && !sink.contains("DeleteTable")
+                && !sink.contains("UpdateContinuous")
+        );
     }
 }

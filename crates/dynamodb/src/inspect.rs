@@ -20,7 +20,10 @@ use crate::ledger::{
 use crate::txn::incomplete;
 
 /// Reads everything that is stored about `pipeline`; `None` if there is nothing.
-pub(crate) async fn read(access: &Access, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+pub(crate) async fn read(
+    access: &Access,
+    pipeline: &PipelineId,
+) -> Result<Option<StoredPipeline<Own>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
     loop {
@@ -55,38 +58,69 @@ pub(crate) async fn lane(
     division: &str,
     number: u16,
 ) -> Result<Option<StoredLane>> {
-    let mut records = vec![ledger::lane(division, number), ledger::keepalive(division, number)];
+    let mut records = vec![
+        ledger::lane(division, number),
+        ledger::keepalive(division, number),
+    ];
     records.extend((0..SLOTS).map(|slot| ledger::at(division, number, slot)));
 
     let get = |record: &String| {
         let get = Get::builder().table_name(&access.options().checkpoints);
-        let get = get.set_key(Some(ledger::key(pipeline.as_str(), record))).build().map_err(|_| incomplete())?;
+        let get = get
+            .set_key(Some(ledger::key(pipeline.as_str(), record)))
+            .build()
+            .map_err(|_| incomplete())?;
         Ok(TransactGetItem::builder().get(get).build())
     };
     let gets = records.iter().map(get).collect::<Result<Vec<_>>>()?;
-    let get_all = |client: Client| client.transact_get_items().set_transact_items(Some(gets.clone())).send();
+    let get_all = |client: Client| {
+        client
+            .transact_get_items()
+            .set_transact_items(Some(gets.clone()))
+            .send()
+    };
     // The read is canceled while a commit changes one of the items.
     let answer = CONFLICTS.retry(
         || access.try_send(get_all),
         |answer| matches!(answer, Ok(Err(error)) if cause(error) == Cause::Canceled),
     );
-    let answer =
-        answer.await?.map_err(|error| access.fault(&format!("read lane {number} of pipeline {pipeline}"), &error))?;
-    let mut items = answer.responses.unwrap_or_default().into_iter().map(|part| part.item);
+    let answer = answer.await?.map_err(|error| {
+        access.fault(
+            &format!("read lane {number} of pipeline {pipeline}"),
+            &error,
+        )
+    })?;
+    let mut items = answer
+        .responses
+        .unwrap_or_default()
+        .into_iter()
+        .map(|part| part.item);
     let (found, keepalive) = (items.next().flatten(), items.next().flatten());
     let Some(found) = found else { return Ok(None) };
     let mut lane = StoredLane::read(&found)?;
-    for (slot, item) in items.enumerate().filter_map(|(slot, item)| Some((slot, item?))) {
+    for (slot, item) in items
+        .enumerate()
+        .filter_map(|(slot, item)| Some((slot, item?)))
+    {
         lane.slots.insert(slot, ledger::read_positions(&item)?);
     }
-    lane.keepalive = keepalive.map(|keepalive| StoredLane::read_keepalive(&keepalive)).transpose()?.unwrap_or_default();
+    lane.keepalive = keepalive
+        .map(|keepalive| StoredLane::read_keepalive(&keepalive))
+        .transpose()?
+        .unwrap_or_default();
     Ok(Some(lane))
 }
 
 /// Finds the other pipelines that write to the same table as `pipeline`. [`Neighbours::proof`] names the pipeline that
 /// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
-pub(crate) async fn neighbours(access: &Access, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
-    let mut found = Neighbours { pipelines: Vec::new(), proof: None };
+pub(crate) async fn neighbours(
+    access: &Access,
+    pipeline: &PipelineId,
+) -> Result<Neighbours<Option<String>>> {
+    let mut found = Neighbours {
+        pipelines: Vec::new(),
+        proof: None,
+    };
     if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);
     }
@@ -105,9 +139,15 @@ pub(crate) async fn neighbours(access: &Access, pipeline: &PipelineId) -> Result
                 .set_exclusive_start_key(start.clone())
                 .send()
         };
-        let answer = access.send("read the records of all pipelines", scan).await?;
+        let answer = access
+            .send("read the records of all pipelines", scan)
+            .await?;
         for item in answer.items() {
-            let text = |name| item.get(name).and_then(|text| text.as_s().ok()).map_or("", String::as_str);
+            let text = |name| {
+                item.get(name)
+                    .and_then(|text| text.as_s().ok())
+                    .map_or("", String::as_str)
+            };
             let name = text(ledger::PIPELINE);
             if name.starts_with('!') {
                 // The filter also finds the marker `UNFINISHED` of a table that is named `manifest`.

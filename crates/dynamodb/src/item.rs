@@ -43,18 +43,23 @@ impl<'a> View<'a> {
             (VALUE, Simple::B(value)) => view.value = value,
             (VALUE, Simple::S(value)) => view.value = value.as_bytes(),
             (REVISION, Simple::S(revision)) => view.revision = revision,
-            (EXPIRES, Simple::N(text)) => view.expires = number::seconds(text).filter(|at| *at != 0),
+            (EXPIRES, Simple::N(text)) => {
+                view.expires = number::seconds(text).filter(|at| *at != 0)
+            }
             (VALUE, Simple::Null) | (EXPIRES | REVISION, _) => {}
             (VALUE, _) => readable = false,
             _ => {}
         })?;
-        let broken = || Error::corrupt("cannot read a Teleport item: its `Value` is not bytes, text or null");
+        let broken = || {
+            Error::corrupt("cannot read a Teleport item: its `Value` is not bytes, text or null")
+        };
         readable.then_some(view).ok_or_else(broken)
     }
 
     /// Whether the item has expired at `now`.
     pub fn expired(&self, now: Micros) -> bool {
-        self.expires.is_some_and(|at| i128::from(at) * 1_000_000 <= i128::from(now))
+        self.expires
+            .is_some_and(|at| i128::from(at) * 1_000_000 <= i128::from(now))
     }
 }
 
@@ -104,7 +109,10 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
         put(EXPIRES, number(seconds.max(1)));
     }
     if can_store(&item.revision) && !item.revision.is_empty() && item.revision != NIL {
-        put(REVISION, AttributeValue::S(String::from_utf8_lossy(&item.revision).into_owned()));
+        put(
+            REVISION,
+            AttributeValue::S(String::from_utf8_lossy(&item.revision).into_owned()),
+        );
     }
     body::encode(&all, &[], out)
 }
@@ -128,7 +136,10 @@ mod tests {
     const E: i64 = 1_775_045_430;
 
     fn encoded(all: &[(&str, AttributeValue)]) -> Vec<u8> {
-        let all = all.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        let all = all
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect();
         let mut out = Vec::new();
         body::encode(&all, &[], &mut out).unwrap();
         out
@@ -142,7 +153,10 @@ mod tests {
     fn teleport_item_is_decoded() {
         let revision = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
         let bytes = encoded(&[
-            ("Value", AttributeValue::B(Blob::new(*b"{\"kind\":\"node\"}"))),
+            (
+                "Value",
+                AttributeValue::B(Blob::new(*b"{\"kind\":\"node\"}")),
+            ),
             ("Timestamp", n(1_775_044_800)),
             ("Expires", n(E)),
             ("Revision", AttributeValue::S(revision.into())),
@@ -157,8 +171,18 @@ mod tests {
 
     #[test]
     fn missing_attributes_are_blank() {
-        let old = encoded(&[("Value", AttributeValue::B(Blob::new("v"))), ("ID", n("1775044800000000000"))]);
-        assert_eq!(View::of(&old).unwrap(), View { value: b"v", expires: None, revision: "" });
+        let old = encoded(&[
+            ("Value", AttributeValue::B(Blob::new("v"))),
+            ("ID", n("1775044800000000000")),
+        ]);
+        assert_eq!(
+            View::of(&old).unwrap(),
+            View {
+                value: b"v",
+                expires: None,
+                revision: ""
+            }
+        );
         for never in [n(0), AttributeValue::Null(true)] {
             let bytes = encoded(&[("Value", AttributeValue::Null(true)), ("Expires", never)]);
             assert_eq!(View::of(&bytes).unwrap(), View::default());
@@ -168,7 +192,11 @@ mod tests {
 
     #[test]
     fn converted_item_has_the_attributes_that_teleport_reads() {
-        let item = Item { value: b"v".to_vec(), expires: Some(i128::from(E) * SECOND + 1), revision: b"17".to_vec() };
+        let item = Item {
+            value: b"v".to_vec(),
+            expires: Some(i128::from(E) * SECOND + 1),
+            revision: b"17".to_vec(),
+        };
         let mut out = Vec::new();
         from_item(&item, 1_775_044_800_999_999, &mut out).unwrap();
         let all = body::decode(&out).unwrap();
@@ -177,33 +205,65 @@ mod tests {
         assert_eq!(all["Revision"], AttributeValue::S("17".into()));
         assert_eq!(all["Value"], AttributeValue::B(Blob::new("v")));
         for revision in [&b""[..], NIL, b"\xff"] {
-            let item = Item { value: vec![], expires: None, revision: revision.to_vec() };
+            let item = Item {
+                value: vec![],
+                expires: None,
+                revision: revision.to_vec(),
+            };
             let mut out = Vec::new();
             from_item(&item, 0, &mut out).unwrap();
             let mut names: Vec<_> = body::decode(&out).unwrap().into_keys().collect();
             names.sort();
-            assert_eq!(names, ["Timestamp", "Value"], "a blank revision and a missing expiry must not be stored");
+            assert_eq!(
+                names,
+                ["Timestamp", "Value"],
+                "a blank revision and a missing expiry must not be stored"
+            );
         }
         for (nanos, seconds) in [(0, 1), (-5, 1), (i128::MAX / 2, i64::MAX)] {
             let mut out = Vec::new();
-            from_item(&Item { expires: Some(nanos), ..Item::default() }, 0, &mut out).unwrap();
+            from_item(
+                &Item {
+                    expires: Some(nanos),
+                    ..Item::default()
+                },
+                0,
+                &mut out,
+            )
+            .unwrap();
             assert_eq!(View::of(&out).unwrap().expires, Some(seconds));
         }
     }
 
     #[test]
     fn raw_item_expires_by_its_tables_ttl_attribute() {
-        let body = encoded(&[("ttl", n(E)), ("text", AttributeValue::S("1".into())), ("old", n(1))]);
-        let expired = |attribute: &str, now: i64| expired_on(attribute, &body, now * 1_000_000).unwrap();
+        let body = encoded(&[
+            ("ttl", n(E)),
+            ("text", AttributeValue::S("1".into())),
+            ("old", n(1)),
+        ]);
+        let expired =
+            |attribute: &str, now: i64| expired_on(attribute, &body, now * 1_000_000).unwrap();
         assert!(expired("ttl", E) && !expired("ttl", E - 1));
-        assert!(!expired("text", E) && !expired("none", E), "only a number must count as an expiry");
-        assert!(!expired("old", E), "an item that expired years ago must stay, as in DynamoDB");
+        assert!(
+            !expired("text", E) && !expired("none", E),
+            "only a number must count as an expiry"
+        );
+        assert!(
+            !expired("old", E),
+            "an item that expired years ago must stay, as in DynamoDB"
+        );
     }
 
     #[test]
     fn new_value_keeps_all_other_attributes() {
-        let of =
-            |value: &str| encoded(&[("Value", AttributeValue::B(Blob::new(value))), ("ID", n(7)), ("Expires", n(E))]);
+        let of = |value: &str| {
+            encoded(&[
+                ("Value", AttributeValue::B(Blob::new(value))),
+                ("ID", n(7)),
+                ("Expires", n(E)),
+            ])
+        };
         let mut out = Vec::new();
         with_value(&of("old"), b"new", &mut out).unwrap();
         assert_eq!(out, of("new"));

@@ -60,8 +60,12 @@ impl Keys {
     pub(crate) fn key(&self, item: &Attributes) -> Result<Option<Vec<u8>>> {
         match self {
             Self::Teleport => Ok(match (item.get(HASH), item.get(PATH)) {
-                (Some(AttributeValue::S(hash)), Some(AttributeValue::S(path))) if hash == TELEPORT => {
-                    path.strip_prefix(TELEPORT).filter(|key| !key.is_empty()).map(|key| key.as_bytes().to_vec())
+                (Some(AttributeValue::S(hash)), Some(AttributeValue::S(path)))
+                    if hash == TELEPORT =>
+                {
+                    path.strip_prefix(TELEPORT)
+                        .filter(|key| !key.is_empty())
+                        .map(|key| key.as_bytes().to_vec())
                 }
                 _ => None,
             }),
@@ -103,8 +107,19 @@ impl Keys {
 /// Returns the first and the last sort key of a query for the keys from `from` to `to`; `None` if a bound is not text.
 /// An empty bound is open. The query includes `to`, so a caller whose range ends before `to` must drop that key.
 pub(crate) fn between(from: &[u8], to: &[u8]) -> Option<(String, String)> {
-    let path = |key| std::str::from_utf8(key).ok().map(|key| format!("{TELEPORT}{key}"));
-    Some((path(from)?, if to.is_empty() { PATH_END.to_owned() } else { path(to)? }))
+    let path = |key| {
+        std::str::from_utf8(key)
+            .ok()
+            .map(|key| format!("{TELEPORT}{key}"))
+    };
+    Some((
+        path(from)?,
+        if to.is_empty() {
+            PATH_END.to_owned()
+        } else {
+            path(to)?
+        },
+    ))
 }
 
 /// Whether a table in Teleport's layout can store `key`.
@@ -113,14 +128,18 @@ pub(crate) fn can_store(key: &[u8]) -> bool {
 }
 
 fn sort_key(key: &[u8]) -> Result<String> {
-    let rejected = |what: &str| Error::rejected(format!("cannot write item {}: {what}", shown("", key)));
+    let rejected =
+        |what: &str| Error::rejected(format!("cannot write item {}: {what}", shown("", key)));
     if key.is_empty() {
         return Err(rejected("its key is empty"));
     }
     if TELEPORT.len() + key.len() > LONGEST_PATH {
-        return Err(rejected("its key is longer than the 1016 bytes that DynamoDB allows"));
+        return Err(rejected(
+            "its key is longer than the 1016 bytes that DynamoDB allows",
+        ));
     }
-    let text = std::str::from_utf8(key).map_err(|_| rejected("its key is not UTF-8, which DynamoDB requires"))?;
+    let text = std::str::from_utf8(key)
+        .map_err(|_| rejected("its key is not UTF-8, which DynamoDB requires"))?;
     Ok(format!("{TELEPORT}{text}"))
 }
 
@@ -136,7 +155,11 @@ fn put(value: Option<&AttributeValue>, part: &Part, key: &mut Vec<u8>) -> Result
         _ => return Err(not_a_key()),
     };
     key.push(u8::try_from(part.kind).map_err(|_| not_a_key())?);
-    key.extend_from_slice(&u32::try_from(bytes.len()).map_err(|_| not_a_key())?.to_be_bytes());
+    key.extend_from_slice(
+        &u32::try_from(bytes.len())
+            .map_err(|_| not_a_key())?
+            .to_be_bytes(),
+    );
     key.extend_from_slice(bytes);
     Ok(())
 }
@@ -150,7 +173,11 @@ fn take(rest: &mut &[u8], part: &Part) -> Result<AttributeValue> {
     if char::from(*kind) != part.kind {
         return Err(not_a_key());
     }
-    let text = || std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| not_a_key());
+    let text = || {
+        std::str::from_utf8(bytes)
+            .map(str::to_owned)
+            .map_err(|_| not_a_key())
+    };
     Ok(match part.kind {
         'S' => AttributeValue::S(text()?),
         'N' => AttributeValue::N(text()?),
@@ -173,30 +200,49 @@ mod tests {
     }
 
     fn item(all: &[(&str, AttributeValue)]) -> Attributes {
-        all.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()
+        all.iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect()
     }
 
     #[test]
     fn keys_are_stored_as_teleport_stores_them() {
         for (key, path) in [
-            ("/authorities/host/example.com", "teleport/authorities/host/example.com"),
+            (
+                "/authorities/host/example.com",
+                "teleport/authorities/host/example.com",
+            ),
             (".locks/athena_lock", "teleport.locks/athena_lock"),
             ("/a?>b/ÿ~", "teleport/a?>b/ÿ~"),
         ] {
             let stored = item(&[("HashKey", s("teleport")), ("FullPath", s(path))]);
             assert_eq!(Keys::Teleport.attributes(key.as_bytes()).unwrap(), stored);
-            assert_eq!(Keys::Teleport.key(&stored).unwrap().as_deref(), Some(key.as_bytes()));
+            assert_eq!(
+                Keys::Teleport.key(&stored).unwrap().as_deref(),
+                Some(key.as_bytes())
+            );
         }
     }
 
     #[test]
     fn items_of_other_applications_are_ignored() {
-        for (hash, path) in
-            [("other", "teleport/a"), ("teleport", "/a"), ("teleport", "telepor/a"), ("teleport", "teleport")]
-        {
-            assert_eq!(Keys::Teleport.key(&item(&[("HashKey", s(hash)), ("FullPath", s(path))])).unwrap(), None);
+        for (hash, path) in [
+            ("other", "teleport/a"),
+            ("teleport", "/a"),
+            ("teleport", "telepor/a"),
+            ("teleport", "teleport"),
+        ] {
+            assert_eq!(
+                Keys::Teleport
+                    .key(&item(&[("HashKey", s(hash)), ("FullPath", s(path))]))
+                    .unwrap(),
+                None
+            );
         }
-        assert_eq!(Keys::Teleport.key(&item(&[("SessionID", s("x"))])).unwrap(), None);
+        assert_eq!(
+            Keys::Teleport.key(&item(&[("SessionID", s("x"))])).unwrap(),
+            None
+        );
     }
 
     #[test]
@@ -220,17 +266,26 @@ mod tests {
     }
 
     fn audit() -> Keys {
-        let part = |name: &str, kind| Part { name: name.into(), kind };
+        let part = |name: &str, kind| Part {
+            name: name.into(),
+            kind,
+        };
         Keys::Raw(part("SessionID", 'S'), Some(part("EventIndex", 'N')))
     }
 
     #[test]
     fn raw_key_encoding_is_stable() {
-        let attributes =
-            item(&[("SessionID", s("7d0f")), ("EventIndex", AttributeValue::N("1E1".into())), ("x", s("y"))]);
+        let attributes = item(&[
+            ("SessionID", s("7d0f")),
+            ("EventIndex", AttributeValue::N("1E1".into())),
+            ("x", s("y")),
+        ]);
         let key = audit().key(&attributes).unwrap().unwrap();
         assert_eq!(key, b"S\0\0\0\x047d0fN\0\0\0\x0210");
-        let back = item(&[("SessionID", s("7d0f")), ("EventIndex", AttributeValue::N("10".into()))]);
+        let back = item(&[
+            ("SessionID", s("7d0f")),
+            ("EventIndex", AttributeValue::N("10".into())),
+        ]);
         assert_eq!(audit().attributes(&key).unwrap(), back);
         assert_eq!(audit().names(), ["SessionID", "EventIndex"]);
         for cut in 0..key.len() {

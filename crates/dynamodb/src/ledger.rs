@@ -125,12 +125,18 @@ pub(crate) fn at(division: &str, lane: u16, slot: usize) -> String {
 
 /// Returns the key of the item `record` of a pipeline.
 pub(crate) fn key(pipeline: &str, record: &str) -> Attributes {
-    [(PIPELINE.to_owned(), s(pipeline)), (RECORD.to_owned(), s(record))].into()
+    [
+        (PIPELINE.to_owned(), s(pipeline)),
+        (RECORD.to_owned(), s(record)),
+    ]
+    .into()
 }
 
 /// Returns an item that holds the positions of `checkpoint`.
 pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
-    let all = checkpoint.iter().map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
+    let all = checkpoint
+        .iter()
+        .map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
     let mut item = key(pipeline, record);
     item.insert("Positions".to_owned(), AttributeValue::M(all.collect()));
     item
@@ -138,28 +144,48 @@ pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -
 
 /// Returns the part of `checkpoint` that belongs in the slot `slot`.
 pub(crate) fn slot(checkpoint: &Checkpoint, slot: usize) -> Checkpoint {
-    let inside = checkpoint.iter().filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
-    inside.map(|(partition, at)| (partition.clone(), at.clone())).collect()
+    let inside = checkpoint
+        .iter()
+        .filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
+    inside
+        .map(|(partition, at)| (partition.clone(), at.clone()))
+        .collect()
 }
 
 /// Decides how a commit stores `checkpoint`: which slots it rewrites, and which positions go into the lane's own item.
 /// At most `room` slots fit into the transaction. `ahead` lists the partitions whose slots are out of date, including
 /// partitions that this commit advances or forgets. If a slot is rewritten, its partitions are removed from `ahead`.
-pub(crate) fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>, room: usize) -> PositionWrites {
+pub(crate) fn writes(
+    checkpoint: &Checkpoint,
+    ahead: &mut BTreeSet<PartitionId>,
+    room: usize,
+) -> PositionWrites {
     let mut written = Vec::new();
     if ahead.len() > AHEAD {
         let mut waiting = [0_usize; SLOTS];
-        ahead.iter().for_each(|partition| waiting[slot_of(partition, SLOTS)] += 1);
+        ahead
+            .iter()
+            .for_each(|partition| waiting[slot_of(partition, SLOTS)] += 1);
         written = (0..SLOTS).filter(|slot| waiting[*slot] > 0).collect();
         // If there is no room for all slots, write those that remove the most partitions from `ahead`.
         written.sort_by_key(|slot| std::cmp::Reverse(waiting[*slot]));
         written.truncate(room);
         ahead.retain(|partition| !written.contains(&slot_of(partition, SLOTS)));
     }
-    let at = |partition: &PartitionId| checkpoint.names(partition).then(|| checkpoint.get(partition).clone());
+    let at = |partition: &PartitionId| {
+        checkpoint
+            .names(partition)
+            .then(|| checkpoint.get(partition).clone())
+    };
     PositionWrites {
-        ahead: ahead.iter().map(|partition| (partition.clone(), at(partition))).collect(),
-        slots: written.into_iter().map(|number| (number, slot(checkpoint, number))).collect(),
+        ahead: ahead
+            .iter()
+            .map(|partition| (partition.clone(), at(partition)))
+            .collect(),
+        slots: written
+            .into_iter()
+            .map(|number| (number, slot(checkpoint, number)))
+            .collect(),
     }
 }
 
@@ -167,7 +193,9 @@ pub(crate) fn writes(checkpoint: &Checkpoint, ahead: &mut BTreeSet<PartitionId>,
 /// separate items (slots).
 pub(crate) fn ahead(ahead: &Ahead) -> AttributeValue {
     let one = |(partition, at): (&PartitionId, &Option<Position>)| {
-        let at = at.as_ref().map_or(AttributeValue::Null(true), |at| s(&at.to_string()));
+        let at = at
+            .as_ref()
+            .map_or(AttributeValue::Null(true), |at| s(&at.to_string()));
         (partition.as_str().to_owned(), at)
     };
     AttributeValue::M(ahead.iter().map(one).collect())
@@ -177,7 +205,12 @@ impl StoredLane {
     /// Decodes a lane's own item. Leaves `keepalive` and `slots` empty, because other items hold them.
     pub fn read(item: &Attributes) -> Result<Self> {
         let (epoch, number) = (number(item, "Epoch")?, number(item, "Number")?);
-        Ok(Self { epoch, number, ahead: read_ahead(item)?, ..Self::default() })
+        Ok(Self {
+            epoch,
+            number,
+            ahead: read_ahead(item)?,
+            ..Self::default()
+        })
     }
 
     /// Reads the item of a lane's keepalive. Returns the epoch and the count.
@@ -200,22 +233,51 @@ impl StoredLane {
 
     /// Returns the lane's record in the form that all sinks share.
     pub fn record(&self) -> LaneRecord {
-        let keepalive = if self.keepalive.0 == self.epoch { self.keepalive.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, keepalive, checkpoint: self.checkpoint() }
+        let keepalive = if self.keepalive.0 == self.epoch {
+            self.keepalive.1
+        } else {
+            0
+        };
+        LaneRecord {
+            epoch: self.epoch,
+            number: self.number,
+            keepalive,
+            checkpoint: self.checkpoint(),
+        }
     }
 }
 
 /// Reads all items of a pipeline; `None` if the pipeline's main record is not among them.
 pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
-    let named = items.iter().map(|item| Ok((text(item, RECORD)?, item))).collect::<Result<Vec<_>>>()?;
-    let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else { return Ok(None) };
+    let named = items
+        .iter()
+        .map(|item| Ok((text(item, RECORD)?, item)))
+        .collect::<Result<Vec<_>>>()?;
+    let Some((_, main)) = named.iter().find(|(record, _)| record == MAIN) else {
+        return Ok(None);
+    };
     let mut found = manifest(main)?;
-    let (version, table_id, division) = (number(main, "Version")?, text(main, "TableId")?, text(main, "Division")?);
-    let mut own = Own { version, table_id, division, records: Vec::new(), leftovers: Vec::new() };
+    let (version, table_id, division) = (
+        number(main, "Version")?,
+        text(main, "TableId")?,
+        text(main, "Division")?,
+    );
+    let mut own = Own {
+        version,
+        table_id,
+        division,
+        records: Vec::new(),
+        leftovers: Vec::new(),
+    };
     let mut claimed = BTreeMap::<u16, StoredLane>::new();
     for (record, item) in named {
         let parts: Vec<&str> = record.split('/').collect();
-        let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS).ok_or_else(damaged);
+        let slot = |text: &str| {
+            text.parse()
+                .ok()
+                .filter(|slot| *slot < SLOTS)
+                .ok_or_else(damaged)
+        };
         let number = |text: &str| text.parse::<u16>().map_err(|_| damaged());
         match parts[..] {
             [MAIN] => continue,
@@ -234,10 +296,15 @@ pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> 
             }
 
             ["beat", _, lane] => {
-                claimed.entry(number(lane)?).or_default().keepalive = StoredLane::read_keepalive(item)?
+                claimed.entry(number(lane)?).or_default().keepalive =
+                    StoredLane::read_keepalive(item)?
             }
             ["at", _, lane, at] => {
-                claimed.entry(number(lane)?).or_default().slots.insert(slot(at)?, read_positions(item)?);
+                claimed
+                    .entry(number(lane)?)
+                    .or_default()
+                    .slots
+                    .insert(slot(at)?, read_positions(item)?);
             }
             // The format allows further records.
             _ => continue,
@@ -258,7 +325,9 @@ pub(crate) fn manifest(item: &Attributes) -> Result<PipelineRecord> {
 
 /// Reads the positions in the item of a slot.
 pub(crate) fn read_positions(item: &Attributes) -> Result<Checkpoint> {
-    let Some(AttributeValue::M(all)) = item.get("Positions") else { return Err(damaged()) };
+    let Some(AttributeValue::M(all)) = item.get("Positions") else {
+        return Err(damaged());
+    };
     let one = |(partition, at): (&String, &AttributeValue)| {
         let at = at.as_s().map_err(|_| damaged())?.parse()?;
         Ok((PartitionId::new(partition.as_str()), at))
@@ -267,7 +336,9 @@ pub(crate) fn read_positions(item: &Attributes) -> Result<Checkpoint> {
 }
 
 fn read_ahead(item: &Attributes) -> Result<Ahead> {
-    let Some(all) = item.get("Ahead") else { return Ok(Ahead::new()) };
+    let Some(all) = item.get("Ahead") else {
+        return Ok(Ahead::new());
+    };
     let one = |(partition, at): (&String, &AttributeValue)| {
         let at = match at {
             AttributeValue::Null(_) => None,
@@ -290,11 +361,17 @@ pub(crate) fn s(text: &str) -> AttributeValue {
 }
 
 fn number(item: &Attributes, name: &str) -> Result<u64> {
-    item.get(name).and_then(|value| value.as_n().ok()).and_then(|text| text.parse().ok()).ok_or_else(damaged)
+    item.get(name)
+        .and_then(|value| value.as_n().ok())
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(damaged)
 }
 
 pub(crate) fn text(item: &Attributes, name: &str) -> Result<String> {
-    item.get(name).and_then(|value| value.as_s().ok()).cloned().ok_or_else(damaged)
+    item.get(name)
+        .and_then(|value| value.as_s().ok())
+        .cloned()
+        .ok_or_else(damaged)
 }
 
 #[cfg(test)]
@@ -302,19 +379,41 @@ mod tests {
     use super::*;
 
     fn main_item() -> Attributes {
-        let scope = driftless_core::model::Scope { layout: "l".into(), extent: String::new(), lanes: 2, history: None };
+        let scope = driftless_core::model::Scope {
+            layout: "l".into(),
+            extent: String::new(),
+            lanes: 2,
+            history: None,
+        };
         let new = PipelineRecord::new(driftless_core::model::Owner("test".into()), scope);
-        let manifest = s(&PipelineRecord { start: reached("3"), ..new }.manifest());
-        item(MAIN, &[(JSON, manifest), ("Version", n(9)), ("TableId", s("one")), ("Division", s("d2"))])
+        let manifest = s(&PipelineRecord {
+            start: reached("3"),
+            ..new
+        }
+        .manifest());
+        item(
+            MAIN,
+            &[
+                (JSON, manifest),
+                ("Version", n(9)),
+                ("TableId", s("one")),
+                ("Division", s("d2")),
+            ],
+        )
     }
 
     fn reached(text: &str) -> Checkpoint {
-        [(PartitionId::new("p"), Position::at(text))].into_iter().collect()
+        [(PartitionId::new("p"), Position::at(text))]
+            .into_iter()
+            .collect()
     }
 
     fn item(record: &str, all: &[(&str, AttributeValue)]) -> Attributes {
         let mut item = key("s", record);
-        item.extend(all.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+        item.extend(
+            all.iter()
+                .map(|(name, value)| ((*name).to_owned(), value.clone())),
+        );
         item
     }
 
@@ -333,9 +432,26 @@ mod tests {
         let StoredPipeline { record, own } = read(&items).unwrap().unwrap();
         assert_eq!((own.version, &own.division[..]), (9, "d2"));
         assert_eq!(own.leftovers, ["lane/d1/0", &format!("at/d1/1/{in_slot}")]);
-        assert_eq!(own.records, ["beat/d2/0".into(), format!("at/d2/0/{in_slot}")]);
-        assert_eq!(record.lanes[0], LaneRecord { epoch: 5, number: 7, keepalive: 4, checkpoint: reached("9") });
-        assert_eq!(record.lanes[1], LaneRecord { checkpoint: reached("3"), ..LaneRecord::default() });
+        assert_eq!(
+            own.records,
+            ["beat/d2/0".into(), format!("at/d2/0/{in_slot}")]
+        );
+        assert_eq!(
+            record.lanes[0],
+            LaneRecord {
+                epoch: 5,
+                number: 7,
+                keepalive: 4,
+                checkpoint: reached("9")
+            }
+        );
+        assert_eq!(
+            record.lanes[1],
+            LaneRecord {
+                checkpoint: reached("3"),
+                ..LaneRecord::default()
+            }
+        );
         assert_eq!(record.frontier(), reached("3"));
         assert!(read(&items[1..]).unwrap().is_none());
     }
@@ -344,15 +460,24 @@ mod tests {
     #[test]
     fn checkpoint_is_restored_after_commits_of_any_size() {
         let name = |n: usize| PartitionId::new(format!("p{n}"));
-        let (mut lane, mut names, mut checkpoint) = (StoredLane::default(), BTreeSet::new(), Checkpoint::default());
+        let (mut lane, mut names, mut checkpoint) = (
+            StoredLane::default(),
+            BTreeSet::new(),
+            Checkpoint::default(),
+        );
 
         let (mut most, mut slots) = (0, 0);
         for step in 0..300_usize {
             // At first many partitions move, as they do at a pin, later only a few. Some are forgotten in between.
-            let moved: Vec<_> = (0..if step == 0 { 120 } else { 4 }).map(|n| name((step * 7 + n) % 120)).collect();
+            let moved: Vec<_> = (0..if step == 0 { 120 } else { 4 })
+                .map(|n| name((step * 7 + n) % 120))
+                .collect();
             let gone = (step % 5 == 4).then(|| name(step % 120));
             checkpoint.retain(|partition| Some(partition) != gone.as_ref());
-            for partition in moved.iter().filter(|partition| Some(*partition) != gone.as_ref()) {
+            for partition in moved
+                .iter()
+                .filter(|partition| Some(*partition) != gone.as_ref())
+            {
                 checkpoint.advance(partition, &Position::at(format!("{step:04}")));
             }
             names.extend(moved.into_iter().chain(gone));
@@ -360,25 +485,47 @@ mod tests {
             let writes = writes(&checkpoint, &mut names, room);
             assert!(writes.slots.len() <= room);
             slots += writes.slots.len();
-            let mut item = item(&super::lane("d", 0), &[("Epoch", n(1)), ("Number", n(step))]);
+            let mut item = item(
+                &super::lane("d", 0),
+                &[("Epoch", n(1)), ("Number", n(step))],
+            );
             item.insert("Ahead".into(), ahead(&writes.ahead));
-            lane = StoredLane { slots: lane.slots, ..StoredLane::read(&item).unwrap() };
+            lane = StoredLane {
+                slots: lane.slots,
+                ..StoredLane::read(&item).unwrap()
+            };
             for (number, inside) in writes.slots {
-                lane.slots.insert(number, read_positions(&positions("s", "r", &inside)).unwrap());
+                lane.slots.insert(
+                    number,
+                    read_positions(&positions("s", "r", &inside)).unwrap(),
+                );
             }
             assert_eq!(lane.checkpoint(), checkpoint, "after {step}");
             assert_eq!(lane.ahead.keys().cloned().collect::<BTreeSet<_>>(), names);
             most = most.max(names.len());
         }
-        assert!(most <= 2 * AHEAD, "the lane's own item must hold few positions, not {most}");
+        assert!(
+            most <= 2 * AHEAD,
+            "the lane's own item must hold few positions, not {most}"
+        );
         assert!(slots < 2 * 300, "commits must write few slots, not {slots}");
     }
 
     #[test]
     fn broken_and_newer_records_are_refused() {
         let newer = item(MAIN, &[(JSON, s(r#"{"format":99}"#))]);
-        assert!(read(&[newer]).err().unwrap().to_string().contains("format 99"));
-        for broken in [item(MAIN, &[]), item(MAIN, &[(JSON, n(1))]), Attributes::new()] {
+        assert!(
+            read(&[newer])
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("format 99")
+        );
+        for broken in [
+            item(MAIN, &[]),
+            item(MAIN, &[(JSON, n(1))]),
+            Attributes::new(),
+        ] {
             assert!(read(&[broken]).is_err());
         }
     }

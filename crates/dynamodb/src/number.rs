@@ -11,7 +11,10 @@ const DIGITS: usize = 38;
 /// Returns the canonical text of a number; `None` if `text` is not a number.
 pub(crate) fn canonical(text: &str) -> Option<String> {
     // Most numbers are counts, or times in seconds, whose text is canonical already.
-    if text.len() <= DIGITS && !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit()) {
+    if text.len() <= DIGITS
+        && !text.starts_with('0')
+        && text.bytes().all(|byte| byte.is_ascii_digit())
+    {
         return (!text.is_empty()).then(|| text.to_owned());
     }
     let (negative, rest) = match text.as_bytes().first()? {
@@ -24,7 +27,12 @@ pub(crate) fn canonical(text: &str) -> Option<String> {
         None => (rest, 0),
     };
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    if whole.len() + fraction.len() == 0 || !whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit()) {
+    if whole.len() + fraction.len() == 0
+        || !whole
+            .bytes()
+            .chain(fraction.bytes())
+            .all(|byte| byte.is_ascii_digit())
+    {
         return None;
     }
     let all = format!("{whole}{fraction}");
@@ -34,7 +42,9 @@ pub(crate) fn canonical(text: &str) -> Option<String> {
         return Some("0".to_owned());
     }
     let zeros = all.len() - all.trim_end_matches('0').len();
-    let power = exponent.checked_sub(i32::try_from(fraction.len()).ok()?)?.checked_add(i32::try_from(zeros).ok()?)?;
+    let power = exponent
+        .checked_sub(i32::try_from(fraction.len()).ok()?)?
+        .checked_add(i32::try_from(zeros).ok()?)?;
     if digits.len() > DIGITS {
         return None;
     }
@@ -47,7 +57,9 @@ pub(crate) fn canonical(text: &str) -> Option<String> {
 fn format_digits(digits: &str, power: i32, before: i32) -> Option<String> {
     let most = i32::try_from(DIGITS).ok()?;
     Some(match usize::try_from(before) {
-        Ok(_) if power >= 0 && before <= most => format!("{digits}{}", "0".repeat(usize::try_from(power).ok()?)),
+        Ok(_) if power >= 0 && before <= most => {
+            format!("{digits}{}", "0".repeat(usize::try_from(power).ok()?))
+        }
         Ok(before) if power < 0 && before > 0 => {
             let (whole, fraction) = digits.split_at_checked(before)?;
             format!("{whole}.{fraction}")
@@ -67,7 +79,9 @@ fn format_digits(digits: &str, power: i32, before: i32) -> Option<String> {
 /// number.
 pub(crate) fn seconds(text: &str) -> Option<i64> {
     let text = canonical(text)?;
-    let (negative, plain) = text.strip_prefix('-').map_or((false, text.as_str()), |rest| (true, rest));
+    let (negative, plain) = text
+        .strip_prefix('-')
+        .map_or((false, text.as_str()), |rest| (true, rest));
     if let Some((_, power)) = plain.split_once('E') {
         return Some(match (power.starts_with('-'), negative) {
             (true, false) => 1,
@@ -96,14 +110,25 @@ mod tests {
         let most = "99999999999999999999999999999999999999";
         for (texts, wanted) in [
             (&["0", "-0", "0.000", "0E+9", "000"][..], "0"),
-            (&["100", "1E2", "1e+2", "100.0", "+100", "0100", "10E1", "0.1E3"], "100"),
+            (
+                &[
+                    "100", "1E2", "1e+2", "100.0", "+100", "0100", "10E1", "0.1E3",
+                ],
+                "100",
+            ),
             (&["-1.5", "-15E-1", "-1.50"], "-1.5"),
             (&["0.001", "1E-3", ".001"], "0.001"),
             (&["1E+125", "10E124"], "1E125"),
             (&["-1E-130", "-0.1E-129"], "-1E-130"),
             (&[most], most),
-            (&["9.9999999999999999999999999999999999999E+125"], "9.9999999999999999999999999999999999999E125"),
-            (&["3.1415926535897932384626433832795028841"], "3.1415926535897932384626433832795028841"),
+            (
+                &["9.9999999999999999999999999999999999999E+125"],
+                "9.9999999999999999999999999999999999999E125",
+            ),
+            (
+                &["3.1415926535897932384626433832795028841"],
+                "3.1415926535897932384626433832795028841",
+            ),
         ] {
             for text in texts {
                 assert_eq!(canonical(text).as_deref(), Some(wanted), "{text}");
@@ -116,7 +141,21 @@ mod tests {
     #[test]
     fn invalid_numbers_are_refused() {
         let long = "1".repeat(39);
-        for text in ["", "-", "+", "e", "1e", "1.2.3", "NaN", "1_0", "1E99999999999", "0x1", " 1", "é", &long] {
+        for text in [
+            "",
+            "-",
+            "+",
+            "e",
+            "1e",
+            "1.2.3",
+            "NaN",
+            "1_0",
+            "1E99999999999",
+            "0x1",
+            " 1",
+            "é",
+            &long,
+        ] {
             assert_eq!(canonical(text), None, "{text}");
         }
     }

@@ -152,14 +152,22 @@ impl Options {
 
     /// Returns the table's name in messages.
     pub(crate) fn place(&self) -> String {
-        let region = self.region.as_deref().map(|region| format!(" in {region}")).unwrap_or_default();
+        let region = self
+            .region
+            .as_deref()
+            .map(|region| format!(" in {region}"))
+            .unwrap_or_default();
         format!("dynamodb {}{region}", self.table)
     }
 
     /// Returns the shortest pause between two pages of a shard. If that `is_crowded`, driftless reads no more often than
     /// an auth server does.
     pub(crate) fn shard_pause(&self, is_crowded: bool) -> Duration {
-        if is_crowded { self.reader_pause.max(self.timing.periods.quiet_shard) } else { self.reader_pause }
+        if is_crowded {
+            self.reader_pause.max(self.timing.periods.quiet_shard)
+        } else {
+            self.reader_pause
+        }
     }
 
     /// Returns how many read units a second this pipeline may use; `None` if there is no limit. `provisioned` is the
@@ -169,8 +177,12 @@ impl Options {
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
         let is_source = self.role == Role::Source;
         let shared = (is_source && self.layout == Layout::Cluster).then_some(SHARED_UNITS);
-        let third = provisioned.filter(|_| is_source).map(|units| u32::try_from(units / 3).unwrap_or(u32::MAX));
-        let most = self.read_limit.or_else(|| shared.into_iter().chain(third).min());
+        let third = provisioned
+            .filter(|_| is_source)
+            .map(|units| u32::try_from(units / 3).unwrap_or(u32::MAX));
+        let most = self
+            .read_limit
+            .or_else(|| shared.into_iter().chain(third).min());
         most.map(|most| (most / self.readers.max(1)).max(1))
     }
 }

@@ -36,7 +36,12 @@ struct RateState {
 impl RateLimit {
     /// Creates a limit of `limit` units a second. `None` means no limit.
     pub fn new(limit: Option<u32>) -> Self {
-        Self(Mutex::new(RateState { limit, burst: Duration::ZERO, next_at: Instant::now(), pause: Duration::ZERO }))
+        Self(Mutex::new(RateState {
+            limit,
+            burst: Duration::ZERO,
+            next_at: Instant::now(),
+            pause: Duration::ZERO,
+        }))
     }
 
     /// Changes the limit to `limit` units a second. Unused units stay available for the time `burst`.
@@ -76,7 +81,8 @@ impl RateLimit {
             state.pause = Duration::ZERO;
         }
         if let Some(limit) = state.limit {
-            let cost = Duration::try_from_secs_f64(units.max(0.0) / f64::from(limit.max(1))).unwrap_or(LONGEST);
+            let cost = Duration::try_from_secs_f64(units.max(0.0) / f64::from(limit.max(1)))
+                .unwrap_or(LONGEST);
             state.next_at = state.next_at.max(ago(state.burst.max(ROUND_TRIP))) + cost;
         }
     }
@@ -111,7 +117,11 @@ mod tests {
             rate_limit.consumed(40.0);
         }
         rate_limit.wait().await;
-        assert!(begun.elapsed() >= Duration::from_millis(200), "{:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() >= Duration::from_millis(200),
+            "{:?}",
+            begun.elapsed()
+        );
     }
 
     #[tokio::test]

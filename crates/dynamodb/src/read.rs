@@ -62,51 +62,100 @@ pub(crate) struct TableReader {
 impl TableReader {
     /// Creates a reader of a table. Sends no request.
     pub(crate) fn new(access: &Access) -> Self {
-        Self { access: access.clone(), large: AtomicUsize::new(1 << 10), mean: AtomicUsize::new(1 << 10) }
+        Self {
+            access: access.clone(),
+            large: AtomicUsize::new(1 << 10),
+            mean: AtomicUsize::new(1 << 10),
+        }
     }
 
     /// Reads a page of Teleport's items, in the order of their sort keys. Covers the sort keys from `from` to `to`,
     /// both included. If `after` is set, resumes after that key. The page has about `bytes` bytes.
-    pub(crate) async fn query(&self, from: &str, to: &str, after: Option<&str>, bytes: usize) -> Result<Page> {
-        let start = after.map(|path| HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))]));
+    pub(crate) async fn query(
+        &self,
+        from: &str,
+        to: &str,
+        after: Option<&str>,
+        bytes: usize,
+    ) -> Result<Page> {
+        let start = after.map(|path| {
+            HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))])
+        });
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let query = |client: Client| {
             let request = self.between(&client, from, to).consistent_read(true);
-            request.set_exclusive_start_key(start.clone()).limit(limit).send()
+            request
+                .set_exclusive_start_key(start.clone())
+                .limit(limit)
+                .send()
         };
         let answer = self.access.send("read items", query).await?;
-        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
+        self.access
+            .reads()
+            .consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
     /// Reads the auth servers whose heartbeats are valid. That takes a read unit, and does not queue behind scans.
     pub(crate) async fn servers(&self) -> Result<Servers> {
-        let bounds = self.access.options().heartbeat_prefix.and_then(|prefix| layout::between(prefix, b""));
-        let Some((from, _)) = bounds else { return Ok(Servers::new()) };
-        let to = format!("{from}{}", char::MAX);
-        let query = |client: Client| self.between(&client, &from, &to).consistent_read(true).send();
-        let answer = self.access.send("read the heartbeats of the auth servers", query).await?;
-        let server = |item: &Attributes| {
-            Some((item.get(PATH)?.as_s().ok()?.clone(), item.get(EXPIRES)?.as_n().ok()?.parse().ok()?))
+        let bounds = self
+            .access
+            .options()
+            .heartbeat_prefix
+            .and_then(|prefix| layout::between(prefix, b""));
+        let Some((from, _)) = bounds else {
+            return Ok(Servers::new());
         };
-        Ok(answer.items().iter().filter_map(server).filter(|(_, until)| *until > local_time()).collect())
+        let to = format!("{from}{}", char::MAX);
+        let query = |client: Client| {
+            self.between(&client, &from, &to)
+                .consistent_read(true)
+                .send()
+        };
+        let answer = self
+            .access
+            .send("read the heartbeats of the auth servers", query)
+            .await?;
+        let server = |item: &Attributes| {
+            Some((
+                item.get(PATH)?.as_s().ok()?.clone(),
+                item.get(EXPIRES)?.as_n().ok()?.parse().ok()?,
+            ))
+        };
+        Ok(answer
+            .items()
+            .iter()
+            .filter_map(server)
+            .filter(|(_, until)| *until > local_time())
+            .collect())
     }
 
     /// Returns the key of the lock that an auth server takes first when it starts (Teleport's `lib/auth/init.go`).
     pub(crate) async fn start_lock(&self) -> Result<Option<String>> {
         let name = format!("{TELEPORT}/cluster_configuration/name");
-        let answer =
-            self.access.send("read the cluster's name", |client| self.between(&client, &name, &name).send()).await?;
+        let answer = self
+            .access
+            .send("read the cluster's name", |client| {
+                self.between(&client, &name, &name).send()
+            })
+            .await?;
         Ok(answer.items().first().and_then(|item| {
-            let resource: serde_json::Value = serde_json::from_slice(item.get(VALUE)?.as_b().ok()?.as_ref()).ok()?;
-            Some(format!(".locks/{}", resource["spec"]["cluster_name"].as_str()?))
+            let resource: serde_json::Value =
+                serde_json::from_slice(item.get(VALUE)?.as_b().ok()?.as_ref()).ok()?;
+            Some(format!(
+                ".locks/{}",
+                resource["spec"]["cluster_name"].as_str()?
+            ))
         }))
     }
 
     /// Whether the table has any of Teleport's items.
     pub(crate) async fn has_teleport_items(&self) -> Result<bool> {
-        Ok(!self.paths(TELEPORT, PATH_END, KeyQuery::First(1)).await?.is_empty())
+        Ok(!self
+            .paths(TELEPORT, PATH_END, KeyQuery::First(1))
+            .await?
+            .is_empty())
     }
 
     /// Reads the first or the last sort keys from `from` (included) to `to` (excluded). Reads with eventual
@@ -120,12 +169,22 @@ impl TableReader {
         };
         let query = |client: Client| {
             let request = self.between(&client, from, to).projection_expression(PATH);
-            request.scan_index_forward(wanted != KeyQuery::Last).limit(limit).send()
+            request
+                .scan_index_forward(wanted != KeyQuery::Last)
+                .limit(limit)
+                .send()
         };
         let answer = self.access.send("read keys", query).await?;
-        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
+        self.access
+            .reads()
+            .consumed(units(answer.consumed_capacity.as_ref()));
         let path = |item: &Attributes| item.get(PATH).and_then(|path| path.as_s().ok()).cloned();
-        let mut paths: Vec<String> = answer.items().iter().filter_map(path).filter(|path| path.as_str() < to).collect();
+        let mut paths: Vec<String> = answer
+            .items()
+            .iter()
+            .filter_map(path)
+            .filter(|path| path.as_str() < to)
+            .collect();
         if wanted == KeyQuery::Last {
             paths.truncate(1);
         }
@@ -134,7 +193,13 @@ impl TableReader {
 
     /// Reads a page of one segment of the table, after the key `after`. The table is divided into `of` segments. The
     /// page has about `bytes` bytes.
-    pub(crate) async fn scan(&self, segment: i32, of: i32, after: Option<Attributes>, bytes: usize) -> Result<Page> {
+    pub(crate) async fn scan(
+        &self,
+        segment: i32,
+        of: i32,
+        after: Option<Attributes>,
+        bytes: usize,
+    ) -> Result<Page> {
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let scan = |client: Client| {
@@ -150,27 +215,42 @@ impl TableReader {
                 .send()
         };
         let answer = self.access.send("read items", scan).await?;
-        self.access.reads().consumed(units(answer.consumed_capacity.as_ref()));
+        self.access
+            .reads()
+            .consumed(units(answer.consumed_capacity.as_ref()));
         Ok((answer.items.unwrap_or_default(), answer.last_evaluated_key))
     }
 
     /// Reads the items with the keys `wanted` by a range query. For small items whose keys are close together, that is
     /// far cheaper and faster than a lookup of each key. Stops early if the range holds too many other items. Returns
     /// the items found, and the keys that the caller must still look up.
-    pub(crate) async fn by_range<'k>(&self, wanted: &[&'k [u8]]) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
+    pub(crate) async fn by_range<'k>(
+        &self,
+        wanted: &[&'k [u8]],
+    ) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
         let mut found = Vec::new();
         let mut left: BTreeSet<&[u8]> = wanted.iter().copied().collect();
         while left.len() >= MANY && self.mean() < SMALL {
             let ends = left.first().zip(left.last());
-            let Some((from, to)) = ends.and_then(|(first, last)| layout::between(first, last)) else { break };
-            let (items, more) = self.query(&from, &to, None, left.len() * SPARSE * self.mean()).await?;
+            let Some((from, to)) = ends.and_then(|(first, last)| layout::between(first, last))
+            else {
+                break;
+            };
+            let (items, more) = self
+                .query(&from, &to, None, left.len() * SPARSE * self.mean())
+                .await?;
             let (read, before) = (items.len(), found.len());
             for item in items {
-                if Keys::Teleport.key(&item)?.is_some_and(|key| left.contains(&*key)) {
+                if Keys::Teleport
+                    .key(&item)?
+                    .is_some_and(|key| left.contains(&*key))
+                {
                     found.push(item);
                 }
             }
-            let Some(more) = more else { return Ok((found, Vec::new())) };
+            let Some(more) = more else {
+                return Ok((found, Vec::new()));
+            };
             let passed = Keys::Teleport.key(&more)?.unwrap_or_default();
             left.retain(|key| **key > *passed);
             if (found.len() - before) * SPARSE < read {
@@ -185,20 +265,33 @@ impl TableReader {
         let mut found = Vec::new();
         // A key that the table cannot hold does not exist, so it is left out.
         let distinct: BTreeSet<&[u8]> = wanted.iter().copied().collect();
-        let mut left: Vec<Attributes> = distinct.into_iter().filter_map(|key| keys.attributes(key).ok()).collect();
+        let mut left: Vec<Attributes> = distinct
+            .into_iter()
+            .filter_map(|key| keys.attributes(key).ok())
+            .collect();
         let mut tries = TRIES;
         while !left.is_empty() {
-            let most = self.access.reads().units().map_or(usize::MAX, |units| (units as usize / 2).max(AT_ONCE));
-            let count = (ANSWER / self.large()).clamp(1, most.min(LOOKUPS * AT_ONCE)).min(left.len());
+            let most = self
+                .access
+                .reads()
+                .units()
+                .map_or(usize::MAX, |units| (units as usize / 2).max(AT_ONCE));
+            let count = (ANSWER / self.large())
+                .clamp(1, most.min(LOOKUPS * AT_ONCE))
+                .min(left.len());
             let (now, mut unread) = (left.split_off(left.len() - count), Vec::new());
-            for (items, keys) in try_join_all(now.chunks(AT_ONCE).map(|keys| self.batch(keys.to_vec()))).await? {
+            for (items, keys) in
+                try_join_all(now.chunks(AT_ONCE).map(|keys| self.batch(keys.to_vec()))).await?
+            {
                 found.extend(items);
                 unread.extend(keys);
             }
             if !unread.is_empty() {
                 tries -= 1;
                 if tries == 0 {
-                    return Err(Error::transient("cannot read items by key: DynamoDB keeps leaving keys unprocessed"));
+                    return Err(Error::transient(
+                        "cannot read items by key: DynamoDB keeps leaving keys unprocessed",
+                    ));
                 }
                 self.access.reads().throttled();
                 sleep(jitter(std::time::Duration::from_millis(20))).await;
@@ -212,17 +305,38 @@ impl TableReader {
     async fn batch(&self, now: Vec<Attributes>) -> Result<(Vec<Attributes>, Vec<Attributes>)> {
         const ATTEMPT: &str = "read items by key";
         self.access.reads().wait().await;
-        let request = KeysAndAttributes::builder().set_keys(Some(now)).consistent_read(true).build();
-        let request = request.map_err(|_| Error::bug(format!("cannot {ATTEMPT}: the request has no keys")))?;
+        let request = KeysAndAttributes::builder()
+            .set_keys(Some(now))
+            .consistent_read(true)
+            .build();
+        let request = request
+            .map_err(|_| Error::bug(format!("cannot {ATTEMPT}: the request has no keys")))?;
         let get = |client: Client| {
-            let get = client.batch_get_item().request_items(self.access.table(), request.clone());
-            get.return_consumed_capacity(ReturnConsumedCapacity::Total).send()
+            let get = client
+                .batch_get_item()
+                .request_items(self.access.table(), request.clone());
+            get.return_consumed_capacity(ReturnConsumedCapacity::Total)
+                .send()
         };
         let mut answer = self.access.send(ATTEMPT, get).await?;
-        self.access.reads().consumed(answer.consumed_capacity().iter().map(|part| units(Some(part))).sum());
-        let items = answer.responses.take().and_then(|mut tables| tables.remove(self.access.table()));
-        let unread = answer.unprocessed_keys.and_then(|mut tables| tables.remove(self.access.table()));
-        Ok((items.unwrap_or_default(), unread.map(|keys| keys.keys).unwrap_or_default()))
+        self.access.reads().consumed(
+            answer
+                .consumed_capacity()
+                .iter()
+                .map(|part| units(Some(part)))
+                .sum(),
+        );
+        let items = answer
+            .responses
+            .take()
+            .and_then(|mut tables| tables.remove(self.access.table()));
+        let unread = answer
+            .unprocessed_keys
+            .and_then(|mut tables| tables.remove(self.access.table()));
+        Ok((
+            items.unwrap_or_default(),
+            unread.map(|keys| keys.keys).unwrap_or_default(),
+        ))
     }
 
     /// Appends an item to `batch` and returns its key. If another program wrote the item into Teleport's table, leaves
@@ -236,7 +350,9 @@ impl TableReader {
         table: u16,
         cursor: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<Option<Vec<u8>>> {
-        let Some(key) = keys.key(item)? else { return Ok(None) };
+        let Some(key) = keys.key(item)? else {
+            return Ok(None);
+        };
         let mut bytes = Vec::new();
         body::encode(item, &keys.names(), &mut bytes)?;
         match cursor(&key) {
@@ -246,8 +362,10 @@ impl TableReader {
         let size = key.len() + bytes.len() + 64;
         let (large, mean) = (self.large(), self.mean());
         // ORDERING: Relaxed: these estimates guard nothing. `large` rises at once and falls slowly.
-        self.large.store(size.max((large * 15 + size) / 16), Ordering::Relaxed);
-        self.mean.store((mean * 63 + size).div_ceil(64), Ordering::Relaxed);
+        self.large
+            .store(size.max((large * 15 + size) / 16), Ordering::Relaxed);
+        self.mean
+            .store((mean * 63 + size).div_ceil(64), Ordering::Relaxed);
         Ok(Some(key))
     }
 
@@ -268,7 +386,9 @@ impl TableReader {
 
     /// Divides all of Teleport's items into parts. Returns the sort keys at the boundaries, see [`cut::cuts`].
     pub(crate) async fn cuts(&self, parts: usize) -> Result<Vec<String>> {
-        let ask = |from: String, to: String, wanted: KeyQuery| async move { self.paths(&from, &to, wanted).await };
+        let ask = |from: String, to: String, wanted: KeyQuery| async move {
+            self.paths(&from, &to, wanted).await
+        };
         cut::cuts(TELEPORT, PATH_END, parts, ask).await
     }
 
@@ -286,5 +406,7 @@ impl TableReader {
 }
 
 fn units(taken: Option<&ConsumedCapacity>) -> f64 {
-    taken.and_then(ConsumedCapacity::capacity_units).unwrap_or(0.0)
+    taken
+        .and_then(ConsumedCapacity::capacity_units)
+        .unwrap_or(0.0)
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::columns::Columns;
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    settings_of,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Layout, Retention, is_loopback};
@@ -44,26 +45,52 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     options.role_arn = some("role_arn")?;
     let (access, secret) = (some("access_key")?, some("secret_key")?);
     options.checkpoints = some("checkpoint_table")?.unwrap_or(options.checkpoints);
-    options.read_limit = keys.number("read_limit", 1, 1_000_000)?.and_then(|units| u32::try_from(units).ok());
-    let ways = [("auto", Changes::Auto), ("stream", Changes::Stream), ("compare", Changes::Compare)];
+    options.read_limit = keys
+        .number("read_limit", 1, 1_000_000)?
+        .and_then(|units| u32::try_from(units).ok());
+    let ways = [
+        ("auto", Changes::Auto),
+        ("stream", Changes::Stream),
+        ("compare", Changes::Compare),
+    ];
     options.changes = keys.choice("changes", &ways)?.unwrap_or(options.changes);
     if options.changes == Changes::Compare && options.layout == Layout::Raw {
-        return Err(keys.wrong("changes", "can be `compare` only for the state of a Teleport cluster; remove it"));
+        return Err(keys.wrong(
+            "changes",
+            "can be `compare` only for the state of a Teleport cluster; remove it",
+        ));
     }
-    options.reader_pause = keys.rate("reader_budget", 0.1, 10_000.0)?.unwrap_or(options.reader_pause);
-    options.stream_settle = keys.duration("stream_settle")?.unwrap_or(options.stream_settle);
-    let modes = [("", None), ("pay_per_request", Some(false)), ("provisioned", Some(true))];
+    options.reader_pause = keys
+        .rate("reader_budget", 0.1, 10_000.0)?
+        .unwrap_or(options.reader_pause);
+    options.stream_settle = keys
+        .duration("stream_settle")?
+        .unwrap_or(options.stream_settle);
+    let modes = [
+        ("", None),
+        ("pay_per_request", Some(false)),
+        ("provisioned", Some(true)),
+    ];
     options.capacity = Capacity {
         provisioned: keys.choice("billing_mode", &modes)?.flatten(),
-        read: keys.number("read_capacity_units", 0, 1_000_000)?.filter(|units| *units > 0).max(least_read),
-        write: keys.number("write_capacity_units", 0, 1_000_000)?.filter(|units| *units > 0).max(least_write),
+        read: keys
+            .number("read_capacity_units", 0, 1_000_000)?
+            .filter(|units| *units > 0)
+            .max(least_read),
+        write: keys
+            .number("write_capacity_units", 0, 1_000_000)?
+            .filter(|units| *units > 0)
+            .max(least_write),
     };
     options.recoverable = keys.boolean("continuous_backups")?.unwrap_or(false);
     match (&access, &secret) {
         (Some(_), None) => return Err(keys.wrong("access_key", "needs `secret_key` beside it")),
         (None, Some(_)) => return Err(keys.wrong("secret_key", "needs `access_key` beside it")),
         (Some(_), Some(_)) if options.profile.is_some() => {
-            return Err(keys.wrong("profile", "cannot be combined with `access_key`; remove one of the two"));
+            return Err(keys.wrong(
+                "profile",
+                "cannot be combined with `access_key`; remove one of the two",
+            ));
         }
         _ => options.keys = access.zip(secret),
     }
@@ -74,7 +101,10 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         return Err(keys.wrong("checkpoint_table", NAME));
     }
     if options.checkpoints == options.table {
-        return Err(keys.wrong("checkpoint_table", "names the same table as `table_name`; choose another one"));
+        return Err(keys.wrong(
+            "checkpoint_table",
+            "names the same table as `table_name`; choose another one",
+        ));
     }
     keys.finish()?;
     Ok(Arc::new(options))
@@ -104,9 +134,13 @@ impl Settings for Options {
 
     fn audit_uri(&self) -> Option<String> {
         let keys = [("region", &self.region), ("endpoint", &self.endpoint)];
-        let query: Vec<_> = keys.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?))).collect();
+        let query: Vec<_> = keys
+            .iter()
+            .filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)))
+            .collect();
         let mark = if query.is_empty() { "" } else { "?" };
-        self.is_audit.then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
+        self.is_audit
+            .then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
     }
 
     fn columns(&self) -> Option<Arc<dyn Columns>> {
@@ -118,8 +152,20 @@ impl Settings for Options {
     }
 
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
-        let place = |table: &Self| (table.table.clone(), table.region.clone(), table.endpoint.clone());
-        let who = |table: &Self| (table.profile.clone(), table.role_arn.clone(), table.keys.clone());
+        let place = |table: &Self| {
+            (
+                table.table.clone(),
+                table.region.clone(),
+                table.endpoint.clone(),
+            )
+        };
+        let who = |table: &Self| {
+            (
+                table.profile.clone(),
+                table.role_arn.clone(),
+                table.keys.clone(),
+            )
+        };
         let other = settings_of::<Self>(other)?;
         (place(self) == place(other) && who(self) == who(other)).then_some("table")
     }
@@ -137,12 +183,22 @@ impl Settings for Options {
     /// Returns the default number of lanes: several between two tables, otherwise one. Several lanes are safe
     /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
     fn lanes(&self, source: &dyn Settings) -> u16 {
-        if source.backend() == BACKEND { BETWEEN_TABLES } else { 1 }
+        if source.backend() == BACKEND {
+            BETWEEN_TABLES
+        } else {
+            1
+        }
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        let region = self.region.as_deref().map(|region| ("region", region.into()));
-        [("table_name", self.table.as_str().into())].into_iter().chain(region).collect()
+        let region = self
+            .region
+            .as_deref()
+            .map(|region| ("region", region.into()));
+        [("table_name", self.table.as_str().into())]
+            .into_iter()
+            .chain(region)
+            .collect()
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
@@ -168,20 +224,30 @@ fn table_name(keys: &Section<'_>) -> Result<String> {
     }
     let name = keys.required("table", MEANING)?;
     if keys.has_value("table_name") {
-        return Err(keys.wrong("table", "means the same as `table_name`; remove one of the two"));
+        return Err(keys.wrong(
+            "table",
+            "means the same as `table_name`; remove one of the two",
+        ));
     }
-    keys.context.note(keys.line_of("table"), "`table` is read as `table_name`, Teleport's name for this key");
+    keys.context.note(
+        keys.line_of("table"),
+        "`table` is read as `table_name`, Teleport's name for this key",
+    );
     Ok(name)
 }
 
 fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Option<String>> {
-    const EXPECTED: &str = "must be an address such as https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com";
-    let Some(text) = keys.text(key)?.filter(|text| !text.is_empty()) else { return Ok(None) };
+    const EXPECTED: &str =
+        "must be an address such as https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com";
+    let Some(text) = keys.text(key)?.filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
     let Some((scheme @ ("http" | "https"), rest)) = text.split_once("://") else {
         return Err(keys.wrong(key, EXPECTED));
     };
     let address = rest.strip_suffix('/').unwrap_or(rest);
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
+    let plain =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
     if address.is_empty() || !address.chars().all(plain) {
         return Err(keys.wrong(key, EXPECTED));
     }
@@ -224,7 +290,13 @@ mod tests {
 
     #[test]
     fn table_names_follow_dynamodb_rules() {
-        for (name, good) in [("abc", true), ("a.b-c_D9", true), ("ab", false), ("a/b", false), ("", false)] {
+        for (name, good) in [
+            ("abc", true),
+            ("a.b-c_D9", true),
+            ("ab", false),
+            ("a/b", false),
+            ("", false),
+        ] {
             assert_eq!(is_name(name), good, "{name}");
         }
         assert!(!is_name(&"a".repeat(256)));

@@ -90,7 +90,10 @@ pub(crate) struct Shape {
 impl Shape {
     /// Returns the shape of Teleport's own table, with these provisioned `units`.
     pub(crate) fn teleport(units: Option<(i64, i64)>) -> Self {
-        let text = |name: &str| Part { name: name.to_owned(), kind: 'S' };
+        let text = |name: &str| Part {
+            name: name.to_owned(),
+            kind: 'S',
+        };
         Self {
             hash: text(HASH),
             range: Some(text(PATH)),
@@ -114,14 +117,20 @@ impl Shape {
         // LIMIT: assume that an index accepts 60 times its write units. It may hold only few of the items, and DynamoDB
         // keeps five minutes of burst capacity.
         let a_minute = |write: i64| write.saturating_mul(60);
-        let indexes =
-            self.global.iter().map(|index| index.units.map(|(_, write)| write).or(index.most.1).map(a_minute));
+        let indexes = self.global.iter().map(|index| {
+            index
+                .units
+                .map(|(_, write)| write)
+                .or(index.most.1)
+                .map(a_minute)
+        });
         std::iter::once(table).chain(indexes).flatten().min()
     }
 
     /// Encodes the shape for storage.
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self).map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
+        serde_json::to_vec(self)
+            .map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
     }
 
     /// Decodes what [`Shape::encode`] wrote.
@@ -129,7 +138,9 @@ impl Shape {
         let read: Option<Self> = serde_json::from_slice(bytes).ok();
         let known = |part: &Part| matches!(part.kind, 'S' | 'N' | 'B');
         read.filter(|shape| known(&shape.hash) && shape.range.as_ref().is_none_or(known))
-            .ok_or_else(|| Error::corrupt("cannot read the description of a table: it is not a DynamoDB table"))
+            .ok_or_else(|| {
+                Error::corrupt("cannot read the description of a table: it is not a DynamoDB table")
+            })
     }
 
     /// Returns this shape with the billing in `capacity`. By default, the table gets twice the source's write units,
@@ -150,15 +161,25 @@ impl Shape {
     /// Removes the limits on the units of the table and its indexes.
     fn unlimited(&mut self) {
         self.most = MaxThroughput::default();
-        self.global.iter_mut().for_each(|index| index.most = MaxThroughput::default());
+        self.global
+            .iter_mut()
+            .for_each(|index| index.most = MaxThroughput::default());
     }
 
     /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
     pub(crate) fn equals_ignoring_capacity(&self, other: &Self) -> bool {
         let lasting = |shape: &Self| {
-            let mut shape = shape.clone().with_billing(&Capacity { provisioned: Some(false), read: None, write: None });
+            let mut shape = shape.clone().with_billing(&Capacity {
+                provisioned: Some(false),
+                read: None,
+                write: None,
+            });
             shape.unlimited();
-            Self { protected: false, kms: false, ..shape }
+            Self {
+                protected: false,
+                kms: false,
+                ..shape
+            }
         };
         self.units.is_some() == other.units.is_some() && lasting(self) == lasting(other)
     }
@@ -171,7 +192,10 @@ impl Shape {
     /// Returns the table's key as text for messages.
     pub(crate) fn key(&self) -> String {
         let part = |part: &Part| format!("{} ({})", part.name, part.kind);
-        let range = self.range.as_ref().map(|range| format!(", {}", part(range)));
+        let range = self
+            .range
+            .as_ref()
+            .map(|range| format!(", {}", part(range)));
         format!("{}{}", part(&self.hash), range.unwrap_or_default())
     }
 }
@@ -194,7 +218,11 @@ impl Expiries {
     /// As [`Shape::decode`].
     pub(crate) fn get(&self, table: &Arc<Table>) -> Result<Expiry> {
         let mut known = self.0.lock();
-        if let Some((_, found)) = known.iter().rev().find(|(held, _)| Arc::ptr_eq(held, table)) {
+        if let Some((_, found)) = known
+            .iter()
+            .rev()
+            .find(|(held, _)| Arc::ptr_eq(held, table))
+        {
             return Ok(found.clone());
         }
         let expiry = Shape::decode(&table.shape)?.expiry.map(Arc::from);
@@ -212,19 +240,53 @@ mod tests {
 
     fn index(units: Option<(i64, i64)>) -> Index {
         let (key, include) = (vec![], vec![]);
-        Index { name: "i".into(), key, projection: "ALL".into(), include, units, most: MaxThroughput::default() }
+        Index {
+            name: "i".into(),
+            key,
+            projection: "ALL".into(),
+            include,
+            units,
+            most: MaxThroughput::default(),
+        }
     }
 
     #[test]
     fn slowest_index_limits_the_write_rate() {
-        let with = |units, all: &[Index]| Shape { global: all.to_vec(), ..Shape::teleport(units) };
-        assert_eq!(with(Some((10, 500)), &[index(Some((1, 700))), index(Some((900, 5)))]).write_capacity(), Some(300));
+        let with = |units, all: &[Index]| Shape {
+            global: all.to_vec(),
+            ..Shape::teleport(units)
+        };
+        assert_eq!(
+            with(
+                Some((10, 500)),
+                &[index(Some((1, 700))), index(Some((900, 5)))]
+            )
+            .write_capacity(),
+            Some(300)
+        );
         assert_eq!(with(Some((10, 500)), &[]).write_capacity(), Some(500));
-        assert_eq!(with(None, &[index(None)]).write_capacity(), None, "an on-demand table must have no units");
+        assert_eq!(
+            with(None, &[index(None)]).write_capacity(),
+            None,
+            "an on-demand table must have no units"
+        );
         let most = |write| (None, Some(write));
-        let limited = Shape { most: most(80), ..with(None, &[Index { most: most(1), ..index(None) }]) };
+        let limited = Shape {
+            most: most(80),
+            ..with(
+                None,
+                &[Index {
+                    most: most(1),
+                    ..index(None)
+                }],
+            )
+        };
         assert_eq!(limited.write_capacity(), Some(60));
-        let paid = limited.with_billing(&Capacity { provisioned: Some(true), read: None, write: Some(7) });
+        let paid = limited.with_billing(&Capacity {
+            provisioned: Some(true),
+            read: None,
+            write: Some(7),
+        });
         assert_eq!(
             (paid.write_capacity(), paid.most, paid.global[0].most),
             (Some(7), MaxThroughput::default(), MaxThroughput::default())
@@ -234,8 +296,15 @@ mod tests {
     #[test]
     fn configured_capacity_overrides_that_of_the_source() {
         let paid = |source: Option<(i64, i64)>, provisioned, read, write| {
-            let shape = Shape { global: vec![index(source.map(|_| (7, 8)))], ..Shape::teleport(source) };
-            let shape = shape.with_billing(&Capacity { provisioned, read, write });
+            let shape = Shape {
+                global: vec![index(source.map(|_| (7, 8)))],
+                ..Shape::teleport(source)
+            };
+            let shape = shape.with_billing(&Capacity {
+                provisioned,
+                read,
+                write,
+            });
             (shape.units, shape.global[0].units)
         };
         let (each, units) = (None, Some((20, 30)));
@@ -245,14 +314,28 @@ mod tests {
             "write units must be doubled for transactions"
         );
         assert_eq!(paid(units, Some(false), Some(1), None), (None, None));
-        assert_eq!(paid(units, None, None, Some(5)), (Some((20, 5)), Some((7, 5))));
-        assert_eq!(paid(each, Some(true), Some(5), None), (Some((5, 10)), Some((5, 10))));
-        assert_eq!(paid(each, None, Some(5), None), (None, None), "an on-demand table must have no units");
+        assert_eq!(
+            paid(units, None, None, Some(5)),
+            (Some((20, 5)), Some((7, 5)))
+        );
+        assert_eq!(
+            paid(each, Some(true), Some(5), None),
+            (Some((5, 10)), Some((5, 10)))
+        );
+        assert_eq!(
+            paid(each, None, Some(5), None),
+            (None, None),
+            "an on-demand table must have no units"
+        );
     }
 
     #[test]
     fn write_units_are_doubled_up_to_the_table_limit() {
-        let paid = |write| Shape::teleport(Some((1, write))).with_billing(&Capacity::default()).units;
+        let paid = |write| {
+            Shape::teleport(Some((1, write)))
+                .with_billing(&Capacity::default())
+                .units
+        };
         for (write, wanted) in [(1, 2), (20_000, 40_000), (30_000, 40_000), (50_000, 50_000)] {
             assert_eq!(paid(write), Some((1, wanted)));
         }
@@ -266,8 +349,15 @@ mod tests {
             !table.equals_ignoring_capacity(&Shape::teleport(None)),
             "a provisioned table must differ from an on-demand one"
         );
-        assert!(table.equals_ignoring_capacity(&Shape { protected: true, kms: true, ..table.clone() }));
-        assert!(!table.equals_ignoring_capacity(&Shape { expiry: None, ..table.clone() }));
+        assert!(table.equals_ignoring_capacity(&Shape {
+            protected: true,
+            kms: true,
+            ..table.clone()
+        }));
+        assert!(!table.equals_ignoring_capacity(&Shape {
+            expiry: None,
+            ..table.clone()
+        }));
     }
 
     #[test]
@@ -280,9 +370,17 @@ mod tests {
         );
         assert_eq!(Shape::decode(text.as_bytes()).unwrap(), shape);
         assert_eq!(shape.key(), "HashKey (S), FullPath (S)");
-        let more = Shape { most: (None, Some(40)), protected: true, kms: true, ..Shape::teleport(None) };
+        let more = Shape {
+            most: (None, Some(40)),
+            protected: true,
+            kms: true,
+            ..Shape::teleport(None)
+        };
         let text = String::from_utf8(more.encode().unwrap()).unwrap();
-        assert!(text.ends_with(r#""infrequent":false,"most":[null,40],"protected":true,"kms":true}"#), "{text}");
+        assert!(
+            text.ends_with(r#""infrequent":false,"most":[null,40],"protected":true,"kms":true}"#),
+            "{text}"
+        );
         assert_eq!(Shape::decode(text.as_bytes()).unwrap(), more);
         for broken in ["", "{}", &text.replace(r#""kind":"S""#, r#""kind":"X""#)] {
             assert!(Shape::decode(broken.as_bytes()).is_err());

@@ -10,7 +10,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target};
+use driftless_core::conditional::{
+    Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, PipelineId, Table};
@@ -39,10 +41,15 @@ const LEAST: (usize, usize) = (2, 2 << 10);
 fn commit_limits(units: Option<i64>) -> (usize, usize) {
     // One action writes the lane's own item.
     let most = (ACTIONS - 1 - SLOTS_EACH, BYTES);
-    let Some(units) = units.and_then(|units| usize::try_from(units).ok()) else { return most };
+    let Some(units) = units.and_then(|units| usize::try_from(units).ok()) else {
+        return most;
+    };
     // An item takes two units for each started KiB. So each change may cost one KiB more than it has.
     let changes = (units / 4).clamp(LEAST.0, most.0);
-    (changes, ((units / 2).saturating_sub(changes) << 10).clamp(LEAST.1, most.1))
+    (
+        changes,
+        ((units / 2).saturating_sub(changes) << 10).clamp(LEAST.1, most.1),
+    )
 }
 
 /// A sink that is one DynamoDB table.
@@ -59,7 +66,11 @@ pub struct Tables {
 
 impl From<&Access> for Tables {
     fn from(access: &Access) -> Self {
-        Self { access: access.clone(), id: Mutex::default(), pipeline: OnceLock::new() }
+        Self {
+            access: access.clone(),
+            id: Mutex::default(),
+            pipeline: OnceLock::new(),
+        }
     }
 }
 
@@ -77,7 +88,9 @@ impl Tables {
     /// # Errors
     /// Config if the table should have Teleport's layout and does not.
     async fn find(&self) -> Result<String> {
-        let Some(found) = describe(&self.access, self.access.table()).await? else { return Ok(String::new()) };
+        let Some(found) = describe(&self.access, self.access.table()).await? else {
+            return Ok(String::new());
+        };
         if !self.is_raw() {
             super::store::refuse_unless_teleport(self.access.table(), &found)?;
         }
@@ -108,18 +121,35 @@ impl Records for Tables {
     fn target(&self) -> Target<'_> {
         let options = self.access.options();
         let (name, layout, pipeline) = (&options.table, options.layout, &options.pipeline);
-        Target { name, noun: "table", key: "table_name", layout, pipeline }
+        Target {
+            name,
+            noun: "table",
+            key: "table_name",
+            layout,
+            pipeline,
+        }
     }
 
     fn limits(&self) -> Limits {
         let (changes, bytes) = commit_limits(self.access.write_units());
-        Limits { changes, bytes, stage: false, in_flight: 1 }
+        Limits {
+            changes,
+            bytes,
+            stage: false,
+            in_flight: 1,
+        }
     }
 
     /// A missing table in Teleport's layout is created here. A missing raw table is created later, once the source has
     /// described it.
     async fn open(&self, create: bool) -> Result<()> {
-        let checkpoints = async { if create { create::checkpoint_table(&self.access).await } else { Ok(()) } };
+        let checkpoints = async {
+            if create {
+                create::checkpoint_table(&self.access).await
+            } else {
+                Ok(())
+            }
+        };
         let (checkpoints, id) = tokio::join!(Box::pin(checkpoints), Box::pin(self.find()));
         let mut id = checkpoints.and(id)?;
         if create && !self.is_raw() {
@@ -153,7 +183,12 @@ impl Records for Tables {
         claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
     }
 
-    async fn keepalive(&self, pipeline: &PipelineId, lane: u16, stored: &StoredPipeline<Own>) -> Result<()> {
+    async fn keepalive(
+        &self,
+        pipeline: &PipelineId,
+        lane: u16,
+        stored: &StoredPipeline<Own>,
+    ) -> Result<()> {
         claim::keepalive(&self.access, pipeline, lane, stored).await
     }
 

@@ -29,9 +29,20 @@ impl DynamoSource {
     /// Creates the source. Connects to nothing yet.
     pub fn new(access: &Access) -> Self {
         let shared = Arc::new(StreamState::new(access));
-        let table = Arc::new(PolledTable { access: access.clone(), shared: Arc::clone(&shared) });
-        let passes = Passes::new(access.options().place(), Arc::new(DynamoStore::new(access)), table);
-        Self { streams: Streams::new(access), shared, passes }
+        let table = Arc::new(PolledTable {
+            access: access.clone(),
+            shared: Arc::clone(&shared),
+        });
+        let passes = Passes::new(
+            access.options().place(),
+            Arc::new(DynamoStore::new(access)),
+            table,
+        );
+        Self {
+            streams: Streams::new(access),
+            shared,
+            passes,
+        }
     }
 
     fn compares(&self) -> bool {
@@ -40,7 +51,9 @@ impl DynamoSource {
 
     async fn begin(&self, again: bool) -> Result<Checkpoint> {
         if !self.compares() {
-            if let Some(position) = stream::snapshot_position(&self.streams, &self.shared, again).await? {
+            if let Some(position) =
+                stream::snapshot_position(&self.streams, &self.shared, again).await?
+            {
                 self.shared.expect(true);
                 return Ok(position);
             }
@@ -80,7 +93,8 @@ impl Source for DynamoSource {
             return self.passes.tail(from, pool);
         }
         Box::pin(async move {
-            let tail = Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
+            let tail =
+                Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
             Ok(Box::new(tail) as Box<dyn Tail>)
         })
     }
@@ -91,8 +105,18 @@ impl Source for DynamoSource {
 
     fn feed(&self) -> Option<Feed> {
         let limit = self.streams.access().options().timing.limits.silence;
-        let is_answering = self.shared.readers.lock().was_served(tokio::time::Instant::now(), limit);
-        self.passes.feed().or(*self.shared.feed.lock()).map(|feed| Feed { is_answering, ..feed })
+        let is_answering = self
+            .shared
+            .readers
+            .lock()
+            .was_served(tokio::time::Instant::now(), limit);
+        self.passes
+            .feed()
+            .or(*self.shared.feed.lock())
+            .map(|feed| Feed {
+                is_answering,
+                ..feed
+            })
     }
 }
 
@@ -104,12 +128,20 @@ struct PolledTable {
 impl Polled for PolledTable {
     fn look(&self) -> Fut<'_, Look> {
         Box::pin(async {
-            Ok(Look { lineage: format!("dynamodb {}", describe::present(&self.access).await?.id), ..Look::default() })
+            Ok(Look {
+                lineage: format!("dynamodb {}", describe::present(&self.access).await?.id),
+                ..Look::default()
+            })
         })
     }
 
     fn pace(&self, bytes: u64, took: Duration) -> Pace {
-        cost::pace(self.access.options(), self.access.reads().units(), bytes, took)
+        cost::pace(
+            self.access.options(),
+            self.access.reads().units(),
+            bytes,
+            took,
+        )
     }
 
     fn has_transactions(&self) -> bool {
@@ -125,10 +157,15 @@ impl Polled for PolledTable {
             self.shared.find_servers().await?;
             let readers = self.shared.readers.lock();
             // Sit out the restart of a server.
-            if readers.is_crowded() || !readers.is_steady(Instant::now(), options.timing.periods.tables) {
+            if readers.is_crowded()
+                || !readers.is_steady(Instant::now(), options.timing.periods.tables)
+            {
                 return Ok(());
             }
-            Err(Error::position_lost(format!("the stream of table {} has room again; going back to it", options.table)))
+            Err(Error::position_lost(format!(
+                "the stream of table {} has room again; going back to it",
+                options.table
+            )))
         })
     }
 }

@@ -45,7 +45,11 @@ pub struct DynamoStore {
 impl DynamoStore {
     /// Creates the store. Connects to nothing yet.
     pub fn new(access: &Access) -> Self {
-        Self { reader: TableReader::new(access), teleport: Arc::default(), described: Mutex::default() }
+        Self {
+            reader: TableReader::new(access),
+            teleport: Arc::default(),
+            described: Mutex::default(),
+        }
     }
 
     fn layout(&self) -> Layout {
@@ -55,7 +59,9 @@ impl DynamoStore {
     /// Returns the table, if it exists. Requests only its description.
     async fn table(&self) -> Result<Option<Arc<Table>>> {
         let access = &self.reader.access;
-        let Some(found) = describe::by_role(access).await? else { return Ok(None) };
+        let Some(found) = describe::by_role(access).await? else {
+            return Ok(None);
+        };
         match self.layout() {
             Layout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
@@ -63,7 +69,11 @@ impl DynamoStore {
             }
             Layout::Raw => {
                 let expiry = describe::expiry(access).await?;
-                self.described(&Shape { expiry, ..found.shape }).map(Some)
+                self.described(&Shape {
+                    expiry,
+                    ..found.shape
+                })
+                .map(Some)
             }
         }
     }
@@ -75,47 +85,93 @@ impl DynamoStore {
         {
             return Ok(Arc::clone(table));
         }
-        let table = Arc::new(Table { name: String::new(), shape: shape.encode()? });
+        let table = Arc::new(Table {
+            name: String::new(),
+            shape: shape.encode()?,
+        });
         *described = Some(Arc::clone(&table));
         Ok(table)
     }
 
     async fn cut(&self, count: usize) -> Result<Vec<Range>> {
-        let Some(table) = self.table().await? else { return Ok(Vec::new()) };
+        let Some(table) = self.table().await? else {
+            return Ok(Vec::new());
+        };
         let count = count.clamp(1, MAX_RANGES);
         if self.layout() == Layout::Raw {
             let name = |segment: usize| format!("segment/{segment}/{count}");
-            return Ok((0..count).map(|segment| Range { name: name(segment), table: Arc::clone(&table) }).collect());
+            return Ok((0..count)
+                .map(|segment| Range {
+                    name: name(segment),
+                    table: Arc::clone(&table),
+                })
+                .collect());
         }
         let paths = self.reader.cuts(count).await?;
-        let keys = paths.iter().filter_map(|path| path.strip_prefix(layout::TELEPORT)).map(str::as_bytes);
-        let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(keys).chain([&b""[..]]).collect();
-        let range = |pair: &[&[u8]]| Range { name: between(pair[0], pair[1]), table: Arc::clone(&table) };
+        let keys = paths
+            .iter()
+            .filter_map(|path| path.strip_prefix(layout::TELEPORT))
+            .map(str::as_bytes);
+        let ends: Vec<&[u8]> = [&b""[..]]
+            .into_iter()
+            .chain(keys)
+            .chain([&b""[..]])
+            .collect();
+        let range = |pair: &[&[u8]]| Range {
+            name: between(pair[0], pair[1]),
+            table: Arc::clone(&table),
+        };
         Ok(ends.windows(2).map(range).collect())
     }
 
-    async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
-        let after = after.boundary().ok_or_else(|| Error::bug("cannot scan a range that was read to its end"))?;
+    async fn fill(
+        &self,
+        range: &Range,
+        after: &Position,
+        mut batch: Batch,
+        fill_bytes: usize,
+    ) -> Result<Batch> {
+        let after = after
+            .boundary()
+            .ok_or_else(|| Error::bug("cannot scan a range that was read to its end"))?;
         let last = match self.layout() {
             Layout::Cluster => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
-            Layout::Raw => self.fill_segment(range, after, &mut batch, fill_bytes).await?,
+            Layout::Raw => {
+                self.fill_segment(range, after, &mut batch, fill_bytes)
+                    .await?
+            }
         };
         batch.resume_at(last);
         Ok(batch)
     }
 
-    async fn fill_keys(&self, range: &Range, after: &[u8], batch: &mut Batch, fill_bytes: usize) -> Result<Position> {
+    async fn fill_keys(
+        &self,
+        range: &Range,
+        after: &[u8],
+        batch: &mut Batch,
+        fill_bytes: usize,
+    ) -> Result<Position> {
         let index = batch.table(&range.table);
-        let (from, to) = bounds(&range.name).and_then(|(from, to)| layout::between(&from, &to)).ok_or_else(mismatch)?;
+        let (from, to) = bounds(&range.name)
+            .and_then(|(from, to)| layout::between(&from, &to))
+            .ok_or_else(mismatch)?;
         let (start_after, _) = layout::between(after, b"").ok_or_else(mismatch)?;
         // If `after` is empty or before the range, the scan starts at the beginning of the range.
-        let mut start_after = Some(start_after).filter(|start_after| !after.is_empty() && *start_after >= from);
-        if start_after.as_ref().is_some_and(|start_after| *start_after >= to) {
+        let mut start_after =
+            Some(start_after).filter(|start_after| !after.is_empty() && *start_after >= from);
+        if start_after
+            .as_ref()
+            .is_some_and(|start_after| *start_after >= to)
+        {
             return Ok(Position::End);
         }
         loop {
             let wanted = fill_bytes.saturating_sub(batch.bytes());
-            let (items, more) = self.reader.query(&from, &to, start_after.as_deref(), wanted).await?;
+            let (items, more) = self
+                .reader
+                .query(&from, &to, start_after.as_deref(), wanted)
+                .await?;
             let mut last = None;
             for item in &items {
                 let path = item.get(PATH).and_then(|path| path.as_s().ok());
@@ -123,7 +179,10 @@ impl DynamoStore {
                 if path.is_some_and(|path| *path >= to) {
                     return Ok(Position::End);
                 }
-                if let Some(key) = self.reader.push(&Keys::Teleport, item, batch, index, |_| None)? {
+                if let Some(key) = self
+                    .reader
+                    .push(&Keys::Teleport, item, batch, index, |_| None)?
+                {
                     last = Some(key);
                 }
                 start_after = path.cloned();
@@ -154,7 +213,10 @@ impl DynamoStore {
         };
         loop {
             let wanted = fill_bytes.saturating_sub(batch.bytes());
-            let (items, more) = self.reader.scan(segment, of, start_after.take(), wanted).await?;
+            let (items, more) = self
+                .reader
+                .scan(segment, of, start_after.take(), wanted)
+                .await?;
             let mut last = None;
             for item in &items {
                 number += 1;
@@ -164,7 +226,9 @@ impl DynamoStore {
                     Some(cursor)
                 })?;
             }
-            let Some(more) = more else { return Ok(Position::End) };
+            let Some(more) = more else {
+                return Ok(Position::End);
+            };
             if let Some(last) = last.filter(|_| is_full(batch, fill_bytes)) {
                 return Ok(Position::at(last));
             }
@@ -185,7 +249,12 @@ impl DynamoStore {
         let keys = Keys::of(self.layout(), table)?;
         let items = match self.items(&keys, wanted).await {
             // A table that was not created yet holds nothing.
-            Err(_) if self.reader.access.options().role == Role::Sink && self.table().await?.is_none() => Vec::new(),
+            Err(_)
+                if self.reader.access.options().role == Role::Sink
+                    && self.table().await?.is_none() =>
+            {
+                Vec::new()
+            }
             // If the table was replaced by one with another key, `find_data_table` returns an error that says so.
             Err(error) if self.layout() == Layout::Raw => {
                 create::find_data_table(&self.reader.access, &Shape::decode(&table.shape)?).await?;
@@ -240,11 +309,20 @@ impl Store for DynamoStore {
                 Layout::Raw => segment_of(name).is_some(),
             };
             let table = self.table().await?.filter(|_| known).ok_or_else(mismatch)?;
-            Ok(Range { name: name.to_owned(), table })
+            Ok(Range {
+                name: name.to_owned(),
+                table,
+            })
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
@@ -252,7 +330,12 @@ impl Store for DynamoStore {
         self.layout() == Layout::Cluster
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.find(table, keys, batch))
     }
 }
@@ -292,7 +375,10 @@ fn parse_cursor(cursor: &[u8]) -> Result<Option<(u64, &[u8])>> {
         return Ok(None);
     }
     let (number, key) = cursor.split_at_checked(DIGITS).ok_or_else(mismatch)?;
-    let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(mismatch)?;
+    let number = std::str::from_utf8(number)
+        .ok()
+        .and_then(|number| number.parse().ok())
+        .ok_or_else(mismatch)?;
     Ok(Some((number, key)))
 }
 
@@ -307,9 +393,16 @@ mod tests {
 
     #[test]
     fn segment_cursors_are_ordered_and_reversible() {
-        let all = [cursor(1, b"S\0\0\0\x01z"), cursor(2, b"S\0\0\0\x01a"), cursor(10, b"S\0\0\0\x01b")];
+        let all = [
+            cursor(1, b"S\0\0\0\x01z"),
+            cursor(2, b"S\0\0\0\x01a"),
+            cursor(10, b"S\0\0\0\x01b"),
+        ];
         assert!(all.is_sorted());
-        assert_eq!(parse_cursor(&all[2]).unwrap(), Some((10, &b"S\0\0\0\x01b"[..])));
+        assert_eq!(
+            parse_cursor(&all[2]).unwrap(),
+            Some((10, &b"S\0\0\0\x01b"[..]))
+        );
         assert_eq!(parse_cursor(b"").unwrap(), None);
         for broken in [&b"1"[..], b"0000000000planted"] {
             assert!(parse_cursor(broken).is_err());
@@ -319,7 +412,15 @@ mod tests {
     #[test]
     fn only_segment_names_are_parsed() {
         assert_eq!(segment_of("segment/3/16"), Some((3, 16)));
-        for broken in ["", "segment", "segment/16/16", "segment/-1/4", "segment/0/0", "2f..30", "segment/1"] {
+        for broken in [
+            "",
+            "segment",
+            "segment/16/16",
+            "segment/-1/4",
+            "segment/0/0",
+            "2f..30",
+            "segment/1",
+        ] {
             assert_eq!(segment_of(broken), None, "{broken}");
         }
     }

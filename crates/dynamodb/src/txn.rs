@@ -73,7 +73,9 @@ impl Coalesced {
             }
         }
         if coalesced.clears.is_some() {
-            coalesced.items.retain(|(_, action)| matches!(action, Action::Put(_)));
+            coalesced
+                .items
+                .retain(|(_, action)| matches!(action, Action::Put(_)));
         }
         Ok(coalesced)
     }
@@ -93,18 +95,30 @@ impl Coalesced {
 /// Returns the name of an item for messages.
 fn name_of(row: Row<'_>, layout: Layout) -> String {
     // A raw key is binary, so the name shows only its hash.
-    if layout == Layout::Raw { shown("item", row.key) } else { format!("item {}", shown(&row.table.name, row.key)) }
+    if layout == Layout::Raw {
+        shown("item", row.key)
+    } else {
+        format!("item {}", shown(&row.table.name, row.key))
+    }
 }
 
 /// Returns the action that writes a whole item.
 pub(crate) fn put(table: &str, item: Attributes) -> Result<TransactWriteItem> {
-    let put = Put::builder().table_name(table).set_item(Some(item)).build().map_err(|_| incomplete())?;
+    let put = Put::builder()
+        .table_name(table)
+        .set_item(Some(item))
+        .build()
+        .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().put(put).build())
 }
 
 /// Returns the action that deletes the item with this `key`.
 pub(crate) fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
-    let delete = Delete::builder().table_name(table).set_key(Some(key)).build().map_err(|_| incomplete())?;
+    let delete = Delete::builder()
+        .table_name(table)
+        .set_key(Some(key))
+        .build()
+        .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(delete).build())
 }
 
@@ -117,15 +131,24 @@ fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<A
     match row.op {
         Op::Delete | Op::Clear => keys.attributes(row.key).map(Action::Delete),
         // A DynamoDB source sends whole items, and driftless completes the rows of other backends before this.
-        Op::Patch => Err(Error::bug("cannot write a partial row: DynamoDB accepts only whole items")),
+        Op::Patch => Err(Error::bug(
+            "cannot write a partial row: DynamoDB accepts only whole items",
+        )),
         Op::Put => {
             let mut item = keys.attributes(row.key)?;
             if layout == Layout::Cluster && View::of(row.body)?.expired(now) {
                 return Ok(Action::Delete(item));
             }
             item.extend(body::decode(row.body)?);
-            let size: usize = item.iter().map(|(name, value)| body::size(name, value)).sum();
-            if size > LARGEST { Err(too_large(&name_of(row, layout), size)) } else { Ok(Action::Put(item)) }
+            let size: usize = item
+                .iter()
+                .map(|(name, value)| body::size(name, value))
+                .sum();
+            if size > LARGEST {
+                Err(too_large(&name_of(row, layout), size))
+            } else {
+                Ok(Action::Put(item))
+            }
         }
     }
 }
@@ -143,7 +166,10 @@ pub(crate) fn too_large(name: &str, size: usize) -> Error {
 /// item if the item is older than the index: DynamoDB keeps such items, and leaves them out of the new index.
 pub(crate) fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Error {
     let index = match wanted {
-        Some(found) => format!("index {} does not accept its value of `{}`", found.index, found.attribute),
+        Some(found) => format!(
+            "index {} does not accept its value of `{}`",
+            found.index, found.attribute
+        ),
         None => "an index does not accept the item".to_owned(),
     };
     Error::rejected(format!(
@@ -154,7 +180,11 @@ pub(crate) fn index_mismatch(name: &str, wanted: Option<&IndexMismatch>) -> Erro
 
 /// Finds the first item in `actions` that a table index refuses, and returns its position. DynamoDB's error does not
 /// name that item. `wanted` says which attribute and type the index requires.
-pub(crate) fn refused(actions: &[TransactWriteItem], table: &str, wanted: &IndexMismatch) -> Option<usize> {
+pub(crate) fn refused(
+    actions: &[TransactWriteItem],
+    table: &str,
+    wanted: &IndexMismatch,
+) -> Option<usize> {
     let is_refused = |value: &AttributeValue| {
         let (kind, empty) = match value {
             AttributeValue::S(text) => ("S", text.is_empty()),
@@ -166,7 +196,8 @@ pub(crate) fn refused(actions: &[TransactWriteItem], table: &str, wanted: &Index
     };
     actions.iter().position(|action| {
         let put = action.put().filter(|put| put.table_name() == table);
-        put.and_then(|put| put.item().get(&wanted.attribute)).is_some_and(is_refused)
+        put.and_then(|put| put.item().get(&wanted.attribute))
+            .is_some_and(is_refused)
     })
 }
 
@@ -185,7 +216,16 @@ mod tests {
     fn row(expires: Option<Micros>, value: &[u8]) -> Vec<u8> {
         let expires = expires.map(|at| i128::from(at) * 1_000);
         let mut out = Vec::new();
-        from_item(&Item { value: value.to_vec(), expires, revision: vec![] }, 0, &mut out).unwrap();
+        from_item(
+            &Item {
+                value: value.to_vec(),
+                expires,
+                revision: vec![],
+            },
+            0,
+            &mut out,
+        )
+        .unwrap();
         out
     }
 
@@ -199,7 +239,10 @@ mod tests {
     }
 
     fn coalesced(rows: &[(Op, &str, Vec<u8>)]) -> Result<Vec<String>> {
-        let rows: Vec<_> = rows.iter().map(|(op, key, body)| (*op, key.as_bytes(), body.clone())).collect();
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|(op, key, body)| (*op, key.as_bytes(), body.clone()))
+            .collect();
         let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Cluster, NOW)?;
         let path = |item: &Attributes| item["FullPath"].as_s().unwrap().clone();
         let say = |(_, action): &(String, Action)| match action {
@@ -221,7 +264,10 @@ mod tests {
             (Op::Put, "/b", row(Some(NOW + 1), b"2")),
             (Op::Put, "/past", row(Some(NOW), b"x")),
         ];
-        assert_eq!(coalesced(&all).unwrap(), ["teleport/a goes", "teleport/b is 2", "teleport/past goes"]);
+        assert_eq!(
+            coalesced(&all).unwrap(),
+            ["teleport/a goes", "teleport/b is 2", "teleport/past goes"]
+        );
         assert!(coalesced(&[(Op::Patch, "/a", vec![])]).is_err());
     }
 
@@ -239,19 +285,40 @@ mod tests {
     #[test]
     fn too_large_item_is_refused_without_showing_its_secret() {
         let most = LARGEST - 200;
-        assert!(coalesced(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; most]))]).is_ok());
-        let said = coalesced(&[(Op::Put, "/tokens/static/planted", row(None, &vec![b'x'; LARGEST]))]).unwrap_err();
+        assert!(
+            coalesced(&[(
+                Op::Put,
+                "/tokens/static/planted",
+                row(None, &vec![b'x'; most])
+            )])
+            .is_ok()
+        );
+        let said = coalesced(&[(
+            Op::Put,
+            "/tokens/static/planted",
+            row(None, &vec![b'x'; LARGEST]),
+        )])
+        .unwrap_err();
         assert_eq!(said.fault(), driftless_core::error::Fault::Rejected);
         let said = said.to_string();
-        assert!(said.contains("/tokens/… #") && said.contains("401 KiB") && !said.contains("planted"), "{said}");
+        assert!(
+            said.contains("/tokens/… #") && said.contains("401 KiB") && !said.contains("planted"),
+            "{said}"
+        );
     }
 
     #[test]
     fn item_refused_by_an_index_is_found_by_its_attribute() {
-        let item = |value: AttributeValue| put("t", Attributes::from([("g".to_owned(), value)])).unwrap();
+        let item =
+            |value: AttributeValue| put("t", Attributes::from([("g".to_owned(), value)])).unwrap();
         let (text, number) = (AttributeValue::S("x".into()), AttributeValue::N("1".into()));
         let elsewhere = put("ours", Attributes::from([("g".to_owned(), number.clone())])).unwrap();
-        let all = [elsewhere, item(text), item(number), item(AttributeValue::S(String::new()))];
+        let all = [
+            elsewhere,
+            item(text),
+            item(number),
+            item(AttributeValue::S(String::new())),
+        ];
         let wanted = |kind: Option<&str>| IndexMismatch {
             index: "by-g".into(),
             attribute: "g".into(),
@@ -262,20 +329,35 @@ mod tests {
         assert_eq!(refused(&all[..2], "t", &wanted(None)), None);
         let said = index_mismatch("item #1", Some(&wanted(None)));
         assert_eq!(said.fault(), driftless_core::error::Fault::Rejected);
-        assert!(said.to_string().contains("item #1: index by-g does not accept its value of `g`"), "{said}");
+        assert!(
+            said.to_string()
+                .contains("item #1: index by-g does not accept its value of `g`"),
+            "{said}"
+        );
     }
 
     #[test]
     fn expired_raw_item_is_written_with_every_attribute() {
         let shape = Shape::teleport(None);
         let keys = Keys::raw(&shape);
-        let table = Arc::new(Table { name: String::new(), shape: shape.encode().unwrap() });
-        let key = keys.key(&Keys::Teleport.attributes(b"/k").unwrap()).unwrap().unwrap();
+        let table = Arc::new(Table {
+            name: String::new(),
+            shape: shape.encode().unwrap(),
+        });
+        let key = keys
+            .key(&Keys::Teleport.attributes(b"/k").unwrap())
+            .unwrap()
+            .unwrap();
         let changes = changes(&table, &[(Op::Put, &key, row(Some(1), b"v"))]);
         let coalesced = Coalesced::of(&changes, Layout::Raw, NOW).unwrap();
-        let (_, Action::Put(item)) = &coalesced.items[0] else { panic!("{coalesced:?}") };
+        let (_, Action::Put(item)) = &coalesced.items[0] else {
+            panic!("{coalesced:?}")
+        };
         let mut names: Vec<_> = item.keys().collect();
         names.sort();
-        assert_eq!(names, ["Expires", "FullPath", "HashKey", "Timestamp", "Value"]);
+        assert_eq!(
+            names,
+            ["Expires", "FullPath", "HashKey", "Timestamp", "Value"]
+        );
     }
 }

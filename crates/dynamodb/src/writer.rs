@@ -73,8 +73,15 @@ pub struct Positions {
 impl Positions {
     /// Returns the positions in the record of a lane that was just claimed.
     pub fn of(record: &LaneRecord, lane: &ledger::StoredLane) -> Self {
-        let (checkpoint, ahead) = (record.checkpoint.clone(), lane.ahead.keys().cloned().collect());
-        Self { checkpoint, ahead, writes: PositionWrites::default() }
+        let (checkpoint, ahead) = (
+            record.checkpoint.clone(),
+            lane.ahead.keys().cloned().collect(),
+        );
+        Self {
+            checkpoint,
+            ahead,
+            writes: PositionWrites::default(),
+        }
     }
 }
 
@@ -82,17 +89,33 @@ impl LaneCommits for DynamoLane {
     type Positions = Positions;
 
     fn positions_after(&self, before: &Positions, commit: &Commit) -> Positions {
-        let (checkpoint, mut ahead) = (commit.checkpoint_after(&before.checkpoint), before.ahead.clone());
-        ahead.extend(commit.forget.iter().chain(commit.upto.iter().map(|(partition, _)| partition)).cloned());
+        let (checkpoint, mut ahead) = (
+            commit.checkpoint_after(&before.checkpoint),
+            before.ahead.clone(),
+        );
+        ahead.extend(
+            commit
+                .forget
+                .iter()
+                .chain(commit.upto.iter().map(|(partition, _)| partition))
+                .cloned(),
+        );
         let room = ACTIONS.saturating_sub(1 + commit.changes.len());
         let writes = ledger::writes(&checkpoint, &mut ahead, room);
-        Positions { checkpoint, ahead, writes }
+        Positions {
+            checkpoint,
+            ahead,
+            writes,
+        }
     }
 
     async fn send(&self, commit: &Commit, Positions { writes, .. }: &Positions) -> Result<Answer> {
         let layout = self.access.options().layout;
         let coalesced = Coalesced::of(&commit.changes, layout, wall_clock())?;
-        let before = commit.number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
+        let before = commit
+            .number
+            .checked_sub(1)
+            .ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         if let Some(keys) = &coalesced.clears {
             let answer = self.clear(keys, before).await?;
             if answer != Answer::Applied {
@@ -108,39 +131,66 @@ impl LaneCommits for DynamoLane {
         let mut actions = vec![lane.action(ours)?];
         for (slot, inside) in &writes.slots {
             let record = ledger::at(&self.division, self.number, *slot);
-            actions.push(txn::put(ours, ledger::positions(&self.pipeline, &record, inside))?);
+            actions.push(txn::put(
+                ours,
+                ledger::positions(&self.pipeline, &record, inside),
+            )?);
         }
         let head = actions.len();
         coalesced.actions(self.access.table(), &mut actions)?;
         let name = |index: usize| {
-            let item = index.checked_sub(head).and_then(|index| coalesced.items.get(index));
-            item.map_or("a checkpoint record", |(name, _)| name.as_str()).to_owned()
+            let item = index
+                .checked_sub(head)
+                .and_then(|index| coalesced.items.get(index));
+            item.map_or("a checkpoint record", |(name, _)| name.as_str())
+                .to_owned()
         };
         self.transact(actions, &name).await
     }
 
     async fn read_state(&self) -> Result<Answer> {
         let get = |client: Client| {
-            let request = client.get_item().table_name(&self.access.options().checkpoints);
-            request.set_key(Some(ledger::key(&self.pipeline, &self.lane))).consistent_read(true).send()
+            let request = client
+                .get_item()
+                .table_name(&self.access.options().checkpoints);
+            request
+                .set_key(Some(ledger::key(&self.pipeline, &self.lane)))
+                .consistent_read(true)
+                .send()
         };
         let answer = self.access.send("read the record of a lane", get).await?;
-        answer.item.map_or(Ok(Answer::Gone), |item| self.read(&item))
+        answer
+            .item
+            .map_or(Ok(Answer::Gone), |item| self.read(&item))
     }
 }
 
 impl DynamoLane {
     /// Creates the writer of a lane that was just claimed.
     pub fn new(access: &Access, claim: &Claim, division: &str, epoch: u64) -> Self {
-        let (pipeline, lane) = (claim.pipeline.as_str().to_owned(), ledger::lane(division, claim.lane));
-        Self { access: access.clone(), pipeline, lane, division: division.to_owned(), number: claim.lane, epoch }
+        let (pipeline, lane) = (
+            claim.pipeline.as_str().to_owned(),
+            ledger::lane(division, claim.lane),
+        );
+        Self {
+            access: access.clone(),
+            pipeline,
+            lane,
+            division: division.to_owned(),
+            number: claim.lane,
+            epoch,
+        }
     }
 
     /// Decodes the lane's record `item`. Returns whether this writer still owns the lane and, if so, the number of the
     /// lane's last commit.
     fn read(&self, item: &Attributes) -> Result<Answer> {
         let lane = ledger::StoredLane::read(item)?;
-        Ok(if lane.epoch == self.epoch { Answer::At(lane.number) } else { Answer::Superseded })
+        Ok(if lane.epoch == self.epoch {
+            Answer::At(lane.number)
+        } else {
+            Answer::Superseded
+        })
     }
 
     /// Empties the table, but keeps the items of other programs. Uses as many transactions as needed. Each transaction
@@ -163,7 +213,9 @@ impl DynamoLane {
                 .expression_attribute_names("#number", "Number")
                 .expression_attribute_values(":before", n(before))
                 .expression_attribute_values(":epoch", n(self.epoch))
-                .return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld)
+                .return_values_on_condition_check_failure(
+                    ReturnValuesOnConditionCheckFailure::AllOld,
+                )
                 .build()
                 .map_err(|_| incomplete())?;
             let mut actions = vec![TransactWriteItem::builder().condition_check(check).build()];
@@ -185,11 +237,18 @@ impl DynamoLane {
         let mut start = None::<Attributes>;
         loop {
             let scan = |client: Client| {
-                let mut request = client.scan().table_name(self.access.table()).consistent_read(true).limit(limit);
+                let mut request = client
+                    .scan()
+                    .table_name(self.access.table())
+                    .consistent_read(true)
+                    .limit(limit);
                 for (placeholder, name) in placeholders.iter().zip(&names) {
                     request = request.expression_attribute_names(placeholder, *name);
                 }
-                request.projection_expression(placeholders.join(", ")).set_exclusive_start_key(start.clone()).send()
+                request
+                    .projection_expression(placeholders.join(", "))
+                    .set_exclusive_start_key(start.clone())
+                    .send()
             };
             let answer = self.access.send("find the items to delete", scan).await?;
             let mut found = answer.items.unwrap_or_default();
@@ -210,8 +269,10 @@ impl DynamoLane {
         name: &(dyn Fn(usize) -> String + Sync),
     ) -> Result<Answer> {
         let client = self.access.client().await?;
-        let (token, units) =
-            (uuid::Uuid::new_v4().to_string(), crate::units::of_actions(&actions, self.access.table()));
+        let (token, units) = (
+            uuid::Uuid::new_v4().to_string(),
+            crate::units::of_actions(&actions, self.access.table()),
+        );
         // The inner error is worth a retry.
         let attempt = || async {
             let now = Instant::now();
@@ -220,7 +281,11 @@ impl DynamoLane {
                 sleep_until(turn).await;
             }
             let request = client.transact_write_items().client_request_token(&token);
-            let Err(error) = request.set_transact_items(Some(actions.clone())).send().await else {
+            let Err(error) = request
+                .set_transact_items(Some(actions.clone()))
+                .send()
+                .await
+            else {
                 return Ok(Ok(Answer::Applied));
             };
             let found = match error.as_service_error() {
@@ -234,29 +299,49 @@ impl DynamoLane {
             };
             if found == Cause::IndexMismatch {
                 // The service refuses the whole request, and does not name the item.
-                let wanted = error.as_service_error().and_then(|error| IndexMismatch::read(error.message()?));
-                let at = wanted.as_ref().and_then(|wanted| txn::refused(&actions, self.access.table(), wanted));
+                let wanted = error
+                    .as_service_error()
+                    .and_then(|error| IndexMismatch::read(error.message()?));
+                let at = wanted
+                    .as_ref()
+                    .and_then(|wanted| txn::refused(&actions, self.access.table(), wanted));
                 let item = at.map_or_else(|| "an item of this commit".to_owned(), name);
                 return Err(txn::index_mismatch(&item, wanted.as_ref()));
             }
             if found == Cause::Throttled {
-                self.access.writes().lock().throttled(Instant::now(), self.access.write_units());
+                self.access
+                    .writes()
+                    .lock()
+                    .throttled(Instant::now(), self.access.write_units());
             }
             if !is_transient(found) && found != Cause::Canceled {
                 return Err(self.access.fault(ATTEMPT, &error));
             }
             // If the transaction was canceled, `found` is the reason, which says more than `error`.
             let of_found = || of_cause(&self.access.at(ATTEMPT), found);
-            Ok(Err(if found == cause(&error) { self.access.fault(ATTEMPT, &error) } else { of_found() }))
+            Ok(Err(if found == cause(&error) {
+                self.access.fault(ATTEMPT, &error)
+            } else {
+                of_found()
+            }))
         };
-        Backoff::new(FIRST, LONGEST).within(PATIENCE).retry(attempt, |outcome| matches!(outcome, Ok(Err(_)))).await?
+        Backoff::new(FIRST, LONGEST)
+            .within(PATIENCE)
+            .retry(attempt, |outcome| matches!(outcome, Ok(Err(_))))
+            .await?
     }
 
     /// Decides what to do about a canceled transaction, by its `reasons`.
-    async fn judge(&self, reasons: &[CancellationReason], name: &(dyn Fn(usize) -> String + Sync)) -> Result<Verdict> {
+    async fn judge(
+        &self,
+        reasons: &[CancellationReason],
+        name: &(dyn Fn(usize) -> String + Sync),
+    ) -> Result<Verdict> {
         let mut later = Cause::Canceled;
         for (index, reason) in reasons.iter().enumerate() {
-            let Some(cause) = of_reason(reason) else { continue };
+            let Some(cause) = of_reason(reason) else {
+                continue;
+            };
             match cause {
                 Cause::ConditionFailed if index == 0 => {
                     return Ok(Verdict::Refused(match reason.item() {

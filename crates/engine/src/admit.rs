@@ -96,7 +96,9 @@ impl Permissions {
             | Fact::ClusterGone
             | Fact::DamagedSource(_) => self.replace_copy,
             Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
-            Fact::AddedItems { may_keep, .. } => self.removes_added_items() || (self.force && *may_keep),
+            Fact::AddedItems { may_keep, .. } => {
+                self.removes_added_items() || (self.force && *may_keep)
+            }
             Fact::Unfit(_) | Fact::NoTestCluster => false,
             Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
             Fact::ServersRunning(_) => self.servers_stopped || self.source_lost,
@@ -113,7 +115,11 @@ impl Permissions {
 ///
 /// # Errors
 /// Config, with the first fact that stands and its remedy.
-pub fn admit(attempt: &str, facts: impl IntoIterator<Item = Fact>, permissions: Permissions) -> Result<()> {
+pub fn admit(
+    attempt: &str,
+    facts: impl IntoIterator<Item = Fact>,
+    permissions: Permissions,
+) -> Result<()> {
     match facts.into_iter().find(|fact| !permissions.overrides(fact)) {
         Some(fact) => Err(Error::config(refusal(fact)).during(attempt)),
         None => Ok(()),
@@ -149,7 +155,11 @@ fn refusal(fact: Fact) -> String {
              swapped. If an earlier configuration made this replica, use that configuration's `name`. If you do not \
              need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over it. \
              If the destination holds an older state of the source, set `snapshot: diff`",
-            if table.is_empty() { "items".to_owned() } else { format!("rows in {table}") }
+            if table.is_empty() {
+                "items".to_owned()
+            } else {
+                format!("rows in {table}")
+            }
         ),
         Fact::UnrelatedData(sample) => format!(
             "`snapshot: diff` needs an older state of the source there, but the destination holds other data: \
@@ -187,7 +197,9 @@ fn refusal(fact: Fact) -> String {
         Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
         Fact::Risky(why) => format!("{why}; to promote the replica anyway, add `--force`"),
         Fact::SourceUnusable(why) => {
-            format!("the source {why}; to promote the replica as it is, without the source, add `--source-lost`")
+            format!(
+                "the source {why}; to promote the replica as it is, without the source, add `--source-lost`"
+            )
         }
         Fact::SourceWritten(what) => format!(
             "the source is still being written: {what}; stop whatever writes there, and try again (`--planned` says \
@@ -201,8 +213,17 @@ fn refusal(fact: Fact) -> String {
 mod tests {
     use super::*;
 
-    const NAMES: [&str; 9] =
-        ["force", "prune", "diff", "replace-copy", "takeover", "live", "source-lost", "servers-stopped", "accept-held"];
+    const NAMES: [&str; 9] = [
+        "force",
+        "prune",
+        "diff",
+        "replace-copy",
+        "takeover",
+        "live",
+        "source-lost",
+        "servers-stopped",
+        "accept-held",
+    ];
 
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
@@ -214,8 +235,20 @@ mod tests {
             (Fact::OtherSource, &["replace-copy"]),
             (Fact::OtherCluster, &["replace-copy"]),
             (Fact::ClusterGone, &["replace-copy"]),
-            (Fact::AddedItems { count: 1, may_keep: true }, &["force", "prune", "diff", "replace-copy"]),
-            (Fact::AddedItems { count: 1, may_keep: false }, &["replace-copy", "prune", "diff"]),
+            (
+                Fact::AddedItems {
+                    count: 1,
+                    may_keep: true,
+                },
+                &["force", "prune", "diff", "replace-copy"],
+            ),
+            (
+                Fact::AddedItems {
+                    count: 1,
+                    may_keep: false,
+                },
+                &["replace-copy", "prune", "diff"],
+            ),
             (Fact::JournalSource, &["force"]),
             (Fact::OwnReplica(text()), &["force"]),
             (Fact::ForeignAuthorities, &["force"]),
@@ -223,11 +256,17 @@ mod tests {
             (Fact::Unfit(text()), &[]),
             (Fact::DamagedSource(text()), &["replace-copy"]),
             (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
-            (Fact::Held("add --accept-held".to_owned()), &["accept-held", "replace-copy"]),
+            (
+                Fact::Held("add --accept-held".to_owned()),
+                &["accept-held", "replace-copy"],
+            ),
             (Fact::Risky(text()), &["force"]),
             (Fact::SourceUnusable(text()), &["source-lost"]),
             (Fact::SourceWritten(text()), &["source-lost"]),
-            (Fact::ServersRunning(text()), &["servers-stopped", "source-lost"]),
+            (
+                Fact::ServersRunning(text()),
+                &["servers-stopped", "source-lost"],
+            ),
         ];
         for bits in 0..1 << NAMES.len() {
             let given: [bool; 9] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
@@ -254,11 +293,20 @@ mod tests {
                 accept_held,
             };
             for (fact, overrides) in &table {
-                let is_allowed = NAMES.iter().zip(given).any(|(name, is_given)| is_given && overrides.contains(name));
+                let is_allowed = NAMES
+                    .iter()
+                    .zip(given)
+                    .any(|(name, is_given)| is_given && overrides.contains(name));
                 let refusal = admit("write", [fact.clone()], permissions).err();
-                assert_eq!(refusal.is_none(), is_allowed, "{fact:?} with {permissions:?}");
+                assert_eq!(
+                    refusal.is_none(),
+                    is_allowed,
+                    "{fact:?} with {permissions:?}"
+                );
                 assert!(
-                    refusal.zip(overrides.first()).is_none_or(|(error, remedy)| error.to_string().contains(remedy))
+                    refusal
+                        .zip(overrides.first())
+                        .is_none_or(|(error, remedy)| error.to_string().contains(remedy))
                 );
             }
         }

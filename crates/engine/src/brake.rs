@@ -33,7 +33,10 @@ pub struct Threshold {
 
 impl Default for Threshold {
     fn default() -> Self {
-        Self { percent: 20, min_items: 10 }
+        Self {
+            percent: 20,
+            min_items: 10,
+        }
     }
 }
 
@@ -61,15 +64,21 @@ impl ClassCensus {
 
     /// Notes that the class had `size` keys until the time `at`.
     fn shrunk(&mut self, size: usize, at: Micros) {
-        let recent = self.peaks.partition_point(|(then, _)| *then < at.saturating_sub(WINDOW));
+        let recent = self
+            .peaks
+            .partition_point(|(then, _)| *then < at.saturating_sub(WINDOW));
         self.peaks.drain(..recent);
-        self.peaks.truncate(self.peaks.partition_point(|(_, peak)| *peak > size));
+        self.peaks
+            .truncate(self.peaks.partition_point(|(_, peak)| *peak > size));
         self.peaks.push_back((at, size));
     }
 
     /// Returns when the class began to shrink within the window before `now`, and how many items it has lost since.
     fn decline(&self, now: Micros) -> Option<(Micros, u64)> {
-        let (since, peak) = self.peaks.iter().find(|(then, _)| *then >= now.saturating_sub(WINDOW))?;
+        let (since, peak) = self
+            .peaks
+            .iter()
+            .find(|(then, _)| *then >= now.saturating_sub(WINDOW))?;
         (*peak > self.keys.len()).then(|| (*since, self.items(peak - self.keys.len())))
     }
 
@@ -84,14 +93,24 @@ struct RecentTimes(BTreeMap<i64, Micros>);
 
 impl RecentTimes {
     fn note(&mut self, at: Micros) {
-        self.0.entry(at / SECOND).and_modify(|first| *first = at.min(*first)).or_insert(at);
-        while let Some(oldest) = self.0.first_entry().filter(|oldest| *oldest.key() < (at - WINDOW) / SECOND) {
+        self.0
+            .entry(at / SECOND)
+            .and_modify(|first| *first = at.min(*first))
+            .or_insert(at);
+        while let Some(oldest) = self
+            .0
+            .first_entry()
+            .filter(|oldest| *oldest.key() < (at - WINDOW) / SECOND)
+        {
             oldest.remove();
         }
     }
 
     fn first(&self, now: Micros) -> Option<Micros> {
-        self.0.range((now - WINDOW) / SECOND..).next().map(|(_, first)| *first)
+        self.0
+            .range((now - WINDOW) / SECOND..)
+            .next()
+            .map(|(_, first)| *first)
     }
 }
 
@@ -114,7 +133,15 @@ impl Brake {
     /// Creates the brake of an empty replica. It is not armed.
     pub fn new(converter: Arc<dyn Converter>, threshold: Threshold) -> Self {
         let (classes, vital, overwrites, garbled) = Default::default();
-        Self { converter, threshold, classes, vital, overwrites, garbled, is_armed: false }
+        Self {
+            converter,
+            threshold,
+            classes,
+            vital,
+            overwrites,
+            garbled,
+            is_armed: false,
+        }
     }
 
     /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
@@ -131,17 +158,35 @@ impl Brake {
             let at = if row.at == 0 { now } else { row.at };
             let (deletes, damage) = self.apply(row, false, self.is_armed.then_some(at));
             deletions.extend(deletes.then_some((index, at)));
-            let Some(damage) = damage.filter(|_| self.is_armed) else { continue };
+            let Some(damage) = damage.filter(|_| self.is_armed) else {
+                continue;
+            };
             // A wipe that goes key by key has already passed through other classes.
             let declines = self.classes.values().filter_map(|class| class.decline(at));
             // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
-            let is_overwrite = matches!((&damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
-            let overwrites =
-                self.overwrites.first(at).filter(|_| is_overwrite).into_iter().chain(self.garbled.first(at));
-            let began = declines.map(|(since, _)| since).chain(overwrites).fold(at, Micros::min);
-            batch.truncate_before(deletions.iter().find(|(_, at)| *at >= began).map_or(index, |(first, _)| *first));
+            let is_overwrite =
+                matches!((&damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
+            let overwrites = self
+                .overwrites
+                .first(at)
+                .filter(|_| is_overwrite)
+                .into_iter()
+                .chain(self.garbled.first(at));
+            let began = declines
+                .map(|(since, _)| since)
+                .chain(overwrites)
+                .fold(at, Micros::min);
+            batch.truncate_before(
+                deletions
+                    .iter()
+                    .find(|(_, at)| *at >= began)
+                    .map_or(index, |(first, _)| *first),
+            );
             let before = commit_time(began.saturating_sub(1));
-            return Some(Hold { before, ..Hold::new(damage, commit_time(now).unwrap_or_default()) });
+            return Some(Hold {
+                before,
+                ..Hold::new(damage, commit_time(now).unwrap_or_default())
+            });
         }
         None
     }
@@ -157,11 +202,22 @@ impl Brake {
         if self.converter.is_permanent(row, false) != Some(true) {
             return;
         }
-        if let Some(class) = self.converter.class(row).and_then(|name| self.classes.get_mut(name)) {
+        if let Some(class) = self
+            .converter
+            .class(row)
+            .and_then(|name| self.classes.get_mut(name))
+        {
             class.keys.remove(&HASHER.hash_one(row.key));
         }
         if let Some(old) = self.vital.get(row.key)
-            && self.converter.loss(row.key, old, self.converter.vital_value(row, false).as_deref()).is_none()
+            && self
+                .converter
+                .loss(
+                    row.key,
+                    old,
+                    self.converter.vital_value(row, false).as_deref(),
+                )
+                .is_none()
         {
             self.vital.remove(row.key);
         }
@@ -169,34 +225,59 @@ impl Brake {
 
     /// Judges a resync by what it would remove; see [`Brake::strike`].
     pub fn judge_resync(&self, removed: &Self) -> Option<Damage> {
-        let vital = removed.vital.iter().find_map(|(key, old)| self.converter.loss(key, old, None));
+        let vital = removed
+            .vital
+            .iter()
+            .find_map(|(key, old)| self.converter.loss(key, old, None));
         vital.map(Damage::Source).or_else(|| {
-            self.classes.iter().zip(removed.classes.values()).find_map(|((name, all), removed)| {
-                self.threshold.judge(name, all.items(removed.keys.len()), all.items(all.keys.len()))
-            })
+            self.classes
+                .iter()
+                .zip(removed.classes.values())
+                .find_map(|((name, all), removed)| {
+                    self.threshold.judge(
+                        name,
+                        all.items(removed.keys.len()),
+                        all.items(all.keys.len()),
+                    )
+                })
         })
     }
 
     /// Updates the census. Deletions count only if they have a time `at`. Returns whether any did, and the damage.
-    fn apply(&mut self, row: Row<'_>, from_sink: bool, at: Option<Micros>) -> (bool, Option<Damage>) {
+    fn apply(
+        &mut self,
+        row: Row<'_>,
+        from_sink: bool,
+        at: Option<Micros>,
+    ) -> (bool, Option<Damage>) {
         let stays = match row.op {
             Op::Put | Op::Patch => self.converter.is_permanent(row, from_sink),
             Op::Delete | Op::Clear => Some(false),
         };
-        let mut damage = self.apply_vital(row, from_sink, stays != Some(false)).map(Damage::Source);
+        let mut damage = self
+            .apply_vital(row, from_sink, stays != Some(false))
+            .map(Damage::Source);
         let (mut deletes, threshold) = (false, self.threshold);
         let mut count = |name: &str, class: &mut ClassCensus, size: usize| {
-            let Some(at) = at.filter(|_| class.keys.len() < size) else { return };
+            let Some(at) = at.filter(|_| class.keys.len() < size) else {
+                return;
+            };
             deletes = true;
             class.shrunk(size, at);
             let lost = class.decline(at).map_or(0, |(_, lost)| lost);
-            damage = damage.take().or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
+            damage = damage
+                .take()
+                .or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
         };
         // The census does not know the keys that have no class.
         let mut overwrites = stays != Some(false);
         if row.op == Op::Clear {
             let table = &row.table.name;
-            for (name, class) in self.classes.iter_mut().filter(|(name, _)| table.is_empty() || table == *name) {
+            for (name, class) in self
+                .classes
+                .iter_mut()
+                .filter(|(name, _)| table.is_empty() || table == *name)
+            {
                 let size = class.keys.drain().count();
                 count(name, class, size);
             }
@@ -204,7 +285,13 @@ impl Brake {
             let hash = HASHER.hash_one(row.key);
             match self.classes.get_mut(name) {
                 Some(class) if stays => overwrites = class.insert(hash),
-                None if stays => overwrites = self.classes.entry(name.to_owned()).or_default().insert(hash),
+                None if stays => {
+                    overwrites = self
+                        .classes
+                        .entry(name.to_owned())
+                        .or_default()
+                        .insert(hash)
+                }
                 Some(class) => {
                     let size = class.keys.len();
                     class.keys.remove(&hash);
@@ -228,12 +315,22 @@ impl Brake {
     fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Option<String> {
         let converter = &self.converter;
         if row.op == Op::Clear {
-            return std::mem::take(&mut self.vital).iter().find_map(|(key, old)| converter.loss(key, old, None));
+            return std::mem::take(&mut self.vital)
+                .iter()
+                .find_map(|(key, old)| converter.loss(key, old, None));
         }
-        let new = if stays { Some(converter.vital_value(row, from_sink)?) } else { None };
-        let loss = self.vital.remove(row.key).and_then(|old| converter.loss(row.key, &old, new.as_deref()));
+        let new = if stays {
+            Some(converter.vital_value(row, from_sink)?)
+        } else {
+            None
+        };
+        let loss = self
+            .vital
+            .remove(row.key)
+            .and_then(|old| converter.loss(row.key, &old, new.as_deref()));
         let is_vital = |value: &Vec<u8>| converter.loss(row.key, value, None).is_some();
-        self.vital.extend(new.filter(is_vital).map(|value| (row.key.to_vec(), value)));
+        self.vital
+            .extend(new.filter(is_vital).map(|value| (row.key.to_vec(), value)));
         loss
     }
 }
@@ -241,6 +338,10 @@ impl Brake {
 impl Threshold {
     fn judge(self, class: &str, deleted: u64, of: u64) -> Option<Damage> {
         let trips = deleted >= self.min_items && deleted * 100 > of * u64::from(self.percent);
-        trips.then(|| Damage::Deletions { class: class.to_owned(), deleted, of })
+        trips.then(|| Damage::Deletions {
+            class: class.to_owned(),
+            deleted,
+            of,
+        })
     }
 }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Claim, Micros, PartitionId, PipelineRecord, Position, Scope};
+use driftless_core::model::{
+    Checkpoint, Claim, Micros, PartitionId, PipelineRecord, Position, Scope,
+};
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
 use driftless_core::source::{Fut, Way};
@@ -95,29 +97,66 @@ impl<'a> ClaimedLanes<'a> {
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = is_foreign(pipeline, record.as_ref()).await?;
         let settings = &pipeline.settings;
-        let lanes = pipeline.unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref()))).await?;
-        let scope = Scope { lanes, ..settings.scope.clone() };
-        let (signals, periods) = (Signals::new(pipeline.stop.clone()), pipeline.settings.timing.periods);
+        let lanes = pipeline
+            .unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref())))
+            .await?;
+        let scope = Scope {
+            lanes,
+            ..settings.scope.clone()
+        };
+        let (signals, periods) = (
+            Signals::new(pipeline.stop.clone()),
+            pipeline.settings.timing.periods,
+        );
         let pool = Pool::for_memory(settings.memory);
         let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);
         for lane in 0..scope.lanes {
-            let seen_epoch = record.as_ref().map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
+            let seen_epoch = record
+                .as_ref()
+                .map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
             let (id, owner, scope) = (settings.id.clone(), settings.owner.clone(), scope.clone());
-            let of_other = record.as_ref().filter(|r| r.owner != settings.owner && !settings.permissions.takeover);
-            let seen_commit = of_other.and_then(|r| r.lanes.get(usize::from(lane))).map(|lane| lane.number);
-            let claim = Claim { pipeline: id, lane, owner, scope, seen_epoch, seen_commit, foreign: is_shared };
-            let taken = pipeline.status.confirmed(Access::Write, pipeline.clock.now(), pipeline.sink.claim(&claim));
+            let of_other = record
+                .as_ref()
+                .filter(|r| r.owner != settings.owner && !settings.permissions.takeover);
+            let seen_commit = of_other
+                .and_then(|r| r.lanes.get(usize::from(lane)))
+                .map(|lane| lane.number);
+            let claim = Claim {
+                pipeline: id,
+                lane,
+                owner,
+                scope,
+                seen_epoch,
+                seen_commit,
+                foreign: is_shared,
+            };
+            let taken = pipeline.status.confirmed(
+                Access::Write,
+                pipeline.clock.now(),
+                pipeline.sink.claim(&claim),
+            );
             claimed.push(waiting("the destination to record the new owner", taken).await?);
         }
         if let Some(guard) = &pipeline.guard {
             // Check again: `promote` may have marked the destination just before the claim.
             guard.after_claim().await?;
         }
-        let mut checkpoints: Vec<_> = claimed.iter().map(|(record, _)| record.checkpoint.clone()).collect();
+        let mut checkpoints: Vec<_> = claimed
+            .iter()
+            .map(|(record, _)| record.checkpoint.clone())
+            .collect();
         let ended = EndedPartitions::recover(&mut checkpoints);
-        let epoch = claimed.iter().map(|(record, _)| record.epoch).max().unwrap_or(0);
+        let epoch = claimed
+            .iter()
+            .map(|(record, _)| record.epoch)
+            .max()
+            .unwrap_or(0);
         report::claimed(settings.id.as_str(), epoch);
-        let before = record.iter().flat_map(|record| &record.lanes).map(|lane| lane.epoch).max();
+        let before = record
+            .iter()
+            .flat_map(|record| &record.lanes)
+            .map(|lane| lane.epoch)
+            .max();
         pipeline.status.update(|status| {
             // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
             status.consistent &= before == Some(status.epoch);
@@ -132,7 +171,13 @@ impl<'a> ClaimedLanes<'a> {
         for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
             let (feeder, work) = inbox(2 * pool.most() + 64);
-            let lane = Lane::new(limits, Arc::clone(&pipeline.converter), &record, periods, pipeline.clock.now());
+            let lane = Lane::new(
+                limits,
+                Arc::clone(&pipeline.converter),
+                &record,
+                periods,
+                pipeline.clock.now(),
+            );
             let runner = Self::runner(pipeline, number, record.epoch, lane, writer, work, &signals);
             done.push(runner.done.clone());
             running.push(pipeline.host.start(format!("lane-{number}"), runner));
@@ -148,7 +193,11 @@ impl<'a> ClaimedLanes<'a> {
             foreign,
             gauges: report::Gauges::new(settings.id.as_str()),
             ended,
-            watch: Watch::new(pipeline.guard.clone(), Arc::clone(&pipeline.clock), periods.guard),
+            watch: Watch::new(
+                pipeline.guard.clone(),
+                Arc::clone(&pipeline.clock),
+                periods.guard,
+            ),
             changes_before: pipeline.status.get().changes,
             next_tick: pipeline.clock.now(),
             newest: (0, pipeline.clock.now()),
@@ -184,7 +233,14 @@ impl<'a> ClaimedLanes<'a> {
             staged: Staged::default(),
             done: Progress::default(),
             signals: signals.clone(),
-            keepalive: Keepalive::new(sink, id.clone(), number, epoch, Arc::clone(&clock), &pipeline.settings.timing),
+            keepalive: Keepalive::new(
+                sink,
+                id.clone(),
+                number,
+                epoch,
+                Arc::clone(&clock),
+                &pipeline.settings.timing,
+            ),
             timing: pipeline.settings.timing,
             clock,
             published: 0,
@@ -205,7 +261,8 @@ impl<'a> ClaimedLanes<'a> {
     /// Makes the lanes commit everything that they have received. Waits for these commits.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         self.dispatcher.flush()?;
-        self.wait_until_durable(self.dispatcher.frontier().last_seq()).await
+        self.wait_until_durable(self.dispatcher.frontier().last_seq())
+            .await
     }
 
     /// Waits until the dispatch `seq` and all earlier ones are durable in every lane.
@@ -229,7 +286,10 @@ impl<'a> ClaimedLanes<'a> {
     }
 
     /// Waits for `other`, or for any event that the session must handle. `other` must be cancel-safe.
-    pub(crate) async fn event<T>(&mut self, other: impl Future<Output = Result<T>>) -> Result<Event<T>> {
+    pub(crate) async fn event<T>(
+        &mut self,
+        other: impl Future<Output = Result<T>>,
+    ) -> Result<Event<T>> {
         let pipeline = self.pipeline;
         let pause = self.next_tick.saturating_sub(pipeline.clock.now());
         tokio::select! {
@@ -275,7 +335,11 @@ impl<'a> ClaimedLanes<'a> {
             // Do not wait for the next tick. By then a busy source has a newer head, and the copy would always seem
             // to be catching up.
             let frontier = self.dispatcher.frontier().checkpoint();
-            if self.unreached_head.take_if(|head| frontier.covers(head)).is_some() {
+            if self
+                .unreached_head
+                .take_if(|head| frontier.covers(head))
+                .is_some()
+            {
                 self.publish(now);
             }
             return;
@@ -286,7 +350,8 @@ impl<'a> ClaimedLanes<'a> {
             self.newest = (last, now);
         }
         if self.head.is_none() {
-            self.ended.on_head_request(self.dispatcher.frontier().checkpoint());
+            self.ended
+                .on_head_request(self.dispatcher.frontier().checkpoint());
             self.head = Some((now, pipeline.source.head()));
         }
         self.publish(now);
@@ -309,21 +374,34 @@ impl<'a> ClaimedLanes<'a> {
         let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
-        let complete = pipeline.status.lag().age(now).map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
-        let (silence, passed) = (pipeline.status.lag().silence(now, limit), frontier.has_passed(self.newest.0));
+        let complete = pipeline
+            .status
+            .lag()
+            .age(now)
+            .map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
+        let (silence, passed) = (
+            pipeline.status.lag().silence(now, limit),
+            frontier.has_passed(self.newest.0),
+        );
         // An open stream does not prove that the source is reachable, because a journal opens without its source. So if
         // the source is silent, expect more changes only if this session has already received some.
-        let may_arrive = self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
+        let may_arrive =
+            self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
         let drained = if may_arrive { !self.is_busy() } else { passed };
         let status = pipeline.status.update(|status| {
             (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
             status.set_silence(silence, feed);
             status.changes = changes;
-            status.complete = complete.map(|complete| complete - status.delay.as_micros() as Micros);
+            status.complete =
+                complete.map(|complete| complete - status.delay.as_micros() as Micros);
             (status.problem, status.feed) = (pipeline.source.problem(), feed);
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
-            let lag = status.stale_tables.values().map(|table| now.saturating_sub(table.since)).fold(lag, Ord::max);
+            let lag = status
+                .stale_tables
+                .values()
+                .map(|table| now.saturating_sub(table.since))
+                .fold(lag, Ord::max);
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });
@@ -334,7 +412,9 @@ impl<'a> ClaimedLanes<'a> {
     /// ignores a recoverable error while it is still receiving or writing changes.
     fn on_head(&mut self, head: Result<(Duration, Checkpoint)>) -> Result<()> {
         self.head = None;
-        let Some((asked, head)) = self.unless_busy(head)? else { return Ok(()) };
+        let Some((asked, head)) = self.unless_busy(head)? else {
+            return Ok(());
+        };
         self.ended.on_head(&head);
         let now = self.pipeline.clock.now();
         let limit = self.pipeline.silence_limit();
@@ -342,7 +422,10 @@ impl<'a> ClaimedLanes<'a> {
         if !away.is_zero() {
             report::answers_again(self.pipeline.settings.id.as_str(), "source", away);
         }
-        self.pipeline.status.lag().head(asked, now, head.clone(), limit);
+        self.pipeline
+            .status
+            .lag()
+            .head(asked, now, head.clone(), limit);
         self.unreached_head = Some(head.clone());
         self.pipeline.status.update(|status| {
             status.head = head;
@@ -409,14 +492,17 @@ async fn is_foreign(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Res
         _ if pipeline.settings.mode == Mode::Overlay => Ok(false),
         Some(record) => Ok(record.foreign),
         None => {
-            let checked = pipeline.unless_stopped(Box::pin(preflight::before_first_claim(pipeline)));
+            let checked =
+                pipeline.unless_stopped(Box::pin(preflight::before_first_claim(pipeline)));
             waiting("both sides to say what they hold", checked).await
         }
     }
 }
 
 /// Waits for the head that was requested. Never returns if no head was requested.
-async fn answer(head: &mut Option<(Duration, Fut<'_, Checkpoint>)>) -> Result<(Duration, Checkpoint)> {
+async fn answer(
+    head: &mut Option<(Duration, Fut<'_, Checkpoint>)>,
+) -> Result<(Duration, Checkpoint)> {
     match head {
         Some((asked, head)) => head.await.map(|head| (*asked, head)),
         None => std::future::pending().await,
@@ -427,6 +513,8 @@ async fn answer(head: &mut Option<(Duration, Fut<'_, Checkpoint>)>) -> Result<(D
 fn lane_ended(ended: Option<Result<()>>) -> Error {
     match ended {
         Some(Err(error)) => error,
-        Some(Ok(())) | None => Error::bug("cannot run the lanes: a lane has ended before its work was done"),
+        Some(Ok(())) | None => {
+            Error::bug("cannot run the lanes: a lane has ended before its work was done")
+        }
     }
 }

@@ -19,6 +19,10 @@ pub enum Mode {
 impl Mode {
     /// Returns about `count` ranges of `sink` in which to look for rows that the source lacks.
     pub(crate) async fn swept_ranges(self, sink: &dyn Store, count: usize) -> Result<Vec<Range>> {
-        if self == Self::Mirror { sink.ranges(count).await } else { Ok(Vec::new()) }
+        if self == Self::Mirror {
+            sink.ranges(count).await
+        } else {
+            Ok(Vec::new())
+        }
     }
 }

@@ -19,7 +19,10 @@ pub(crate) struct Passive {
 impl Passive {
     /// Creates a passive process that may claim a pipeline whose record has not changed for `takeover_after`.
     pub(crate) fn new(takeover_after: Duration) -> Self {
-        Self { seen: None, takeover_after }
+        Self {
+            seen: None,
+            takeover_after,
+        }
     }
 
     /// Returns whether the process `owner` may claim the pipeline now. If not, another process may still own the
@@ -38,7 +41,9 @@ impl Passive {
         }
         let activity = record.activity();
         match &self.seen {
-            Some((seen, since)) if *seen == activity => now.saturating_sub(*since) >= self.takeover_after,
+            Some((seen, since)) if *seen == activity => {
+                now.saturating_sub(*since) >= self.takeover_after
+            }
             _ => {
                 self.seen = Some((activity, now));
                 false
@@ -55,10 +60,18 @@ mod tests {
 
     fn record(owner: &str, number: u64) -> PipelineRecord {
         PipelineRecord {
-            lanes: vec![LaneRecord { number, ..LaneRecord::default() }],
+            lanes: vec![LaneRecord {
+                number,
+                ..LaneRecord::default()
+            }],
             ..PipelineRecord::new(
                 Owner(owner.into()),
-                Scope { layout: String::new(), extent: String::new(), lanes: 1, history: None },
+                Scope {
+                    layout: String::new(),
+                    extent: String::new(),
+                    lanes: 1,
+                    history: None,
+                },
             )
         }
     }
@@ -67,13 +80,26 @@ mod tests {
     fn keepalive_or_claim_keeps_a_passive_waiting() {
         let (us, seconds) = (Owner("us".into()), Duration::from_secs);
         let lane = |epoch, number, keepalive| PipelineRecord {
-            lanes: vec![LaneRecord { epoch, number, keepalive, ..LaneRecord::default() }],
+            lanes: vec![LaneRecord {
+                epoch,
+                number,
+                keepalive,
+                ..LaneRecord::default()
+            }],
             ..record("them", 0)
         };
         let mut passive = Passive::new(seconds(10));
         // The last record is a new claim, although the sums of its counters equal those before.
-        for (at, record) in [(0, lane(1, 5, 0)), (9, lane(1, 5, 1)), (18, lane(1, 5, 2)), (27, lane(2, 5, 1))] {
-            assert!(!passive.may_claim(Some(&record), &us, false, seconds(at)), "{record:?}");
+        for (at, record) in [
+            (0, lane(1, 5, 0)),
+            (9, lane(1, 5, 1)),
+            (18, lane(1, 5, 2)),
+            (27, lane(2, 5, 1)),
+        ] {
+            assert!(
+                !passive.may_claim(Some(&record), &us, false, seconds(at)),
+                "{record:?}"
+            );
         }
         assert!(!passive.may_claim(Some(&lane(2, 5, 1)), &us, false, seconds(36)));
         assert!(passive.may_claim(Some(&lane(2, 5, 1)), &us, false, seconds(37)));

@@ -119,18 +119,29 @@ impl Pipeline {
     pub(crate) fn permissions(&self) -> Permissions {
         let (given, status) = (self.settings.permissions, self.status.get());
         let accepted = status.hold.and_then(|hold| hold.accepted);
-        let replace_copy = (given.replace_copy && !status.is_settled) || accepted == Some(Acceptance::Replacement);
-        Permissions { replace_copy, accept_held: replace_copy || accepted.is_some(), ..given }
+        let replace_copy =
+            (given.replace_copy && !status.is_settled) || accepted == Some(Acceptance::Replacement);
+        Permissions {
+            replace_copy,
+            accept_held: replace_copy || accepted.is_some(),
+            ..given
+        }
     }
 
     /// Fails unless the operator allows the pipeline to `attempt` something in spite of `fact`.
     pub(crate) fn admit(&self, attempt: &str, fact: Fact) -> Result<()> {
-        admit(&format!("{attempt} of {}", self.settings.id), [fact], self.permissions())
+        admit(
+            &format!("{attempt} of {}", self.settings.id),
+            [fact],
+            self.permissions(),
+        )
     }
 
     /// Ends an earlier promotion of the destination; see [`Demote::demote`].
     pub(crate) async fn demote(&self, resumes: bool) -> Result<()> {
-        let Some(demotion) = &self.demotion else { return Ok(()) };
+        let Some(demotion) = &self.demotion else {
+            return Ok(());
+        };
         demotion.demote(resumes).await
     }
 
@@ -140,7 +151,10 @@ impl Pipeline {
     }
 
     /// Runs `work`. If the pipeline is told to stop first, cancels it and returns the error `Stopped`.
-    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         unless_stopped(&self.stop, work).await
     }
 }

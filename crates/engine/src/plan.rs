@@ -50,7 +50,9 @@ pub fn cloned(extent: &str, keys: &KeyDigest) -> PartitionId {
 /// Returns whether a finished `clone` has recorded a digest of its keys for the scope `extent`; see [`cloned`].
 pub(crate) fn has_key_digest(lanes: &[Checkpoint], extent: &str) -> bool {
     let scope = hashed(extent);
-    entries(lanes).any(|(entry, _)| matches!(entry, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)))
+    entries(lanes).any(
+        |(entry, _)| matches!(entry, CheckpointEntry::Cloned(keys) if keys.starts_with(&scope)),
+    )
 }
 
 /// Returns the entry for the identity of the copied source.
@@ -67,9 +69,14 @@ pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
-        matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)))
+        matches!(
+            CheckpointEntry::of(name),
+            Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_))
+        )
     };
-    let names = lanes.iter().flat_map(|lane| lane.iter().map(|(partition, _)| partition));
+    let names = lanes
+        .iter()
+        .flat_map(|lane| lane.iter().map(|(partition, _)| partition));
     names.filter(|name| !stays(name)).cloned().collect()
 }
 
@@ -84,7 +91,10 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     let pinned = newest > 0 && in_all(&snapshot);
     let covered = in_all(&scope(extent));
     if !pinned || lost || !covered || is_replaced(lanes) {
-        return Plan::Begin { generation: newest + 1, resync: foreign || lanes.iter().any(has_data) };
+        return Plan::Begin {
+            generation: newest + 1,
+            resync: foreign || lanes.iter().any(has_data),
+        };
     }
     let resyncs = in_all(&sweep);
     let ended = |partition: &PartitionId| *met.get(partition) == Position::End;
@@ -99,7 +109,9 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
 /// state of the source at every checkpoint.
 pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
     let settled = CheckpointEntry::Settled(generation(lanes)).id();
-    lanes.iter().all(|lane| *lane.get(&settled) == Position::End)
+    lanes
+        .iter()
+        .all(|lane| *lane.get(&settled) == Position::End)
 }
 
 /// Returns whether an entry says that the sink's data does not match the lanes' positions.
@@ -122,7 +134,10 @@ fn newest(lanes: &[Checkpoint], walk: fn(u64) -> WalkId) -> u64 {
         CheckpointEntry::Walk(found) if found == walk(found.number()) => Some(found.number()),
         _ => None,
     };
-    entries(lanes).filter_map(|(entry, _)| number(entry)).max().unwrap_or(0)
+    entries(lanes)
+        .filter_map(|(entry, _)| number(entry))
+        .max()
+        .unwrap_or(0)
 }
 
 fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
@@ -132,15 +147,17 @@ fn entries(lanes: &[Checkpoint]) -> impl Iterator<Item = (CheckpointEntry<'_>, &
 /// Returns whether the checkpoint shows that a copy was started. If so, the sink may hold rows that the source no
 /// longer has.
 pub(crate) fn has_data(checkpoint: &Checkpoint) -> bool {
-    checkpoint.entries().any(|(entry, position)| match (entry, entry.walk()) {
-        // A copy without a pin may have started in a destination that already held rows, and so has every resync.
-        (_, Some(WalkId::Clone(_) | WalkId::Sweep(_))) => true,
-        (_, Some(WalkId::Snapshot(_)))
-        | (CheckpointEntry::Loaded | CheckpointEntry::Replaced | CheckpointEntry::Reset, _) => {
-            *position != Position::Start
-        }
-        _ => false,
-    })
+    checkpoint
+        .entries()
+        .any(|(entry, position)| match (entry, entry.walk()) {
+            // A copy without a pin may have started in a destination that already held rows, and so has every resync.
+            (_, Some(WalkId::Clone(_) | WalkId::Sweep(_))) => true,
+            (_, Some(WalkId::Snapshot(_)))
+            | (CheckpointEntry::Loaded | CheckpointEntry::Replaced | CheckpointEntry::Reset, _) => {
+                *position != Position::Start
+            }
+            _ => false,
+        })
 }
 
 #[cfg(test)]
@@ -148,7 +165,9 @@ mod tests {
     use super::*;
 
     fn lane(all: &[(&str, Position)]) -> Checkpoint {
-        all.iter().map(|(name, position)| (PartitionId::new(*name), position.clone())).collect()
+        all.iter()
+            .map(|(name, position)| (PartitionId::new(*name), position.clone()))
+            .collect()
     }
 
     fn scoped(all: &[(&str, Position)]) -> Checkpoint {
@@ -159,34 +178,73 @@ mod tests {
 
     #[test]
     fn a_new_stream_pins_and_a_pinned_one_loads() {
-        assert_eq!(plan(&[lane(&[])], "x", false, false), Plan::Begin { generation: 1, resync: false });
+        assert_eq!(
+            plan(&[lane(&[])], "x", false, false),
+            Plan::Begin {
+                generation: 1,
+                resync: false
+            }
+        );
         let pinned = scoped(&[("!snapshot/1", Position::Start), ("p", Position::Start)]);
-        assert_eq!(plan(&[pinned], "x", false, false), Plan::Load { generation: 1 });
+        assert_eq!(
+            plan(&[pinned], "x", false, false),
+            Plan::Load { generation: 1 }
+        );
     }
 
     #[test]
     fn pin_counts_only_if_every_lane_has_it() {
         let pinned = scoped(&[("!snapshot/1", Position::Start)]);
         let lanes = [pinned, scoped(&[])];
-        assert_eq!(plan(&lanes, "x", false, false), Plan::Begin { generation: 2, resync: false });
+        assert_eq!(
+            plan(&lanes, "x", false, false),
+            Plan::Begin {
+                generation: 2,
+                resync: false
+            }
+        );
     }
 
     #[test]
     fn lanes_that_were_reset_resync() {
         let reset = lane(&[("!snapshot/1", Position::Start), ("!reset", Position::End)]);
-        assert_eq!(plan(&[reset], "other", false, false), Plan::Begin { generation: 2, resync: true });
+        assert_eq!(
+            plan(&[reset], "other", false, false),
+            Plan::Begin {
+                generation: 2,
+                resync: true
+            }
+        );
     }
 
     #[test]
     fn lost_position_after_the_first_page_causes_a_resync() {
-        let half = scoped(&[("!snapshot/1", Position::Start), ("!snapshot/1/r", Position::at("k"))]);
-        assert_eq!(plan(&[half], "x", true, false), Plan::Begin { generation: 2, resync: true });
+        let half = scoped(&[
+            ("!snapshot/1", Position::Start),
+            ("!snapshot/1/r", Position::at("k")),
+        ]);
+        assert_eq!(
+            plan(&[half], "x", true, false),
+            Plan::Begin {
+                generation: 2,
+                resync: true
+            }
+        );
     }
 
     #[test]
     fn a_gap_before_the_first_page_of_a_resync_causes_another() {
-        let begun = scoped(&[("!snapshot/2", Position::Start), ("!sweep/2", Position::Start)]);
-        assert_eq!(plan(&[begun], "x", true, false), Plan::Begin { generation: 3, resync: true });
+        let begun = scoped(&[
+            ("!snapshot/2", Position::Start),
+            ("!sweep/2", Position::Start),
+        ]);
+        assert_eq!(
+            plan(&[begun], "x", true, false),
+            Plan::Begin {
+                generation: 3,
+                resync: true
+            }
+        );
     }
 
     #[test]
@@ -197,13 +255,28 @@ mod tests {
             lane
         };
         let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];
-        assert_eq!(plan(&[replaced(&whole)], "x", false, false), Plan::Begin { generation: 4, resync: true });
+        assert_eq!(
+            plan(&[replaced(&whole)], "x", false, false),
+            Plan::Begin {
+                generation: 4,
+                resync: true
+            }
+        );
         let begun = replaced(&[("!snapshot/1", Position::Start)]);
-        assert_eq!(plan(&[begun], "x", false, false), Plan::Begin { generation: 2, resync: true });
+        assert_eq!(
+            plan(&[begun], "x", false, false),
+            Plan::Begin {
+                generation: 2,
+                resync: true
+            }
+        );
         // Only one of two lanes has got the pin of the resync.
         assert_eq!(
             plan(&[scoped(&whole), replaced(&whole)], "x", false, false),
-            Plan::Begin { generation: 4, resync: true }
+            Plan::Begin {
+                generation: 4,
+                resync: true
+            }
         );
     }
 
@@ -211,21 +284,41 @@ mod tests {
     fn source_of_a_copy_is_known_by_its_entry() {
         let end = Position::End;
         let (one, other) = ("pg/7/5", "pg/7/55");
-        let marked = lane(&[(source(one).as_str(), end.clone()), ("pg/7/55/slot", Position::at("1"))]);
-        assert!(may_come_from(std::slice::from_ref(&marked), one) && !may_come_from(&[marked], other));
+        let marked = lane(&[
+            (source(one).as_str(), end.clone()),
+            ("pg/7/55/slot", Position::at("1")),
+        ]);
+        assert!(
+            may_come_from(std::slice::from_ref(&marked), one) && !may_come_from(&[marked], other)
+        );
 
         assert!(may_come_from(&[lane(&[("!clone/1", end)])], one));
     }
 
     #[test]
     fn resync_continues_until_snapshot_and_sweep_have_ended() {
-        let mut resyncing =
-            scoped(&[("!snapshot/2", Position::Start), ("!sweep/2", Position::Start), ("!loaded", Position::End)]);
-        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Resync { generation: 2 });
+        let mut resyncing = scoped(&[
+            ("!snapshot/2", Position::Start),
+            ("!sweep/2", Position::Start),
+            ("!loaded", Position::End),
+        ]);
+        assert_eq!(
+            plan(&[resyncing.clone()], "x", false, false),
+            Plan::Resync { generation: 2 }
+        );
         resyncing.advance(&WalkId::Snapshot(2).id(), &Position::End);
-        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Resync { generation: 2 });
+        assert_eq!(
+            plan(&[resyncing.clone()], "x", false, false),
+            Plan::Resync { generation: 2 }
+        );
         resyncing.advance(&WalkId::Sweep(2).id(), &Position::End);
         assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Follow);
-        assert_eq!(plan(&[resyncing], "another scope", false, false), Plan::Begin { generation: 3, resync: true });
+        assert_eq!(
+            plan(&[resyncing], "another scope", false, false),
+            Plan::Begin {
+                generation: 3,
+                resync: true
+            }
+        );
     }
 }

@@ -53,7 +53,13 @@ impl LaneReport {
     /// Reports that the lane has sent a commit.
     pub fn sent(&self, commit: &Commit) {
         let (pipeline, lane) = (self.pipeline.as_str(), self.lane);
-        tracing::trace!(pipeline, lane, number = commit.number, changes = commit.changes.len(), "commit sent");
+        tracing::trace!(
+            pipeline,
+            lane,
+            number = commit.number,
+            changes = commit.changes.len(),
+            "commit sent"
+        );
     }
 
     /// Reports that the sink has applied a commit.
@@ -64,10 +70,18 @@ impl LaneReport {
             self.bytes.increment(commit.changes.bytes() as u64);
         }
         if self.no_longer_refused() {
-            tracing::info!(pipeline = self.pipeline, lane = self.lane, "the destination accepts commits again");
+            tracing::info!(
+                pipeline = self.pipeline,
+                lane = self.lane,
+                "the destination accepts commits again"
+            );
         }
-        let (pipeline, lane, number, changes) =
-            (self.pipeline.as_str(), self.lane, commit.number, commit.changes.len());
+        let (pipeline, lane, number, changes) = (
+            self.pipeline.as_str(),
+            self.lane,
+            commit.number,
+            commit.changes.len(),
+        );
         // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
         tracing::trace!(pipeline, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
     }
@@ -76,9 +90,21 @@ impl LaneReport {
     pub fn left_out(&mut self, items: &[(LeftOut, String)]) {
         for (why, item) in items {
             let (label, what, count) = match why {
-                LeftOut::Empty => ("empty", "the destination cannot hold an empty value", &mut self.empty),
-                LeftOut::TooLarge => ("too_large", "it is larger than the destination takes", &mut self.too_large),
-                LeftOut::Malformed => ("malformed", "it is not a valid audit event", &mut self.malformed),
+                LeftOut::Empty => (
+                    "empty",
+                    "the destination cannot hold an empty value",
+                    &mut self.empty,
+                ),
+                LeftOut::TooLarge => (
+                    "too_large",
+                    "it is larger than the destination takes",
+                    &mut self.too_large,
+                ),
+                LeftOut::Malformed => (
+                    "malformed",
+                    "it is not a valid audit event",
+                    &mut self.malformed,
+                ),
             };
             // Of the items with an empty value, log only the first, because a cluster may have many.
             let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
@@ -102,7 +128,9 @@ impl LaneReport {
     pub fn refused(&mut self, error: &Error, attempt: u32, pause: Duration) {
         self.retries.increment(1);
         self.is_refused = true;
-        self.status.update(|status| status.refusal = Some(format!("the destination did not accept a commit: {error}")));
+        self.status.update(|status| {
+            status.refusal = Some(format!("the destination did not accept a commit: {error}"))
+        });
         if should_log(attempt) {
             tracing::warn!(
                 pipeline = self.pipeline, lane = self.lane, attempt, ?pause, %error,
@@ -162,7 +190,11 @@ pub fn objects_failed(pipeline: &str, error: &Error, failures: u32) {
 
 /// Reports that `side`, the source or the destination, answers again after it was silent for the time `away`.
 pub(crate) fn answers_again(pipeline: &str, side: &str, away: Duration) {
-    tracing::info!(pipeline, seconds = away.as_secs(), "the {side} answers again");
+    tracing::info!(
+        pipeline,
+        seconds = away.as_secs(),
+        "the {side} answers again"
+    );
 }
 
 /// Reports a gap: the source has lost changes that the sink lacks.
@@ -176,7 +208,12 @@ pub(crate) fn gap_opened(pipeline: &str, reason: &str) {
 }
 
 pub(crate) fn tables_stale(pipeline: &str, tables: &str, reason: &str) {
-    tracing::info!(pipeline, tables, reason, "resyncing some tables; the others continue");
+    tracing::info!(
+        pipeline,
+        tables,
+        reason,
+        "resyncing some tables; the others continue"
+    );
 }
 
 pub(crate) fn table_stopped(pipeline: &str, table: &str, error: &Error) {
@@ -204,12 +241,23 @@ pub fn began(pipeline: &str, generation: u64, resync: bool, snapshot_position: &
 
 /// Reports that the first copy is complete.
 pub fn loaded(pipeline: &str, rows: u64, bytes: u64) {
-    tracing::info!(pipeline, rows, bytes, "the initial snapshot is complete; following the source");
+    tracing::info!(
+        pipeline,
+        rows,
+        bytes,
+        "the initial snapshot is complete; following the source"
+    );
 }
 
 /// Reports the result of a finished comparison of both stores.
 pub fn compared(pipeline: &str, tally: &Tally) {
-    let Tally { compared, missing, different, extra, kept } = *tally;
+    let Tally {
+        compared,
+        missing,
+        different,
+        extra,
+        kept,
+    } = *tally;
     counter!(names::REPAIRED, "pipeline" => pipeline.to_owned()).increment(tally.repaired());
     tracing::info!(
         pipeline,
@@ -262,8 +310,15 @@ pub fn passive(pipeline: &str, owner: &str, takeover: Duration) {
 /// Reports that the configuration has another number of lanes, and the `obstacle` to changing it now.
 pub(crate) fn lane_count(pipeline: &str, from: u16, to: u16, obstacle: Option<&Error>) {
     match obstacle {
-        None => tracing::warn!(pipeline, from, to, "`lanes` has changed; resyncing the replica"),
-        Some(error) => tracing::warn!(pipeline, from, to, %error, "keeping the old `lanes` for now"),
+        None => tracing::warn!(
+            pipeline,
+            from,
+            to,
+            "`lanes` has changed; resyncing the replica"
+        ),
+        Some(error) => {
+            tracing::warn!(pipeline, from, to, %error, "keeping the old `lanes` for now")
+        }
     }
 }
 
@@ -282,13 +337,22 @@ pub(crate) fn consistency(pipeline: &str, consistent: bool) {
 }
 
 pub(crate) fn unconfirmed(pipeline: &str) {
-    tracing::info!(pipeline, "following the stream; older changes may still wait behind a quiet stretch");
+    tracing::info!(
+        pipeline,
+        "following the stream; older changes may still wait behind a quiet stretch"
+    );
 }
 
 /// Updates the gauges from the status, once a second.
 pub fn status(gauges: &Gauges, status: &Status) {
-    gauges.consistent.set(if status.is_known_consistent() { 1.0 } else { 0.0 });
-    gauges.lag_seconds.set(status.lag.map_or(f64::NAN, |lag| lag.as_secs_f64()));
+    gauges.consistent.set(if status.is_known_consistent() {
+        1.0
+    } else {
+        0.0
+    });
+    gauges
+        .lag_seconds
+        .set(status.lag.map_or(f64::NAN, |lag| lag.as_secs_f64()));
     gauges.epoch.set(status.epoch as f64);
     gauges.rows.set(status.walk.rows as f64);
 }

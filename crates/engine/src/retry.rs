@@ -67,24 +67,43 @@ mod tests {
     fn retry_pause_grows_up_to_a_limit() {
         assert_eq!(
             [0, 3, u32::MAX].map(|attempt| pause(attempt, LONGEST)),
-            [Duration::from_millis(50), Duration::from_millis(400), LONGEST]
+            [
+                Duration::from_millis(50),
+                Duration::from_millis(400),
+                LONGEST
+            ]
         );
     }
 
     #[test]
     fn permanent_faults_stop_and_a_lost_position_resyncs() {
-        for fault in
-            [Fault::Fenced, Fault::Corrupt, Fault::Rejected, Fault::Config, Fault::Live, Fault::Bug, Fault::Stopped]
-        {
+        for fault in [
+            Fault::Fenced,
+            Fault::Corrupt,
+            Fault::Rejected,
+            Fault::Config,
+            Fault::Live,
+            Fault::Bug,
+            Fault::Stopped,
+        ] {
             assert_eq!(of_attempt(fault, 0, true, LONGEST), Reaction::Stop);
             assert_eq!(of_commit(fault, 0, LONGEST), Reaction::Stop);
         }
-        assert_eq!(of_attempt(Fault::PositionLost, 0, false, LONGEST), Reaction::Resync);
+        assert_eq!(
+            of_attempt(Fault::PositionLost, 0, false, LONGEST),
+            Reaction::Resync
+        );
     }
 
     #[test]
     fn refusal_stops_only_a_stream_that_never_worked() {
-        assert_eq!(of_attempt(Fault::Refused, 1, false, LONGEST), Reaction::Stop);
-        assert_eq!(of_attempt(Fault::Refused, 1, true, LONGEST), Reaction::Restart(LONGEST));
+        assert_eq!(
+            of_attempt(Fault::Refused, 1, false, LONGEST),
+            Reaction::Stop
+        );
+        assert_eq!(
+            of_attempt(Fault::Refused, 1, true, LONGEST),
+            Reaction::Restart(LONGEST)
+        );
     }
 }

@@ -50,16 +50,29 @@ pub(crate) async fn run(
     // Publish the copy's checkpoint before the first request to the source, which may be unreachable for a long time.
     claimed.publish(pipeline.clock.now());
     let reached = Checkpoint::meet(&lanes).tail();
-    let gap_here = gap.take().filter(|gap| gap.at == reached).or_else(|| Gap::of_lost_data(&lanes));
+    let gap_here = gap
+        .take()
+        .filter(|gap| gap.at == reached)
+        .or_else(|| Gap::of_lost_data(&lanes));
     if let Some(gap) = &gap_here {
         claimed.report_gap(gap);
     }
     let mut tail = None;
     let phases = async {
-        let has_gap = hold::wait(&mut claimed, &lanes, tripped, repairs).await? || gap_here.is_some();
+        let has_gap =
+            hold::wait(&mut claimed, &lanes, tripped, repairs).await? || gap_here.is_some();
         let mut failures = 0;
         loop {
-            let error = match run_phases(&mut claimed, &lanes, has_gap, &mut tail, repairs, made_progress).await {
+            let error = match run_phases(
+                &mut claimed,
+                &lanes,
+                has_gap,
+                &mut tail,
+                repairs,
+                made_progress,
+            )
+            .await
+            {
                 Err(error) if claimed.is_as_claimed() => error,
                 ended => return ended,
             };
@@ -70,10 +83,13 @@ pub(crate) async fn run(
     let result = match pipeline.unless_stopped(Box::pin(phases)).await {
         Ok(hold) => {
             // With a far destination it takes a while until the next session holds. Readiness must not wait for that.
-            let reason = Some(Reason::Problem(format!("the brake has tripped, because {}", hold.damage)));
-            pipeline
-                .status
-                .update(|status| (status.phase, status.consistent, status.reason) = (Phase::Starting, false, reason));
+            let reason = Some(Reason::Problem(format!(
+                "the brake has tripped, because {}",
+                hold.damage
+            )));
+            pipeline.status.update(|status| {
+                (status.phase, status.consistent, status.reason) = (Phase::Starting, false, reason)
+            });
             pipeline.status.forget_lag();
             *tripped = Some(hold);
             claimed.drain().await
@@ -90,19 +106,34 @@ pub(crate) async fn run(
     let mut result = claimed.shut_down(result).await;
     if result.is_ok() && tripped.is_some() {
         // Also after a request to stop: the next process would not count the deletions that the replica already has.
-        result = hold::edit(pipeline, |_| tripped.clone()).await.map(|_| *tripped = None);
+        result = hold::edit(pipeline, |_| tripped.clone())
+            .await
+            .map(|_| *tripped = None);
     }
     result.map_err(|error| {
         claimed.dispatcher.advance();
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let at = frontier.tail();
         // If this session has made no new pin, the gap that it began with remains.
-        let remaining =
-            gap_here.filter(|_| plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes));
-        let error = if remaining.is_none() { stale_tables::isolate(&claimed, error) } else { error };
+        let remaining = gap_here.filter(|_| {
+            plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes)
+        });
+        let error = if remaining.is_none() {
+            stale_tables::isolate(&claimed, error)
+        } else {
+            error
+        };
         *gap = match error.fault() {
-            Fault::PositionLost => Some(Gap { at, why: error.to_string(), reported: false }),
-            _ => remaining.map(|gap| Gap { at, reported: true, ..gap }),
+            Fault::PositionLost => Some(Gap {
+                at,
+                why: error.to_string(),
+                reported: false,
+            }),
+            _ => remaining.map(|gap| Gap {
+                at,
+                reported: true,
+                ..gap
+            }),
         };
         error
     })
@@ -113,10 +144,14 @@ pub(crate) async fn run(
 async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
     let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
     let has_worked = !claimed.dispatcher.routed().tail().is_empty();
-    let Reaction::Restart(pause) = retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry) else {
+    let Reaction::Restart(pause) =
+        retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry)
+    else {
         return Err(error);
     };
-    pipeline.status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+    pipeline
+        .status
+        .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
     let is_away = async {
         tokio::select! {
             biased;
@@ -136,7 +171,8 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
 async fn wind_down(claimed: &mut ClaimedLanes<'_>, tail: Option<Box<dyn Tail>>) -> Result<()> {
     claimed.drain().await?;
     let Some(mut tail) = tail else { return Ok(()) };
-    tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await
+    tail.release(&claimed.dispatcher.frontier().checkpoint().tail())
+        .await
 }
 
 /// Runs the phases until one fails or the brake trips. Leaves the source's open stream in `tail`, where it outlives a
@@ -154,8 +190,17 @@ async fn run_phases(
         claimed.edit_checkpoint(&step.forget, &step.upto).await?;
     }
     snapshot::align_lanes(claimed, lanes).await?;
-    let mut plan = plan::plan(lanes, &pipeline.settings.scope.extent, has_gap, claimed.foreign);
-    if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
+    let mut plan = plan::plan(
+        lanes,
+        &pipeline.settings.scope.extent,
+        has_gap,
+        claimed.foreign,
+    );
+    if let Plan::Begin {
+        resync: resync @ false,
+        ..
+    } = &mut plan
+    {
         *resync = preflight::is_seeded(pipeline).await?;
     }
     stale_tables::resume(claimed, &plan)?;
@@ -169,7 +214,10 @@ async fn run_phases(
     if preflight::needs_source_check(&plan, claimed.foreign)
         && let Some(hold) = Box::pin(check_resync(claimed, lanes, !repairs.is_empty())).await?
     {
-        return Ok(Hold { gap_in: Some(plan::generation(lanes)), ..hold });
+        return Ok(Hold {
+            gap_in: Some(plan::generation(lanes)),
+            ..hold
+        });
     }
     let mut tables = match waiting(TABLES, pipeline.source_store.tables()).await {
         // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
@@ -178,8 +226,11 @@ async fn run_phases(
         tables => stale_tables::without(pipeline, tables?),
     };
     if was_consistent && !claimed.foreign {
-        let lost =
-            waiting("the source to show its cluster", Box::pin(preflight::lost_cluster(pipeline, &tables))).await?;
+        let lost = waiting(
+            "the source to show its cluster",
+            Box::pin(preflight::lost_cluster(pipeline, &tables)),
+        )
+        .await?;
         if let Some(hold) = hold::on_harm(claimed, lanes, lost, repairs.is_empty())? {
             return Ok(hold);
         }
@@ -187,10 +238,21 @@ async fn run_phases(
     if !matches!(plan, Plan::Begin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;
     }
-    waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
+    waiting(
+        PREPARE,
+        pipeline
+            .sink
+            .prepare(pipeline.converter.sink_tables(&tables), first),
+    )
+    .await?;
     if let Plan::Begin { generation, resync } = plan {
-        let before = std::mem::replace(&mut tables, snapshot_position(claimed, generation, resync, lanes).await?);
-        let has_more = tables.iter().any(|table| before.iter().all(|known| known.name != table.name));
+        let before = std::mem::replace(
+            &mut tables,
+            snapshot_position(claimed, generation, resync, lanes).await?,
+        );
+        let has_more = tables
+            .iter()
+            .any(|table| before.iter().all(|known| known.name != table.name));
         if resync
             && has_more
             && repairs.is_empty()
@@ -198,16 +260,35 @@ async fn run_phases(
         {
             return Ok(hold);
         }
-        waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
-        plan = if resync { Plan::Resync { generation } } else { Plan::Load { generation } };
+        waiting(
+            PREPARE,
+            pipeline
+                .sink
+                .prepare(pipeline.converter.sink_tables(&tables), first),
+        )
+        .await?;
+        plan = if resync {
+            Plan::Resync { generation }
+        } else {
+            Plan::Load { generation }
+        };
     }
     pipeline.demote(plan == Plan::Follow).await?;
     if let Plan::Load { generation } = plan {
-        pipeline.source.keep(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
+        pipeline
+            .source
+            .keep(&claimed.dispatcher.frontier().checkpoint().tail())
+            .await?;
         claimed.set_phase(Phase::Snapshot, Reason::Copying);
         snapshot::run(claimed, generation).await?;
     }
-    waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
+    waiting(
+        SETTLE,
+        pipeline
+            .sink
+            .settle(pipeline.converter.sink_tables(&tables)),
+    )
+    .await?;
     follow_rounds(claimed, plan, &tables, tail, repairs, made_progress).await
 }
 
@@ -223,8 +304,20 @@ async fn follow_rounds(
     let mut refitted = None;
     loop {
         *tail = None;
-        let opened = tail.insert(open_tail(claimed, refitted.as_ref()).await?).as_mut();
-        match follow::run(claimed, opened, plan, tables, refitted.as_ref(), repairs, made_progress).await? {
+        let opened = tail
+            .insert(open_tail(claimed, refitted.as_ref()).await?)
+            .as_mut();
+        match follow::run(
+            claimed,
+            opened,
+            plan,
+            tables,
+            refitted.as_ref(),
+            repairs,
+            made_progress,
+        )
+        .await?
+        {
             Ended::Held(hold) => return Ok(hold),
             Ended::Refitted(next) => (plan, refitted) = (Plan::Follow, Some(next)),
         }
@@ -232,12 +325,24 @@ async fn follow_rounds(
 }
 
 /// Opens the source's stream at the frontier, without the stale tables that are not `refitted`.
-async fn open_tail(claimed: &mut ClaimedLanes<'_>, refitted: Option<&Refitted>) -> Result<Box<dyn Tail>> {
-    let (mut from, stale) =
-        (claimed.dispatcher.frontier().checkpoint().tail(), stale_tables::left_out(claimed.pipeline, refitted));
+async fn open_tail(
+    claimed: &mut ClaimedLanes<'_>,
+    refitted: Option<&Refitted>,
+) -> Result<Box<dyn Tail>> {
+    let (mut from, stale) = (
+        claimed.dispatcher.frontier().checkpoint().tail(),
+        stale_tables::left_out(claimed.pipeline, refitted),
+    );
     stale.iter().for_each(|(entry, at)| from.advance(entry, at));
-    let opened = waiting("the source to open its stream", claimed.pipeline.source.tail(&from, &claimed.pool)).await?;
-    if stale.iter().any(|(entry, _)| !claimed.dispatcher.routed().names(entry)) {
+    let opened = waiting(
+        "the source to open its stream",
+        claimed.pipeline.source.tail(&from, &claimed.pool),
+    )
+    .await?;
+    if stale
+        .iter()
+        .any(|(entry, _)| !claimed.dispatcher.routed().names(entry))
+    {
         match Box::pin(stale_tables::refuse_wiped(claimed.pipeline)).await {
             // A journal may hold more changes of the other tables.
             Err(error) if error.fault().is_recoverable() => {}
@@ -248,7 +353,9 @@ async fn open_tail(claimed: &mut ClaimedLanes<'_>, refitted: Option<&Refitted>) 
     if stale.is_empty() {
         return Ok(opened);
     }
-    let without: Arc<dyn Transform> = Arc::new(WithoutTables(from.stale_tables().map(str::to_owned).collect()));
+    let without: Arc<dyn Transform> = Arc::new(WithoutTables(
+        from.stale_tables().map(str::to_owned).collect(),
+    ));
     Ok(Box::new(Transformed::new(opened, &without)))
 }
 
@@ -268,13 +375,22 @@ async fn check_resync(
 }
 
 /// Runs one session of `clone`, which copies the source once and does not follow it.
-pub(crate) async fn run_once(pipeline: &Pipeline, record: Option<PipelineRecord>) -> Result<Copied> {
+pub(crate) async fn run_once(
+    pipeline: &Pipeline,
+    record: Option<PipelineRecord>,
+) -> Result<Copied> {
     if let Some(hold) = hold::edit(pipeline, |known| known).await? {
         pipeline.admit(preflight::UPDATE, Fact::Held(hold.to_string()))?;
     }
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
-    let mut result = pipeline.unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes))).await;
-    if result.as_ref().is_err_and(|error| error.fault() == Fault::Stopped) && pipeline.is_stopping() {
+    let mut result = pipeline
+        .unless_stopped(Box::pin(copy_once::run(&mut claimed, &lanes)))
+        .await;
+    if result
+        .as_ref()
+        .is_err_and(|error| error.fault() == Fault::Stopped)
+        && pipeline.is_stopping()
+    {
         result = claimed.drain().await.and(result);
     }
     claimed.shut_down(result).await
@@ -289,30 +405,67 @@ async fn snapshot_position(
     lanes: &[Checkpoint],
 ) -> Result<Vec<Arc<Table>>> {
     let pipeline = claimed.pipeline;
-    claimed.set_phase(if resync { Phase::of_resync(generation).0 } else { Phase::Snapshot }, Reason::Preparing);
+    claimed.set_phase(
+        if resync {
+            Phase::of_resync(generation).0
+        } else {
+            Phase::Snapshot
+        },
+        Reason::Preparing,
+    );
     let scope = plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {
         // Remove the scope's entry first, so that the next session pins again if this one crashes. Otherwise the source
         // might accept the old position after the new pin, and the next session would miss the gap.
-        claimed.edit_checkpoint(std::slice::from_ref(&scope), &[]).await?;
+        claimed
+            .edit_checkpoint(std::slice::from_ref(&scope), &[])
+            .await?;
     }
-    let snapshot_position =
-        if generation == 1 { pipeline.source.snapshot_position() } else { pipeline.source.resync_position() };
-    let snapshot_position = waiting("the source to keep its changes for this pipeline", snapshot_position).await?;
+    let snapshot_position = if generation == 1 {
+        pipeline.source.snapshot_position()
+    } else {
+        pipeline.source.resync_position()
+    };
+    let snapshot_position = waiting(
+        "the source to keep its changes for this pipeline",
+        snapshot_position,
+    )
+    .await?;
     let tables = waiting(TABLES, pipeline.source_store.tables()).await?;
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![(walk.id(), Position::Start), (scope, Position::End)];
-    upto.extend(covered_tables::entries(pipeline.source_store.as_ref(), &tables));
+    upto.extend(covered_tables::entries(
+        pipeline.source_store.as_ref(),
+        &tables,
+    ));
     upto.extend(preflight::source_entries(pipeline).await?);
-    upto.extend(snapshot_position.iter().map(|(partition, position)| (partition.clone(), position.clone())));
+    upto.extend(
+        snapshot_position
+            .iter()
+            .map(|(partition, position)| (partition.clone(), position.clone())),
+    );
     // A resync scans each table in one piece, because finding split points may take a thousand requests.
     // Otherwise use four times as many ranges as are read at once, so that the copy's duration can soon be estimated.
-    let count = if resync { 1 } else { (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX) };
-    upto.extend(snapshot::range_entries(walk, &pipeline.source_store.ranges(count).await?));
+    let count = if resync {
+        1
+    } else {
+        (4 * pipeline.settings.parallel).clamp(1, RANGES_MAX)
+    };
+    upto.extend(snapshot::range_entries(
+        walk,
+        &pipeline.source_store.ranges(count).await?,
+    ));
     if resync {
         upto.push((WalkId::Sweep(generation).id(), Position::Start));
     }
-    claimed.edit_checkpoint(&plan::obsolete_entries(lanes), &upto).await?;
-    report::began(pipeline.settings.id.as_str(), generation, resync, &snapshot_position);
+    claimed
+        .edit_checkpoint(&plan::obsolete_entries(lanes), &upto)
+        .await?;
+    report::began(
+        pipeline.settings.id.as_str(),
+        generation,
+        resync,
+        &snapshot_position,
+    );
     Ok(tables)
 }

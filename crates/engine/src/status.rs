@@ -183,12 +183,15 @@ impl Status {
 
     /// Returns `complete`, if it is certain and holds for all tables.
     pub fn complete_in_all(&self) -> Option<Micros> {
-        self.complete.filter(|_| !self.is_unconfirmed() && self.stale_tables.is_empty())
+        self.complete
+            .filter(|_| !self.is_unconfirmed() && self.stale_tables.is_empty())
     }
 
     /// Returns whether a table needs an operator.
     pub fn is_any_table_stopped(&self) -> bool {
-        self.stale_tables.values().any(|table| table.error.is_some())
+        self.stale_tables
+            .values()
+            .any(|table| table.error.is_some())
     }
 
     /// Returns the same for the time at which the source last answered, and without `stale_tables`.
@@ -198,7 +201,8 @@ impl Status {
 
     /// Returns whether old changes may still wait in the source's stream, although the source has reported its end.
     pub fn is_unconfirmed(&self) -> bool {
-        self.feed.is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
+        self.feed
+            .is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
     }
 
     /// Returns how long the source itself may take to see a change. Limits on lag and silence begin after that.
@@ -209,17 +213,28 @@ impl Status {
     /// Notes for how long the source's head is overdue. That is no outage while its `feed` keeps answering.
     pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<Feed>) {
         let is_only_slow = self.silence.is_zero() && feed.is_some_and(|feed| feed.is_answering);
-        self.silence = if self.counts_silence && !is_only_slow { overdue } else { Duration::ZERO };
+        self.silence = if self.counts_silence && !is_only_slow {
+            overdue
+        } else {
+            Duration::ZERO
+        };
     }
 
     /// Sets the state to `Following` if the sink is consistent (`settled`) and has all known changes, and to
     /// `CatchingUp` otherwise.
     pub(crate) fn set_following(&mut self, settled: bool) {
         // Passes over a busy source always have another one ahead.
-        let usual = self.feed.filter(|feed| feed.way == Way::Compare).map_or(Duration::ZERO, Feed::delay);
-        let has_all = self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
-        self.phase =
-            if settled && has_all && self.stale_tables.is_empty() { Phase::Following } else { Phase::CatchingUp };
+        let usual = self
+            .feed
+            .filter(|feed| feed.way == Way::Compare)
+            .map_or(Duration::ZERO, Feed::delay);
+        let has_all =
+            self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
+        self.phase = if settled && has_all && self.stale_tables.is_empty() {
+            Phase::Following
+        } else {
+            Phase::CatchingUp
+        };
     }
 }
 
@@ -247,8 +262,14 @@ pub(crate) enum Access {
 impl StatusHandle {
     /// Creates the status of a stream that does not run yet.
     pub fn new(name: &str) -> Self {
-        let status = Mutex::new(Status { name: name.to_owned(), ..Status::default() });
-        Self(Arc::new(Inner { status, ..Inner::default() }))
+        let status = Mutex::new(Status {
+            name: name.to_owned(),
+            ..Status::default()
+        });
+        Self(Arc::new(Inner {
+            status,
+            ..Inner::default()
+        }))
     }
 
     /// Returns a copy of the status.
@@ -276,13 +297,18 @@ impl StatusHandle {
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         self.0.unconfirmed.lock()[access as usize].get_or_insert(now);
-        request.await.inspect(|_| self.0.unconfirmed.lock()[access as usize] = None)
+        request
+            .await
+            .inspect(|_| self.0.unconfirmed.lock()[access as usize] = None)
     }
 
     /// Returns for how long the sink has confirmed no request, or zero up to `limit`.
     pub(crate) fn stall(&self, now: Duration, limit: Duration) -> Duration {
         let oldest = self.0.unconfirmed.lock().into_iter().flatten().min();
-        oldest.map(|since| now.saturating_sub(since)).filter(|stall| *stall > limit).unwrap_or_default()
+        oldest
+            .map(|since| now.saturating_sub(since))
+            .filter(|stall| *stall > limit)
+            .unwrap_or_default()
     }
 
     /// Returns the data to compute the lag.
@@ -330,7 +356,10 @@ impl Lag {
     /// Records a new head, which was requested at `asked` and arrived at `now`.
     pub fn head(&mut self, asked: Duration, now: Duration, head: Checkpoint, limit: Duration) {
         // If the source was silent, its changes may be as old as the last answered request. Count the lag from then.
-        let before = self.asked.replace(asked).filter(|before| asked.saturating_sub(*before) > limit);
+        let before = self
+            .asked
+            .replace(asked)
+            .filter(|before| asked.saturating_sub(*before) > limit);
         if let Some(last) = self.open.back_mut().filter(|last| last.checkpoint == head) {
             last.asked = asked;
             return;
@@ -342,7 +371,11 @@ impl Lag {
                 keep
             });
         }
-        self.open.push_back(Head { since: before.unwrap_or(now), asked, checkpoint: head });
+        self.open.push_back(Head {
+            since: before.unwrap_or(now),
+            asked,
+            checkpoint: head,
+        });
     }
 
     /// Returns the lag: the time since the source first reported a head that `frontier` has not reached. If the source
@@ -350,10 +383,21 @@ impl Lag {
     pub fn lag(&mut self, now: Duration, frontier: &Checkpoint, limit: Duration) -> Duration {
         // A frontier that covers a head has also passed all earlier ones. Do not check those: they may name partitions
         // that the frontier has forgotten.
-        if let Some(newest) = self.open.iter().rposition(|head| frontier.covers(&head.checkpoint)) {
-            self.covered = self.open.drain(..=newest).next_back().map(|head| head.asked);
+        if let Some(newest) = self
+            .open
+            .iter()
+            .rposition(|head| frontier.covers(&head.checkpoint))
+        {
+            self.covered = self
+                .open
+                .drain(..=newest)
+                .next_back()
+                .map(|head| head.asked);
         }
-        let waits = self.open.front().map_or(Duration::ZERO, |head| now.saturating_sub(head.since));
+        let waits = self
+            .open
+            .front()
+            .map_or(Duration::ZERO, |head| now.saturating_sub(head.since));
         waits.max(self.silence(now, limit))
     }
 
@@ -365,7 +409,9 @@ impl Lag {
 
     /// Returns for how long the source has not answered, or zero while it answers.
     pub fn silence(&self, now: Duration, limit: Duration) -> Duration {
-        let since = self.asked.map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
+        let since = self
+            .asked
+            .map_or(Duration::ZERO, |asked| now.saturating_sub(asked));
         if since > limit { since } else { Duration::ZERO }
     }
 }
@@ -380,7 +426,11 @@ mod tests {
 
     #[test]
     fn lag_is_the_age_of_the_oldest_uncovered_head() {
-        let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
+        let at = |n: u8| {
+            [(PartitionId::new("p"), Position::at([n]))]
+                .into_iter()
+                .collect::<Checkpoint>()
+        };
         let seconds = Duration::from_secs;
         let mut lag = Lag::default();
         lag.head(seconds(1), seconds(1), at(1), LIMIT);
@@ -394,12 +444,24 @@ mod tests {
 
     #[test]
     fn lag_grows_while_the_source_is_silent() {
-        let at = |n: u8| [(PartitionId::new("p"), Position::at([n]))].into_iter().collect::<Checkpoint>();
+        let at = |n: u8| {
+            [(PartitionId::new("p"), Position::at([n]))]
+                .into_iter()
+                .collect::<Checkpoint>()
+        };
         let seconds = Duration::from_secs;
         let mut lag = Lag::default();
-        assert_eq!(lag.lag(seconds(100), &at(0), LIMIT), seconds(0), "no head was requested yet");
+        assert_eq!(
+            lag.lag(seconds(100), &at(0), LIMIT),
+            seconds(0),
+            "no head was requested yet"
+        );
         lag.head(seconds(1), seconds(3), at(1), LIMIT);
-        assert_eq!(lag.lag(seconds(9), &at(1), LIMIT), seconds(0), "the answer may take a while");
+        assert_eq!(
+            lag.lag(seconds(9), &at(1), LIMIT),
+            seconds(0),
+            "the answer may take a while"
+        );
         assert_eq!(lag.lag(seconds(3601), &at(1), LIMIT), seconds(3600));
         // The source answers again. Its head may contain an hour of changes.
         lag.head(seconds(3601), seconds(3602), at(9), LIMIT);

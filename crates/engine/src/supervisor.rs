@@ -41,7 +41,10 @@ impl Pipeline {
             status.consistent = false;
             // Clear the lag: it grows from here on, but no code updates it any more.
             status.lag = None;
-            status.reason = result.as_ref().err().map(|error| Reason::Failed(error.to_string()));
+            status.reason = result
+                .as_ref()
+                .err()
+                .map(|error| Reason::Failed(error.to_string()));
             status.clone()
         });
         report::status(&report::Gauges::new(self.settings.id.as_str()), &status);
@@ -57,21 +60,33 @@ impl Pipeline {
     async fn retry_clone(&self) -> Result<Option<Copied>> {
         let mut failures = 0;
         loop {
-            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
+            let result = match self
+                .unless_stopped(Box::pin(self.wait_until_claimable()))
+                .await
+            {
                 Ok(record) => session::run_once(self, record).await,
                 Err(error) => Err(error),
             };
             let error = match result {
                 Ok(copied) => return Ok(Some(copied)),
-                Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => return Ok(None),
+                Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => {
+                    return Ok(None);
+                }
                 Err(error) if error.fault() == Fault::Stopped => return Err(unexpected_stop()),
                 Err(error) => error,
             };
             failures += 1;
-            match retry::of_attempt(error.fault(), failures, false, self.settings.timing.periods.retry) {
+            match retry::of_attempt(
+                error.fault(),
+                failures,
+                false,
+                self.settings.timing.periods.retry,
+            ) {
                 // `clone` does not follow the source, so it never resyncs.
                 Reaction::Stop | Reaction::Resync => return Err(error),
-                Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => return Err(error),
+                Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => {
+                    return Err(error);
+                }
                 Reaction::Retry(pause) | Reaction::Restart(pause) => {
                     report::attempt_ended(self.settings.id.as_str(), &error, failures, pause);
                     if self.pause(pause).await.is_err() {
@@ -87,9 +102,14 @@ impl Pipeline {
         let gauges = report::Gauges::new(self.settings.id.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;
-            let stall = self.status.stall(self.clock.now(), self.settings.timing.limits.silence);
+            let stall = self
+                .status
+                .stall(self.clock.now(), self.settings.timing.limits.silence);
             self.status.update(|status| status.stall = stall);
-            let silence = self.status.lag().silence(self.clock.now(), self.silence_limit());
+            let silence = self
+                .status
+                .lag()
+                .silence(self.clock.now(), self.silence_limit());
             if silence.is_zero() {
                 continue;
             }
@@ -114,12 +134,27 @@ impl Pipeline {
         let mut away = None;
         loop {
             let mut made_progress = false;
-            let result = match self.unless_stopped(Box::pin(self.wait_until_claimable())).await {
+            let result = match self
+                .unless_stopped(Box::pin(self.wait_until_claimable()))
+                .await
+            {
                 Ok(record) => {
                     if let Some(since) = away.take() {
-                        report::answers_again(id, "destination", self.clock.now().saturating_sub(since));
+                        report::answers_again(
+                            id,
+                            "destination",
+                            self.clock.now().saturating_sub(since),
+                        );
                     }
-                    session::run(self, record, &mut gap, &mut tripped, repairs, &mut made_progress).await
+                    session::run(
+                        self,
+                        record,
+                        &mut gap,
+                        &mut tripped,
+                        repairs,
+                        &mut made_progress,
+                    )
+                    .await
                 }
                 Err(error) => {
                     away.get_or_insert(self.clock.now());
@@ -129,17 +164,24 @@ impl Pipeline {
             if result.is_ok() && !self.is_stopping() {
                 continue;
             }
-            let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else { return Ok(()) };
+            let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else {
+                return Ok(());
+            };
             if self.is_stopping() && error.fault() != Fault::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.
-                let would_retry =
-                    error.fault().is_recoverable() || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
+                let would_retry = error.fault().is_recoverable()
+                    || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
                 return Err(if would_retry { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
             // A pipeline whose frontier has no position of the source has never followed the source.
             let has_worked = !self.status.get().frontier.tail().is_empty();
-            let reaction = retry::of_attempt(error.fault(), failures, has_worked, self.settings.timing.periods.retry);
+            let reaction = retry::of_attempt(
+                error.fault(),
+                failures,
+                has_worked,
+                self.settings.timing.periods.retry,
+            );
             let pause = match reaction {
                 Reaction::Stop => return Err(error),
                 // Not a gap yet: another process may have continued the pipeline. The next session checks that after
@@ -161,13 +203,23 @@ impl Pipeline {
         let mut passive = Passive::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
-            let record = self.status.confirmed(Access::Read, self.clock.now(), self.sink.inspect(&self.settings.id));
+            let record = self.status.confirmed(
+                Access::Read,
+                self.clock.now(),
+                self.sink.inspect(&self.settings.id),
+            );
             let record = waiting("the destination to say who owns the pipeline", record).await?;
             let settings = &self.settings;
             self.refuse_if_superseded(record.as_ref())?;
-            if passive.may_claim(record.as_ref(), &settings.owner, settings.permissions.takeover, self.clock.now()) {
+            if passive.may_claim(
+                record.as_ref(),
+                &settings.owner,
+                settings.permissions.takeover,
+                self.clock.now(),
+            ) {
                 // A forced copy may still hold the identity of the data that it replaces.
-                let is_taken = |record: &PipelineRecord| record.owner != settings.owner && !record.foreign;
+                let is_taken =
+                    |record: &PipelineRecord| record.owner != settings.owner && !record.foreign;
                 if settings.permissions.takeover && record.as_ref().is_some_and(is_taken) {
                     self.refuse_name_clash(record.as_ref()).await?;
                 }
@@ -179,8 +231,15 @@ impl Pipeline {
             if !reported {
                 reported = true;
                 self.refuse_name_clash(record.as_ref()).await?;
-                let owner = record.as_ref().map(|record| record.owner.host().to_owned()).unwrap_or_default();
-                report::passive(settings.id.as_str(), &owner, settings.timing.limits.takeover);
+                let owner = record
+                    .as_ref()
+                    .map(|record| record.owner.host().to_owned())
+                    .unwrap_or_default();
+                report::passive(
+                    settings.id.as_str(),
+                    &owner,
+                    settings.timing.limits.takeover,
+                );
                 self.status.forget_lag();
                 self.status.update(|status| {
                     status.phase = Phase::Passive;
@@ -188,7 +247,9 @@ impl Pipeline {
                 });
             }
             // Publish the copy's checkpoint, because an operator may ask a passive process for it.
-            self.status.update(|status| status.frontier = record.map(|record| record.frontier()).unwrap_or_default());
+            self.status.update(|status| {
+                status.frontier = record.map(|record| record.frontier()).unwrap_or_default()
+            });
             self.clock.sleep(self.settings.timing.periods.tick).await;
         }
     }
@@ -202,7 +263,13 @@ impl Pipeline {
             refused = preflight::refuse_other_source(self, record) => refused,
             () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
         };
-        refused.or_else(|error| if error.fault() == Fault::Config { Err(error) } else { Ok(()) })
+        refused.or_else(|error| {
+            if error.fault() == Fault::Config {
+                Err(error)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     /// Makes a `Fenced` error transient if this process never owned the pipeline. In that case another process has won
@@ -212,7 +279,8 @@ impl Pipeline {
         if error.fault() != Fault::Fenced || owned {
             return error;
         }
-        Error::transient("cannot take over the pipeline: another process claimed it first").because(error)
+        Error::transient("cannot take over the pipeline: another process claimed it first")
+            .because(error)
     }
 
     /// Fails if this process owned the pipeline, and another process has claimed it since. The last session may have
@@ -230,11 +298,19 @@ impl Pipeline {
                 self.settings.id
             )));
         };
-        let epoch = record.lanes.iter().map(|lane| lane.epoch).max().unwrap_or(0);
+        let epoch = record
+            .lanes
+            .iter()
+            .map(|lane| lane.epoch)
+            .max()
+            .unwrap_or(0);
         if epoch <= ours || record.owner == self.settings.owner {
             return Ok(());
         }
-        Err(Error::fenced(format!("cannot continue pipeline {}: another process has claimed it", self.settings.id)))
+        Err(Error::fenced(format!(
+            "cannot continue pipeline {}: another process has claimed it",
+            self.settings.id
+        )))
     }
 
     async fn pause(&self, pause: Duration) -> Result<()> {

@@ -54,7 +54,9 @@ impl<'a> Body<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self> {
         let (version, rest) = bytes.split_first().ok_or_else(broken)?;
         if *version != VERSION {
-            let what = format!("cannot decode an etcd row: this version of driftless does not know format {version}");
+            let what = format!(
+                "cannot decode an etcd row: this version of driftless does not know format {version}"
+            );
             return Err(Error::corrupt(what));
         }
         let (expires, rest) = rest.split_first_chunk().ok_or_else(broken)?;
@@ -63,7 +65,12 @@ impl<'a> Body<'a> {
         let expires = Micros::from_le_bytes(*expires);
         let expires = (expires != NEVER).then_some(expires);
         let (revision, granted) = (i64::from_le_bytes(*revision), u32::from_le_bytes(*granted));
-        Ok(Self { expires, revision, granted, value })
+        Ok(Self {
+            expires,
+            revision,
+            granted,
+            value,
+        })
     }
 
     /// Returns whether the row has expired at `now`.
@@ -84,8 +91,16 @@ pub fn begin(expires: Option<Micros>, revision: i64, granted: u32, out: &mut Vec
 /// Converts a body to the form that other backends understand.
 pub fn to_item(body: &[u8]) -> Result<Item> {
     let body = Body::decode(body)?;
-    let revision = if body.revision > 0 { body.revision.to_string().into_bytes() } else { Vec::new() };
-    Ok(Item { value: body.value.to_vec(), expires: body.expires.map(|at| i128::from(at) * 1_000), revision })
+    let revision = if body.revision > 0 {
+        body.revision.to_string().into_bytes()
+    } else {
+        Vec::new()
+    };
+    Ok(Item {
+        value: body.value.to_vec(),
+        expires: body.expires.map(|at| i128::from(at) * 1_000),
+        revision,
+    })
 }
 
 /// Appends the etcd body of an item from another backend to `out`. Rounds its expiry up to a microsecond and drops its
@@ -93,9 +108,19 @@ pub fn to_item(body: &[u8]) -> Result<Item> {
 pub fn from_item(item: &Item, out: &mut Vec<u8>) {
     let micros = |nanos: i128| {
         // If the time is too late to encode, store the latest time that can be encoded.
-        Micros::try_from((nanos + 999).div_euclid(1_000)).unwrap_or(if nanos < 0 { 0 } else { NEVER - 1 })
+        Micros::try_from((nanos + 999).div_euclid(1_000)).unwrap_or(if nanos < 0 {
+            0
+        } else {
+            NEVER - 1
+        })
     };
-    Body { expires: item.expires.map(micros), revision: 0, granted: 0, value: &item.value }.encode(out);
+    Body {
+        expires: item.expires.map(micros),
+        revision: 0,
+        granted: 0,
+        value: &item.value,
+    }
+    .encode(out);
 }
 
 /// Returns whether a source row and a destination row have the same value, and the same expiry time within etcd's
@@ -103,7 +128,12 @@ pub fn from_item(item: &Item, out: &mut Vec<u8>) {
 pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
     let (source, sink) = (Body::decode(source)?, Body::decode(sink)?);
     let nanos = |at: Option<Micros>| at.map(|at| i128::from(at) * 1_000);
-    Ok(source.value == sink.value && near(nanos(source.expires), nanos(sink.expires), renewal_slack(source.granted)))
+    Ok(source.value == sink.value
+        && near(
+            nanos(source.expires),
+            nanos(sink.expires),
+            renewal_slack(source.granted),
+        ))
 }
 
 /// Returns whether two expiry times, in nanoseconds, are equal within `SLACK`. `sink` may also be earlier than
@@ -125,12 +155,18 @@ pub(crate) fn renewal_slack(granted: u32) -> i128 {
 
 /// Appends `body` to `out`, with `value` in place of its own value.
 pub(crate) fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    Body { value, ..Body::decode(body)? }.encode(out);
+    Body {
+        value,
+        ..Body::decode(body)?
+    }
+    .encode(out);
     Ok(())
 }
 
 fn broken() -> Error {
-    Error::corrupt("cannot decode an etcd row: its data is cut short, or driftless did not write it")
+    Error::corrupt(
+        "cannot decode an etcd row: its data is cut short, or driftless did not write it",
+    )
 }
 
 #[cfg(test)]
@@ -141,16 +177,36 @@ mod tests {
 
     fn encoded(expires: Option<Micros>, revision: i64, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body { expires, revision, granted: 600, value }.encode(&mut out);
+        Body {
+            expires,
+            revision,
+            granted: 600,
+            value,
+        }
+        .encode(&mut out);
         out
     }
 
     #[test]
     fn encoding_is_stable() {
         let never = encoded(None, 4711, b"v");
-        assert_eq!(never, [1, 255, 255, 255, 255, 255, 255, 255, 127, 103, 18, 0, 0, 0, 0, 0, 0, 88, 2, 0, 0, b'v']);
-        assert_eq!(encoded(Some(1), 0, b"")[..10], [1, 1, 0, 0, 0, 0, 0, 0, 0, 0]);
-        assert!(Body::decode(&[9; 20]).unwrap_err().to_string().contains("format 9"));
+        assert_eq!(
+            never,
+            [
+                1, 255, 255, 255, 255, 255, 255, 255, 127, 103, 18, 0, 0, 0, 0, 0, 0, 88, 2, 0, 0,
+                b'v'
+            ]
+        );
+        assert_eq!(
+            encoded(Some(1), 0, b"")[..10],
+            [1, 1, 0, 0, 0, 0, 0, 0, 0, 0]
+        );
+        assert!(
+            Body::decode(&[9; 20])
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
         for cut in 0..HEAD {
             assert!(Body::decode(&never[..cut]).is_err());
         }
@@ -158,7 +214,10 @@ mod tests {
 
     #[test]
     fn revision_is_shown_but_not_compared() {
-        assert_eq!(to_item(&encoded(None, 4711, b"v")).unwrap().revision, b"4711");
+        assert_eq!(
+            to_item(&encoded(None, 4711, b"v")).unwrap().revision,
+            b"4711"
+        );
         assert_eq!(to_item(&encoded(None, 0, b"v")).unwrap().revision, b"");
         assert!(same(&encoded(None, 1, b"v"), &encoded(None, 2, b"v")).unwrap());
         assert!(!same(&encoded(None, 1, b"v"), &encoded(None, 1, b"w")).unwrap());
@@ -190,13 +249,26 @@ mod tests {
     fn expiry_is_rounded_up_but_never_dropped() {
         let carried = |expires| {
             let mut out = Vec::new();
-            from_item(&Item { value: b"v".to_vec(), expires: Some(expires), revision: b"r".to_vec() }, &mut out);
+            from_item(
+                &Item {
+                    value: b"v".to_vec(),
+                    expires: Some(expires),
+                    revision: b"r".to_vec(),
+                },
+                &mut out,
+            );
             let body = Body::decode(&out).unwrap();
             assert_eq!(body.revision, 0);
             body.expires.unwrap()
         };
-        for (nanos, micros) in [(1_000, 1), (1_001, 2), (0, 0), (-1, 0), (i128::MAX / 2, NEVER - 1), (i128::MIN / 2, 0)]
-        {
+        for (nanos, micros) in [
+            (1_000, 1),
+            (1_001, 2),
+            (0, 0),
+            (-1, 0),
+            (i128::MAX / 2, NEVER - 1),
+            (i128::MIN / 2, 0),
+        ] {
             assert_eq!(carried(nanos), micros);
         }
     }

@@ -35,15 +35,23 @@ pub async fn look(options: &Options) -> Vec<Finding> {
     }
     let mut first = None;
     for peer in &options.peers {
-        let alone = Options { peers: vec![peer.clone()], ..options.clone() };
+        let alone = Options {
+            peers: vec![peer.clone()],
+            ..options.clone()
+        };
         match connect(&alone).await {
             Ok((cluster, live)) => {
                 check_member(peer, &live, options.role, &mut found);
                 match first.replace(live.cluster) {
                     None => check_keys(&cluster, &live, &mut found).await,
                     Some(before) if before != live.cluster => {
-                        let what = format!("{peer} and the previous entry of `peers` belong to different clusters");
-                        found.push(Finding::error(what, "in `peers`, name the members of one cluster only"));
+                        let what = format!(
+                            "{peer} and the previous entry of `peers` belong to different clusters"
+                        );
+                        found.push(Finding::error(
+                            what,
+                            "in `peers`, name the members of one cluster only",
+                        ));
                     }
                     Some(_) => {}
                 }
@@ -79,11 +87,17 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
     };
     // Each member reports the alarms of all members, as text that contains the alarm's name.
     for (word, what) in [
-        ("NOSPACE", "accepts no writes: the quota of a member is used up"),
+        (
+            "NOSPACE",
+            "accepts no writes: the quota of a member is used up",
+        ),
         ("CORRUPT", "reports that the data of a member is damaged"),
     ] {
         if health.problems.iter().any(|problem| problem.contains(word)) {
-            found.push(Finding::error(format!("{peer} {what}"), "see `etcdctl alarm list`"));
+            found.push(Finding::error(
+                format!("{peer} {what}"),
+                "see `etcdctl alarm list`",
+            ));
         }
     }
     // Members before 3.6 do not report their quota.
@@ -94,7 +108,11 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
     if role == Role::Sink && health.size > quota / 10 * 8 {
         found.push(Finding::new(
             level,
-            format!("the database of {peer} uses {} of the {} MiB of {quota_name}", health.size >> 20, quota >> 20),
+            format!(
+                "the database of {peer} uses {} of the {} MiB of {quota_name}",
+                health.size >> 20,
+                quota >> 20
+            ),
             "compact and defragment it, or raise --quota-backend-bytes",
         ));
     }
@@ -109,7 +127,9 @@ async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Findin
         ));
     }
     let reader = KeyReader::new(cluster);
-    let or_error = |checked: Result<Option<Finding>>| checked.unwrap_or_else(|error| Some(Finding::of_error(&error)));
+    let or_error = |checked: Result<Option<Finding>>| {
+        checked.unwrap_or_else(|error| Some(Finding::of_error(&error)))
+    };
     found.extend(or_error(check_key_count(&reader).await));
     if options.role == Role::Sink {
         found.extend(or_error(check_prefix(&reader).await));
@@ -120,7 +140,9 @@ async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Findin
 /// Checks that the keys can be read. A source must also have keys, and enough history for a first copy.
 async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
     let options = reader.cluster.options();
-    let (count, _) = reader.count(reader.keys.first(b""), reader.keys.end(b"")).await?;
+    let (count, _) = reader
+        .count(reader.keys.first(b""), reader.keys.end(b""))
+        .await?;
     if options.role == Role::Source && count == 0 {
         return Ok(Some(Finding::error(
             format!("there is no key under {:?}", options.prefix),
@@ -131,7 +153,9 @@ async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
         return Ok(None);
     }
     let copy_time = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
-    let Some(kept) = history(reader).await?.filter(|kept| *kept < copy_time) else { return Ok(None) };
+    let Some(kept) = history(reader).await?.filter(|kept| *kept < copy_time) else {
+        return Ok(None);
+    };
     Ok(Some(Finding::warning(
         format!(
             "copying {count} keys may take {copy_time} s, but the cluster keeps only the last {kept} s of its history; \
@@ -149,15 +173,24 @@ async fn check_prefix(reader: &KeyReader) -> Result<Option<Finding>> {
         return Ok(None);
     }
     let below = Keys::new(Layout::Raw, format!("{prefix}/").as_bytes());
-    let (all, _) = reader.count(reader.keys.first(b""), reader.keys.end(b"")).await?;
+    let (all, _) = reader
+        .count(reader.keys.first(b""), reader.keys.end(b""))
+        .await?;
     let (below, _) = reader.count(below.first(b""), below.end(b"")).await?;
-    let (itself, _) = reader.count(reader.keys.first(b""), reader.keys.next(b"")).await?;
+    let (itself, _) = reader
+        .count(reader.keys.first(b""), reader.keys.next(b""))
+        .await?;
     let count = all.saturating_sub(below + itself);
     let what = format!(
         "`prefix` {prefix:?} does not end with `/`, so it also covers {count} keys that only begin with the same \
          characters; in a destination, driftless deletes those that the source lacks"
     );
-    Ok((count > 0).then(|| Finding::warning(what, "end `prefix` with `/`, unless you want these keys in the replica")))
+    Ok((count > 0).then(|| {
+        Finding::warning(
+            what,
+            "end `prefix` with `/`, unless you want these keys in the replica",
+        )
+    }))
 }
 
 /// Estimates how many seconds of history the cluster keeps, at the current write rate. Returns `None` if the cluster
@@ -179,16 +212,23 @@ async fn history(reader: &KeyReader) -> Result<Option<u64>> {
     tokio::time::sleep(SAMPLE_TIME).await;
     let (_, later) = reader.newest().await?;
     let write_rate = u64::try_from(later - newest).unwrap_or_default() / SAMPLE_TIME.as_secs();
-    let reaches = u64::try_from(newest - readable).unwrap_or_default().checked_div(write_rate);
+    let reaches = u64::try_from(newest - readable)
+        .unwrap_or_default()
+        .checked_div(write_rate);
     Ok(reaches.filter(|_| compacted > 0))
 }
 
 /// Checks whether the user may write to a destination, and how much one transaction can hold.
 async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
-    for (what, key) in [("the keys under `prefix`", data), ("driftless' own records", ledger::pipelines())] {
+    for (what, key) in [
+        ("the keys under `prefix`", data),
+        ("driftless' own records", ledger::pipelines()),
+    ] {
         // A key's version is never below 0, so this writes nothing. The server still checks the permission.
         let never = Compare::version(key.clone(), CompareOp::Less, 0);
-        let txn = Txn::new().when([never]).and_then([TxnOp::put(key, "", None)]);
+        let txn = Txn::new()
+            .when([never])
+            .and_then([TxnOp::put(key, "", None)]);
         if let Err(error) = cluster.write(&format!("write {what}"), txn).await {
             let advice = "give the user's role readwrite on `prefix` and `/driftless/`, and check the cluster's quota";
             return found.push(Finding::error(error.to_string(), advice));

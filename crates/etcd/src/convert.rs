@@ -52,11 +52,13 @@ impl Codec for Etcd {
     }
 
     fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
-        Ok(match stored(Layout::Cluster, key, &item.value) > self.0.get() {
-            _ if item.value.is_empty() => Some(LeftOut::Empty),
-            true => Some(LeftOut::TooLarge),
-            false => None,
-        })
+        Ok(
+            match stored(Layout::Cluster, key, &item.value) > self.0.get() {
+                _ if item.value.is_empty() => Some(LeftOut::Empty),
+                true => Some(LeftOut::TooLarge),
+                false => None,
+            },
+        )
     }
 
     fn expiry_lag(&self, row: Row<'_>) -> Result<i128> {
@@ -77,9 +79,17 @@ impl Bodies for Etcd {
         Body::decode(row.body).map(|body| Some(Cow::Borrowed(body.value)))
     }
 
-    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        _: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         // The body does not contain the key, so a new key does not change it.
-        value.map_or(Ok(false), |value| body::with_value(row.body, value, out).map(|()| true))
+        value.map_or(Ok(false), |value| {
+            body::with_value(row.body, value, out).map(|()| true)
+        })
     }
 }
 

@@ -55,10 +55,12 @@ pub(crate) fn cause(error: &ClientError) -> Cause {
     match error {
         ClientError::GRpcStatus(status) => of_status(status),
         ClientError::TransportError(error) if tls(error).is_some() => Cause::Certificate,
-        ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => Cause::Unavailable,
-        ClientError::LeaseKeepAliveError(_) | ClientError::EndpointError(_) | ClientError::Internal(_) => {
+        ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => {
             Cause::Unavailable
         }
+        ClientError::LeaseKeepAliveError(_)
+        | ClientError::EndpointError(_)
+        | ClientError::Internal(_) => Cause::Unavailable,
         _ => Cause::Misused,
     }
 }
@@ -71,7 +73,9 @@ fn of_status(status: &Status) -> Cause {
     match status.code() {
         Code::OutOfRange if has("required revision has been compacted") => Cause::Compacted,
         Code::OutOfRange if has("future revision") => Cause::Future,
-        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => Cause::AnswerTooLarge,
+        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => {
+            Cause::AnswerTooLarge
+        }
         Code::InvalidArgument if has("too many operations") => Cause::TooManyOps,
         Code::InvalidArgument if has("request is too large") => Cause::RequestTooLarge,
         Code::ResourceExhausted if has("database space exceeded") => Cause::NoSpace,
@@ -113,7 +117,10 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
             );
             return judged.then(|| found.to_string());
         }
-        if let Some(said) = inner.map(ToString::to_string).filter(|said| said.starts_with(ALERT)) {
+        if let Some(said) = inner
+            .map(ToString::to_string)
+            .filter(|said| said.starts_with(ALERT))
+        {
             return Some(said);
         }
         next = error.source();
@@ -125,35 +132,59 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
 pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);
     let (fault, what) = match cause {
-        Cause::Compacted => (Fault::PositionLost, "the cluster has already compacted the requested revision"),
-        Cause::Future => {
-            (Fault::PositionLost, "the cluster has not reached the requested revision: it was restored from a backup")
-        }
-        Cause::TooManyOps => (Fault::Rejected, "the transaction has too many operations (--max-txn-ops)"),
-        Cause::RequestTooLarge => {
-            (Fault::Rejected, "the request is larger than the cluster accepts (--max-request-bytes)")
-        }
+        Cause::Compacted => (
+            Fault::PositionLost,
+            "the cluster has already compacted the requested revision",
+        ),
+        Cause::Future => (
+            Fault::PositionLost,
+            "the cluster has not reached the requested revision: it was restored from a backup",
+        ),
+        Cause::TooManyOps => (
+            Fault::Rejected,
+            "the transaction has too many operations (--max-txn-ops)",
+        ),
+        Cause::RequestTooLarge => (
+            Fault::Rejected,
+            "the request is larger than the cluster accepts (--max-request-bytes)",
+        ),
         Cause::AnswerTooLarge => (Fault::Rejected, "one value is larger than 32 MiB"),
         Cause::NoSpace => (
             Fault::Transient,
             "the cluster's quota is used up, so it accepts no writes: compact and defragment it, or raise \
              --quota-backend-bytes; then run `etcdctl alarm disarm`",
         ),
-        Cause::Busy => (Fault::Throttled(Duration::from_millis(200)), "the cluster is overloaded"),
-        Cause::AuthOff => (Fault::Refused, "the cluster does not use logins; remove `username` and `password_file`"),
-        Cause::NoUser => (Fault::Refused, "the cluster requires a login; set `username` and `password_file`"),
+        Cause::Busy => (
+            Fault::Throttled(Duration::from_millis(200)),
+            "the cluster is overloaded",
+        ),
+        Cause::AuthOff => (
+            Fault::Refused,
+            "the cluster does not use logins; remove `username` and `password_file`",
+        ),
+        Cause::NoUser => (
+            Fault::Refused,
+            "the cluster requires a login; set `username` and `password_file`",
+        ),
         Cause::BadPassword => (Fault::Refused, "the cluster refuses username or password"),
         Cause::TokenExpired => (Fault::Transient, "the login has expired"),
         Cause::Denied => (
             Fault::Refused,
             "the user lacks permission; grant its role access to `prefix`, and at a destination also to `/driftless/`",
         ),
-        Cause::Certificate => {
-            (Fault::Refused, "a certificate is refused; check `tls_ca_file`, `tls_cert_file` and `tls_key_file`")
-        }
+        Cause::Certificate => (
+            Fault::Refused,
+            "a certificate is refused; check `tls_ca_file`, `tls_cert_file` and `tls_key_file`",
+        ),
         Cause::NoLease => (Fault::Transient, "the lease no longer exists"),
-        Cause::Damaged => (Fault::Corrupt, "the cluster reports that its data is damaged"),
-        Cause::Unavailable => (Fault::Transient, "the cluster does not answer, or is not ready"),
+        Cause::Damaged => (
+            Fault::Corrupt,
+            "the cluster reports that its data is damaged",
+        ),
+        Cause::Unavailable => (
+            Fault::Transient,
+            "the cluster does not answer, or is not ready",
+        ),
         Cause::Misused => (Fault::Bug, "etcd does not accept such a request"),
     };
     let translated = Error::new(fault, format!("cannot {attempt}: {what}"));
@@ -182,7 +213,10 @@ fn safe_text(error: &ClientError) -> Option<String> {
 
 /// Returns the error for a peer that did not answer in time. `waited`: how long driftless has waited.
 pub(crate) fn timed_out(attempt: &str, waited: Duration) -> Error {
-    Error::transient(format!("cannot {attempt}: no answer within {} ms", waited.as_millis()))
+    Error::transient(format!(
+        "cannot {attempt}: no answer within {} ms",
+        waited.as_millis()
+    ))
 }
 
 #[cfg(test)]
@@ -203,9 +237,24 @@ mod tests {
                 Compacted,
                 Fault::PositionLost,
             ),
-            (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision", Future, Fault::PositionLost),
-            (Code::InvalidArgument, "etcdserver: too many operations in txn request", TooManyOps, Fault::Rejected),
-            (Code::InvalidArgument, "etcdserver: request is too large", RequestTooLarge, Fault::Rejected),
+            (
+                Code::OutOfRange,
+                "etcdserver: mvcc: required revision is a future revision",
+                Future,
+                Fault::PositionLost,
+            ),
+            (
+                Code::InvalidArgument,
+                "etcdserver: too many operations in txn request",
+                TooManyOps,
+                Fault::Rejected,
+            ),
+            (
+                Code::InvalidArgument,
+                "etcdserver: request is too large",
+                RequestTooLarge,
+                Fault::Rejected,
+            ),
             (
                 Code::ResourceExhausted,
                 "grpc: received message larger than max (3 vs. 2)",
@@ -218,35 +267,97 @@ mod tests {
                 AnswerTooLarge,
                 Fault::Rejected,
             ),
-            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", NoSpace, Fault::Transient),
-            (Code::InvalidArgument, "etcdserver: user name is empty", NoUser, Fault::Refused),
+            (
+                Code::ResourceExhausted,
+                "etcdserver: mvcc: database space exceeded",
+                NoSpace,
+                Fault::Transient,
+            ),
+            (
+                Code::InvalidArgument,
+                "etcdserver: user name is empty",
+                NoUser,
+                Fault::Refused,
+            ),
             (
                 Code::InvalidArgument,
                 "etcdserver: authentication failed, invalid user ID or password",
                 BadPassword,
                 Fault::Refused,
             ),
-            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", AuthOff, Fault::Refused),
-            (Code::Unauthenticated, "etcdserver: invalid auth token", TokenExpired, Fault::Transient),
-            (Code::InvalidArgument, "etcdserver: revision of auth store is old", TokenExpired, Fault::Transient),
-            (Code::PermissionDenied, "etcdserver: permission denied", Denied, Fault::Refused),
-            (Code::NotFound, "etcdserver: requested lease not found", NoLease, Fault::Transient),
-            (Code::Unavailable, "etcdserver: no leader", Unavailable, Fault::Transient),
-            (Code::Unavailable, "etcdserver: leader changed", Unavailable, Fault::Transient),
-            (Code::Unknown, "etcdserver: something new", Unavailable, Fault::Transient),
-            (Code::DataLoss, "etcdserver: corrupt cluster", Damaged, Fault::Corrupt),
+            (
+                Code::FailedPrecondition,
+                "etcdserver: authentication is not enabled",
+                AuthOff,
+                Fault::Refused,
+            ),
+            (
+                Code::Unauthenticated,
+                "etcdserver: invalid auth token",
+                TokenExpired,
+                Fault::Transient,
+            ),
+            (
+                Code::InvalidArgument,
+                "etcdserver: revision of auth store is old",
+                TokenExpired,
+                Fault::Transient,
+            ),
+            (
+                Code::PermissionDenied,
+                "etcdserver: permission denied",
+                Denied,
+                Fault::Refused,
+            ),
+            (
+                Code::NotFound,
+                "etcdserver: requested lease not found",
+                NoLease,
+                Fault::Transient,
+            ),
+            (
+                Code::Unavailable,
+                "etcdserver: no leader",
+                Unavailable,
+                Fault::Transient,
+            ),
+            (
+                Code::Unavailable,
+                "etcdserver: leader changed",
+                Unavailable,
+                Fault::Transient,
+            ),
+            (
+                Code::Unknown,
+                "etcdserver: something new",
+                Unavailable,
+                Fault::Transient,
+            ),
+            (
+                Code::DataLoss,
+                "etcdserver: corrupt cluster",
+                Damaged,
+                Fault::Corrupt,
+            ),
         ] {
             let error = status(code, text);
             assert_eq!(cause(&error), wanted, "{text}");
             assert_eq!(fault("do something", &error).fault(), reaction, "{text}");
         }
         let busy = status(Code::ResourceExhausted, "etcdserver: too many requests");
-        assert!(matches!(fault("do something", &busy).fault(), Fault::Throttled(_)));
+        assert!(matches!(
+            fault("do something", &busy).fault(),
+            Fault::Throttled(_)
+        ));
     }
 
     #[test]
     fn only_messages_without_secrets_are_shown() {
-        let said = fault("scan", &status(Code::PermissionDenied, "etcdserver: permission denied")).to_string();
+        let said = fault(
+            "scan",
+            &status(Code::PermissionDenied, "etcdserver: permission denied"),
+        )
+        .to_string();
         assert!(
             said.starts_with("cannot scan: the user lacks permission")
                 && said.ends_with("etcdserver: permission denied"),
@@ -271,9 +382,16 @@ mod tests {
         let said = fault("connect", &error);
         assert_eq!(said.fault(), Fault::Refused);
         assert!(said.to_string().contains("UnknownIssuer"), "{said}");
-        let late = std::io::Error::new(std::io::ErrorKind::InvalidData, "received fatal alert: CertificateRequired");
+        let late = std::io::Error::new(
+            std::io::ErrorKind::InvalidData,
+            "received fatal alert: CertificateRequired",
+        );
         let late = ClientError::GRpcStatus(Status::from_error(Box::new(late)));
         assert_eq!(cause(&late), Cause::Certificate);
-        assert!(fault("connect", &late).to_string().contains("CertificateRequired"));
+        assert!(
+            fault("connect", &late)
+                .to_string()
+                .contains("CertificateRequired")
+        );
     }
 }

@@ -48,7 +48,11 @@ pub(crate) type Bucket = i64;
 /// Returns the bucket of an expiry time: rounds the time up to a multiple of [`BUCKET`] seconds.
 pub(crate) fn bucket(expires: Micros) -> Bucket {
     let whole = expires.div_euclid(BUCKET * SECOND);
-    let whole = if expires.rem_euclid(BUCKET * SECOND) > 0 { whole + 1 } else { whole };
+    let whole = if expires.rem_euclid(BUCKET * SECOND) > 0 {
+        whole + 1
+    } else {
+        whole
+    };
     whole * BUCKET
 }
 
@@ -78,7 +82,12 @@ struct Granted {
 impl Grants {
     /// Creates an empty set. Grants nothing yet.
     pub(crate) fn new(cluster: &Cluster) -> Self {
-        Self { cluster: cluster.clone(), cache: Mutex::default(), tracked: Mutex::default(), term: AtomicU64::new(0) }
+        Self {
+            cluster: cluster.clone(),
+            cache: Mutex::default(),
+            tracked: Mutex::default(),
+            term: AtomicU64::new(0),
+        }
     }
 
     /// Records the Raft term of an etcd response. From then on, leases granted in older terms get no new keys.
@@ -91,7 +100,11 @@ impl Grants {
     /// election may have extended them since.
     pub(crate) fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
         let tracked = self.tracked.lock();
-        tracked.iter().filter(|(_, (_, seen))| *seen < term).map(|(lease, (bucket, _))| (*lease, *bucket)).collect()
+        tracked
+            .iter()
+            .filter(|(_, (_, seen))| *seen < term)
+            .map(|(lease, (bucket, _))| (*lease, *bucket))
+            .collect()
     }
 
     /// Records that the lease still had its planned expiry time in the Raft term `term`.
@@ -125,8 +138,14 @@ impl Grants {
         let mut missing = Vec::new();
         {
             // ORDERING: Relaxed, see `observe_term`.
-            let (cache, now, term) = (self.cache.lock(), Instant::now(), self.term.load(Ordering::Relaxed));
-            let usable = |granted: &&Granted| now.duration_since(granted.at) < USED_FOR && granted.term >= term;
+            let (cache, now, term) = (
+                self.cache.lock(),
+                Instant::now(),
+                self.term.load(Ordering::Relaxed),
+            );
+            let usable = |granted: &&Granted| {
+                now.duration_since(granted.at) < USED_FOR && granted.term >= term
+            };
             for bucket in buckets {
                 match cache.get(bucket).filter(usable) {
                     Some(granted) => drop(leases.insert(*bucket, granted.lease)),
@@ -134,7 +153,9 @@ impl Grants {
                 }
             }
         }
-        let mut asked = stream::iter(missing).map(|bucket| self.grant(bucket)).buffer_unordered(AT_ONCE);
+        let mut asked = stream::iter(missing)
+            .map(|bucket| self.grant(bucket))
+            .buffer_unordered(AT_ONCE);
         while let Some((bucket, lease)) = asked.try_next().await? {
             leases.insert(bucket, lease);
         }
@@ -148,9 +169,16 @@ impl Grants {
         let seconds = seconds(bucket, now);
         let answer = self
             .cluster
-            .ask("grant a lease", |mut live| async move { live.client.lease_grant(seconds, None).await })
+            .ask("grant a lease", |mut live| async move {
+                live.client.lease_grant(seconds, None).await
+            })
             .await?;
-        let (lease, term) = (answer.id(), answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
+        let (lease, term) = (
+            answer.id(),
+            answer
+                .header()
+                .map_or(0, etcd_client::ResponseHeader::raft_term),
+        );
         self.observe_term(term);
         self.track(lease, bucket, term, now);
         let mut cache = self.cache.lock();
@@ -166,7 +194,9 @@ impl Grants {
 
     /// Drops these leases from the cache, so that no new key uses them. Call this if etcd says that one is gone.
     pub(crate) fn forget(&self, leases: &HashMap<Bucket, i64>) {
-        self.cache.lock().retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
+        self.cache
+            .lock()
+            .retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
     }
 }
 
@@ -182,7 +212,10 @@ mod tests {
             let late = bucket(T + after) * SECOND - (T + after);
             assert!((0..BUCKET * SECOND).contains(&late), "{after}: {late}");
         }
-        assert_eq!((bucket(T), bucket(T + 1), bucket(T + 5 * SECOND)), (T / SECOND, T / SECOND + 5, T / SECOND + 5));
+        assert_eq!(
+            (bucket(T), bucket(T + 1), bucket(T + 5 * SECOND)),
+            (T / SECOND, T / SECOND + 5, T / SECOND + 5)
+        );
         assert!(bucket(Micros::MAX - 1) > T / SECOND);
     }
 
@@ -194,7 +227,11 @@ mod tests {
             let late = now + seconds(end, now) * SECOND - end * SECOND;
             assert!((0..=SECOND).contains(&late), "{micros}: {late}");
         }
-        assert_eq!(seconds(end, T + 700 * SECOND), 1, "an expired item must get the shortest lease");
+        assert_eq!(
+            seconds(end, T + 700 * SECOND),
+            1,
+            "an expired item must get the shortest lease"
+        );
         assert_eq!(seconds(bucket(Micros::MAX - 1), T), LONGEST);
     }
 }

@@ -31,7 +31,10 @@ pub(crate) struct Keys {
 impl Keys {
     /// Creates the conversion for a layout under a prefix.
     pub(crate) fn new(layout: Layout, prefix: &[u8]) -> Self {
-        Self { layout, prefix: prefix.to_vec() }
+        Self {
+            layout,
+            prefix: prefix.to_vec(),
+        }
     }
 
     /// Returns the layout.
@@ -43,9 +46,17 @@ impl Keys {
     /// the layout's first key.
     pub(crate) fn first(&self, from: &[u8]) -> Vec<u8> {
         // `.` is the smaller of the two bytes with which Teleport's keys begin.
-        let from = if from.is_empty() && self.layout == Layout::Cluster { b"." } else { from };
+        let from = if from.is_empty() && self.layout == Layout::Cluster {
+            b"."
+        } else {
+            from
+        };
         let stored = [&self.prefix, from].concat();
-        if stored.is_empty() { NO_END.to_vec() } else { stored }
+        if stored.is_empty() {
+            NO_END.to_vec()
+        } else {
+            stored
+        }
     }
 
     /// Returns where a range of stored keys ends (exclusive). `to`: the first key after the range; empty if the range
@@ -172,7 +183,12 @@ mod tests {
                 b"\x00\xff\x10",
                 "AP8Q",
             ),
-            (".locks/athena_lock", "/teleport/.locks/athena_lock", b"hello", "aGVsbG8="),
+            (
+                ".locks/athena_lock",
+                "/teleport/.locks/athena_lock",
+                b"hello",
+                "aGVsbG8=",
+            ),
             ("/a?>b/ÿ~", "/teleport//a?>b/ÿ~", b"{}", "e30="),
         ] {
             assert_eq!(text(&keys.stored(key.as_bytes())), stored);
@@ -187,21 +203,34 @@ mod tests {
     #[test]
     fn similar_prefixes_and_own_records_are_ignored() {
         for (prefix, foreign) in [
-            ("/teleport", &["/teleport2/x", "/teleport", "/teleporT/x", "/tele"][..]),
+            (
+                "/teleport",
+                &["/teleport2/x", "/teleport", "/teleporT/x", "/tele"][..],
+            ),
             ("/teleport/", &["/teleport/x", "/teleport2/x", "/teleport/"]),
             ("/", &["/driftless/s/lane/0", "/x"]),
         ] {
             for stored in foreign {
-                assert_eq!(teleport(prefix).key(stored.as_bytes()), None, "{stored} under {prefix}");
+                assert_eq!(
+                    teleport(prefix).key(stored.as_bytes()),
+                    None,
+                    "{stored} under {prefix}"
+                );
             }
         }
         assert_eq!(teleport("/teleport").key(b"/teleport/x"), Some(&b"/x"[..]));
-        assert_eq!(teleport("/teleport").key(b"/teleport.flags/x"), Some(&b".flags/x"[..]));
+        assert_eq!(
+            teleport("/teleport").key(b"/teleport.flags/x"),
+            Some(&b".flags/x"[..])
+        );
         let all = Keys::new(Layout::Raw, b"");
         assert_eq!(all.key(b"/driftless/s"), None);
         assert_eq!(all.key(b"/driftless"), Some(&b"/driftless"[..]));
         let near = Keys::new(Layout::Raw, b"/drift");
-        assert_eq!((near.key(b"/driftless/s"), near.key(b"/driftwood")), (None, Some(&b"wood"[..])));
+        assert_eq!(
+            (near.key(b"/driftless/s"), near.key(b"/driftwood")),
+            (None, Some(&b"wood"[..]))
+        );
     }
 
     #[test]
@@ -220,20 +249,35 @@ mod tests {
     #[test]
     fn ranges_end_where_the_layout_ends() {
         let keys = teleport("/teleport/");
-        assert_eq!((text(&keys.first(b"")), text(&keys.end(b""))), ("/teleport/.".into(), "/teleport/0".into()));
+        assert_eq!(
+            (text(&keys.first(b"")), text(&keys.end(b""))),
+            ("/teleport/.".into(), "/teleport/0".into())
+        );
         assert_eq!(text(&keys.first(b"/nodes/")), "/teleport//nodes/");
         assert_eq!(text(&keys.end(b"/nodes0")), "/teleport//nodes0");
         assert_eq!(keys.next(b"/apps/foo"), b"/teleport//apps/foo\0");
         let raw = |prefix: &[u8]| Keys::new(Layout::Raw, prefix);
-        assert_eq!((raw(b"").first(b""), raw(b"").end(b"")), (b"\0".to_vec(), b"\0".to_vec()));
-        assert_eq!((raw(b"/a\xff").first(b""), raw(b"/a\xff").end(b"")), (b"/a\xff".to_vec(), b"/b".to_vec()));
+        assert_eq!(
+            (raw(b"").first(b""), raw(b"").end(b"")),
+            (b"\0".to_vec(), b"\0".to_vec())
+        );
+        assert_eq!(
+            (raw(b"/a\xff").first(b""), raw(b"/a\xff").end(b"")),
+            (b"/a\xff".to_vec(), b"/b".to_vec())
+        );
         assert_eq!(raw(b"\xff\xff").end(b""), b"\0");
         assert_eq!(raw(b"/a/").end(b""), b"/a0");
     }
 
     #[test]
     fn next_page_skips_no_key_with_the_same_prefix() {
-        let order = ["/apps/foo", "/apps/foo-bar", "/apps/foo/bar", "/apps/foo0", "/apps/fop"];
+        let order = [
+            "/apps/foo",
+            "/apps/foo-bar",
+            "/apps/foo/bar",
+            "/apps/foo0",
+            "/apps/fop",
+        ];
         let keys = teleport("/t/");
         for (at, key) in order.iter().enumerate() {
             let next = keys.next(key.as_bytes());

@@ -51,7 +51,10 @@ impl Drop for RetryGuard<'_> {
     fn drop(&mut self) {
         if !self.done {
             // ORDERING: Relaxed, see `RepairedTerm::begin`.
-            self.repaired.0.compare_exchange(self.term, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
+            self.repaired
+                .0
+                .compare_exchange(self.term, 0, Ordering::Relaxed, Ordering::Relaxed)
+                .ok();
         }
     }
 }
@@ -65,16 +68,30 @@ pub(crate) async fn repair_all(
     fence: &[Compare],
     term: u64,
 ) {
-    let mut guard = RetryGuard { repaired, term, done: false };
-    let repairs = stream::iter(grants.maybe_extended(term)).map(|old| repair_lease(cluster, grants, fence, term, old));
-    match repairs.buffer_unordered(AT_ONCE).try_fold(0, |sum, moved| async move { Ok(sum + moved) }).await {
+    let mut guard = RetryGuard {
+        repaired,
+        term,
+        done: false,
+    };
+    let repairs = stream::iter(grants.maybe_extended(term))
+        .map(|old| repair_lease(cluster, grants, fence, term, old));
+    match repairs
+        .buffer_unordered(AT_ONCE)
+        .try_fold(0, |sum, moved| async move { Ok(sum + moved) })
+        .await
+    {
         Ok(moved) => {
             guard.done = true;
             if moved > 0 {
-                tracing::info!(keys = moved, "corrected the expiry of keys after an election at the destination");
+                tracing::info!(
+                    keys = moved,
+                    "corrected the expiry of keys after an election at the destination"
+                );
             }
         }
-        Err(error) => tracing::debug!(%error, "cannot correct the expiry of keys after an election; retrying later"),
+        Err(error) => {
+            tracing::debug!(%error, "cannot correct the expiry of keys after an election; retrying later")
+        }
     }
 }
 
@@ -86,9 +103,14 @@ async fn repair_lease(
     term: u64,
     (lease, bucket): (i64, Bucket),
 ) -> Result<usize> {
-    let asked = cluster.ask("read when a lease from before an election ends", |mut live| async move {
-        live.client.lease_time_to_live(lease, Some(LeaseTimeToLiveOptions::new().with_keys())).await
-    });
+    let asked = cluster.ask(
+        "read when a lease from before an election ends",
+        |mut live| async move {
+            live.client
+                .lease_time_to_live(lease, Some(LeaseTimeToLiveOptions::new().with_keys()))
+                .await
+        },
+    );
     let answer = asked.await?;
     let left = left(answer.ttl(), answer.granted_ttl());
     if left < 0 || answer.keys().is_empty() {
@@ -100,7 +122,13 @@ async fn repair_lease(
         return Ok(0);
     }
     let new_lease = grants.leases(&BTreeSet::from([bucket])).await?;
-    let Some(new_lease) = new_lease.get(&bucket).copied().filter(|new_lease| *new_lease != lease) else { return Ok(0) };
+    let Some(new_lease) = new_lease
+        .get(&bucket)
+        .copied()
+        .filter(|new_lease| *new_lease != lease)
+    else {
+        return Ok(0);
+    };
     let mut moved = 0;
     for keys in answer.keys().chunks(KEYS_PER_TXN) {
         if move_keys(cluster, fence, keys, lease, new_lease).await? {
@@ -109,7 +137,9 @@ async fn repair_lease(
         }
         // Another write has changed one of the keys, so each is moved alone.
         for key in keys {
-            moved += usize::from(move_keys(cluster, fence, std::slice::from_ref(key), lease, new_lease).await?);
+            moved += usize::from(
+                move_keys(cluster, fence, std::slice::from_ref(key), lease, new_lease).await?,
+            );
         }
     }
     grants.untrack(lease);
@@ -117,11 +147,25 @@ async fn repair_lease(
 }
 
 /// Moves `keys` from `lease` to the lease `new_lease`, if all of them are still under `lease`. Returns whether it did.
-async fn move_keys(cluster: &Cluster, fence: &[Compare], keys: &[Vec<u8>], lease: i64, new_lease: i64) -> Result<bool> {
-    let same = keys.iter().map(|key| Compare::lease(key.clone(), CompareOp::Equal, lease));
+async fn move_keys(
+    cluster: &Cluster,
+    fence: &[Compare],
+    keys: &[Vec<u8>],
+    lease: i64,
+    new_lease: i64,
+) -> Result<bool> {
+    let same = keys
+        .iter()
+        .map(|key| Compare::lease(key.clone(), CompareOp::Equal, lease));
     let compares: Vec<_> = fence.iter().cloned().chain(same).collect();
     let options = PutOptions::new().with_lease(new_lease).with_ignore_value();
-    let puts: Vec<_> = keys.iter().map(|key| TxnOp::put(key.clone(), "", Some(options.clone()))).collect();
+    let puts: Vec<_> = keys
+        .iter()
+        .map(|key| TxnOp::put(key.clone(), "", Some(options.clone())))
+        .collect();
     let txn = Txn::new().when(compares).and_then(puts);
-    Ok(cluster.write("move keys to a lease that ends on time", txn).await?.is_some())
+    Ok(cluster
+        .write("move keys to a lease that ends on time", txn)
+        .await?
+        .is_some())
 }

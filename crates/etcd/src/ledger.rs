@@ -82,8 +82,16 @@ impl Names {
     pub(crate) fn new(pipeline: &PipelineId) -> Self {
         // Ordinary pipeline names need no escaping.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let escape = |c: char| if plain(c) { c.to_string() } else { format!("%{:X}", u32::from(c)) };
-        Self { name: pipeline.as_str().chars().map(escape).collect() }
+        let escape = |c: char| {
+            if plain(c) {
+                c.to_string()
+            } else {
+                format!("%{:X}", u32::from(c))
+            }
+        };
+        Self {
+            name: pipeline.as_str().chars().map(escape).collect(),
+        }
     }
 
     pub(crate) fn pipeline(&self) -> Vec<u8> {
@@ -96,21 +104,35 @@ impl Names {
     }
 
     pub(crate) fn lane(&self, floor: u64, lane: u16) -> LaneNames {
-        LaneNames { root: format!("lane/{}/{floor}/{lane}/", self.name) }
+        LaneNames {
+            root: format!("lane/{}/{floor}/{lane}/", self.name),
+        }
     }
 
     /// Decodes a pipeline's record from the row of its manifest, and the `rows` of its lanes.
-    pub(crate) fn read(&self, manifest: &PbKeyValue, rows: &[PbKeyValue]) -> Result<StoredPipeline<Own>> {
+    pub(crate) fn read(
+        &self,
+        manifest: &PbKeyValue,
+        rows: &[PbKeyValue],
+    ) -> Result<StoredPipeline<Own>> {
         let mut record = PipelineRecord::from_manifest(&manifest.value)?;
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
             let root = names.all();
-            let mut rows = rows.iter().filter(|row| row.key.starts_with(&root)).peekable();
+            let mut rows = rows
+                .iter()
+                .filter(|row| row.key.starts_with(&root))
+                .peekable();
             if rows.peek().is_some() {
                 *lane = StoredLane::read(&names, rows)?.record();
             }
         }
-        Ok(StoredPipeline { record, own: Own { revision: manifest.mod_revision } })
+        Ok(StoredPipeline {
+            record,
+            own: Own {
+                revision: manifest.mod_revision,
+            },
+        })
     }
 }
 
@@ -141,7 +163,8 @@ impl StoredLane {
     fn take(&mut self, what: &str, row: &PbKeyValue) -> Result<()> {
         match what {
             "epoch" => {
-                (self.epoch, self.create_revision, self.whole.0) = (number(&row.value)?, row.create_revision, true);
+                (self.epoch, self.create_revision, self.whole.0) =
+                    (number(&row.value)?, row.create_revision, true);
             }
             "number" => (self.number, self.whole.1) = (number(&row.value)?, true),
             "beat" => {
@@ -149,9 +172,9 @@ impl StoredLane {
                 let (epoch, count) = text.split_once(' ').ok_or_else(damaged)?;
                 self.keepalive = (number(epoch.as_bytes())?, number(count.as_bytes())?);
             }
-            _ if what.starts_with("at/") => {
-                self.checkpoint.merge(&serde_json::from_slice(&row.value).map_err(|_| damaged())?)
-            }
+            _ if what.starts_with("at/") => self
+                .checkpoint
+                .merge(&serde_json::from_slice(&row.value).map_err(|_| damaged())?),
             // The format allows further records.
             _ => {}
         }
@@ -159,18 +182,37 @@ impl StoredLane {
     }
 
     /// Decodes the record of one lane from its rows.
-    pub fn read<'r>(names: &LaneNames, rows: impl IntoIterator<Item = &'r PbKeyValue>) -> Result<Self> {
+    pub fn read<'r>(
+        names: &LaneNames,
+        rows: impl IntoIterator<Item = &'r PbKeyValue>,
+    ) -> Result<Self> {
         let (root, mut lane) = (names.all(), Self::default());
         for row in rows {
-            let what = row.key.strip_prefix(&root[..]).and_then(|what| std::str::from_utf8(what).ok());
+            let what = row
+                .key
+                .strip_prefix(&root[..])
+                .and_then(|what| std::str::from_utf8(what).ok());
             lane.take(what.ok_or_else(damaged)?, row)?;
         }
-        if lane.whole == (true, true) { Ok(lane) } else { Err(damaged()) }
+        if lane.whole == (true, true) {
+            Ok(lane)
+        } else {
+            Err(damaged())
+        }
     }
 
     pub fn record(&self) -> LaneRecord {
-        let keepalive = if self.keepalive.0 == self.epoch { self.keepalive.1 } else { 0 };
-        LaneRecord { epoch: self.epoch, number: self.number, keepalive, checkpoint: self.checkpoint.clone() }
+        let keepalive = if self.keepalive.0 == self.epoch {
+            self.keepalive.1
+        } else {
+            0
+        };
+        LaneRecord {
+            epoch: self.epoch,
+            number: self.number,
+            keepalive,
+            checkpoint: self.checkpoint.clone(),
+        }
     }
 }
 
@@ -181,22 +223,34 @@ pub(crate) fn text(number: u64) -> Vec<u8> {
 
 /// Encodes the positions of one slot. Returns `None` if no partition of the checkpoint is in it.
 pub(crate) fn slot(checkpoint: &Checkpoint, slot: usize) -> Result<Option<Vec<u8>>> {
-    let inside = checkpoint.iter().filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
-    let inside: BTreeMap<_, _> = inside.map(|(partition, at)| (partition.as_str(), at.to_string())).collect();
+    let inside = checkpoint
+        .iter()
+        .filter(|(partition, _)| slot_of(partition, SLOTS) == slot);
+    let inside: BTreeMap<_, _> = inside
+        .map(|(partition, at)| (partition.as_str(), at.to_string()))
+        .collect();
     if inside.is_empty() {
         Ok(None)
     } else {
-        serde_json::to_vec(&inside).map(Some).map_err(|_| Error::bug("cannot encode positions as JSON"))
+        serde_json::to_vec(&inside)
+            .map(Some)
+            .map_err(|_| Error::bug("cannot encode positions as JSON"))
     }
 }
 
 /// Returns the slots that store the positions of these partitions.
 pub(crate) fn slots<'a>(partitions: impl IntoIterator<Item = &'a PartitionId>) -> BTreeSet<usize> {
-    partitions.into_iter().map(|partition| slot_of(partition, SLOTS)).collect()
+    partitions
+        .into_iter()
+        .map(|partition| slot_of(partition, SLOTS))
+        .collect()
 }
 
 fn number(value: &[u8]) -> Result<u64> {
-    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).ok_or_else(damaged)
+    std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(damaged)
 }
 
 fn under(rest: &str) -> Vec<u8> {
@@ -210,7 +264,13 @@ mod tests {
     use super::*;
 
     fn row(key: Vec<u8>, value: &[u8]) -> PbKeyValue {
-        PbKeyValue { key, value: value.to_vec(), create_revision: 5, mod_revision: 9, ..PbKeyValue::default() }
+        PbKeyValue {
+            key,
+            value: value.to_vec(),
+            create_revision: 5,
+            mod_revision: 9,
+            ..PbKeyValue::default()
+        }
     }
 
     #[test]
@@ -228,7 +288,9 @@ mod tests {
     fn only_lanes_since_the_last_reset_are_read() {
         let names = Names::new(&PipelineId::new("s"));
         let partitions = (0..40).map(|n| PartitionId::new(format!("p/\u{e9}\"{n}")));
-        let checkpoint: Checkpoint = partitions.map(|p| (p, Position::at([0, 255, b'"']).plus(3))).collect();
+        let checkpoint: Checkpoint = partitions
+            .map(|p| (p, Position::at([0, 255, b'"']).plus(3)))
+            .collect();
         let (new, old) = (names.lane(3, 1), names.lane(2, 0));
         let mut rows = vec![
             row(old.epoch(), b"9"),
@@ -237,24 +299,52 @@ mod tests {
             row(new.number(), b"4711"),
             row(new.keepalive(), b"8 2"),
         ];
-        let used: Vec<_> = (0..SLOTS).filter_map(|n| Some((n, slot(&checkpoint, n).unwrap()?))).collect();
+        let used: Vec<_> = (0..SLOTS)
+            .filter_map(|n| Some((n, slot(&checkpoint, n).unwrap()?)))
+            .collect();
         assert_eq!(used.len(), SLOTS, "the partitions must use every slot");
         rows.extend(used.iter().map(|(n, value)| row(new.at(*n), value)));
-        let base: Checkpoint = [(PartitionId::new("b"), Position::End)].into_iter().collect();
-        let scope = driftless_core::model::Scope { layout: "l".into(), extent: "e".into(), lanes: 2, history: None };
+        let base: Checkpoint = [(PartitionId::new("b"), Position::End)]
+            .into_iter()
+            .collect();
+        let scope = driftless_core::model::Scope {
+            layout: "l".into(),
+            extent: "e".into(),
+            lanes: 2,
+            history: None,
+        };
         let new = PipelineRecord::new(driftless_core::model::Owner("o".into()), scope);
-        let manifest = PipelineRecord { floor: 3, start: base.clone(), ..new }.manifest();
+        let manifest = PipelineRecord {
+            floor: 3,
+            start: base.clone(),
+            ..new
+        }
+        .manifest();
         let read = |rows: Vec<_>| names.read(&row(names.pipeline(), manifest.as_bytes()), &rows);
         let known = read(rows.clone()).unwrap();
         assert_eq!(known.own, Own { revision: 9 });
         let record = known.record;
-        assert_eq!(record.lanes[0], LaneRecord { checkpoint: base.clone(), ..LaneRecord::default() });
+        assert_eq!(
+            record.lanes[0],
+            LaneRecord {
+                checkpoint: base.clone(),
+                ..LaneRecord::default()
+            }
+        );
         assert_eq!(
             record.lanes[1],
-            LaneRecord { epoch: 8, number: 4711, keepalive: 2, checkpoint: checkpoint.clone() }
+            LaneRecord {
+                epoch: 8,
+                number: 4711,
+                keepalive: 2,
+                checkpoint: checkpoint.clone()
+            }
         );
 
         rows.retain(|row| !row.key.ends_with(b"number") || row.key.starts_with(&old.all()));
-        assert!(read(rows).is_err(), "a lane without a commit number must be refused");
+        assert!(
+            read(rows).is_err(),
+            "a lane without a commit number must be refused"
+        );
     }
 }

@@ -18,10 +18,16 @@ use crate::ledger::{
 use crate::options::Options;
 
 /// The limits that etcd has by default.
-const ETCD_DEFAULT: TxnSize = TxnSize { ops: 128, bytes: 1_572_864 };
+const ETCD_DEFAULT: TxnSize = TxnSize {
+    ops: 128,
+    bytes: 1_572_864,
+};
 /// LIMIT: the largest transaction that driftless sends. A transaction of this size delays the cluster's other requests
 /// by about ten milliseconds. Larger transactions would not make a copy faster.
-const MAX_TXN: TxnSize = TxnSize { ops: 2_048, bytes: 3 << 20 };
+const MAX_TXN: TxnSize = TxnSize {
+    ops: 2_048,
+    bytes: 3 << 20,
+};
 /// How many operations a commit needs besides its changes: for the lane's number and its positions.
 const RECORD_OPS: usize = 1 + SLOTS;
 /// LIMIT: the lowest `--max-txn-ops` that driftless accepts. A transaction needs room for changes besides the lane's
@@ -60,7 +66,9 @@ impl TxnSize {
         }
         let (width, mut ops) = (self.ops / 2, ops.into_iter());
         let count = ops.len().div_ceil(width);
-        (0..count).map(|_| TxnOp::txn(Txn::new().and_then(ops.by_ref().take(width).collect::<Vec<_>>()))).collect()
+        (0..count)
+            .map(|_| TxnOp::txn(Txn::new().and_then(ops.by_ref().take(width).collect::<Vec<_>>())))
+            .collect()
     }
 }
 
@@ -76,8 +84,15 @@ impl MeasuredLimits {
     /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
     pub(crate) fn new(options: &Options) -> Self {
         let limits = Self::default();
-        if let Some(bytes) = options.max_message.or((options.layout == Layout::Cluster).then_some(ETCD_DEFAULT.bytes)) {
-            limits.largest.limit(bytes.saturating_sub(options.prefix.len()).max(MIN_OVERSIZED_ITEM));
+        if let Some(bytes) = options
+            .max_message
+            .or((options.layout == Layout::Cluster).then_some(ETCD_DEFAULT.bytes))
+        {
+            limits.largest.limit(
+                bytes
+                    .saturating_sub(options.prefix.len())
+                    .max(MIN_OVERSIZED_ITEM),
+            );
         }
         limits
     }
@@ -92,8 +107,15 @@ impl MeasuredLimits {
         if self.max_txn.lock().is_some() {
             return Ok(());
         }
-        let bytes = cluster.options().max_message.unwrap_or(ETCD_DEFAULT.bytes).min(MAX_TXN.bytes);
-        let max_txn = TxnSize { ops: ops(cluster).await?, bytes };
+        let bytes = cluster
+            .options()
+            .max_message
+            .unwrap_or(ETCD_DEFAULT.bytes)
+            .min(MAX_TXN.bytes);
+        let max_txn = TxnSize {
+            ops: ops(cluster).await?,
+            bytes,
+        };
         if max_txn.ops < LEAST_OPS {
             return Err(Error::config(format!(
                 "cannot write to the cluster: it accepts only {} operations in one transaction; set etcd's \
@@ -123,7 +145,10 @@ impl MeasuredLimits {
         let known = self.max_txn();
         *self.max_txn.lock() = match too_many {
             true => None,
-            false => Some(TxnSize { bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10), ..known }),
+            false => Some(TxnSize {
+                bytes: known.bytes.min(txn_size.bytes / 2).max(64 << 10),
+                ..known
+            }),
         };
     }
 }
@@ -131,19 +156,41 @@ impl MeasuredLimits {
 /// Returns the size of an item as it is stored, without the prefix, in bytes.
 pub(crate) fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
     // Base64 turns three bytes into four.
-    let value = if layout == Layout::Cluster { value.len().div_ceil(3) * 4 } else { value.len() };
+    let value = if layout == Layout::Cluster {
+        value.len().div_ceil(3) * 4
+    } else {
+        value.len()
+    };
     key.len() + value
 }
 
 /// Returns how many of the source's changes one commit can take. `prefix`: the length of the prefix. `most_bytes`: the
 /// configured limit for a request.
-pub(crate) fn limits(max_txn: TxnSize, layout: Layout, prefix: usize, most_bytes: Option<usize>) -> Limits {
+pub(crate) fn limits(
+    max_txn: TxnSize,
+    layout: Layout,
+    prefix: usize,
+    most_bytes: Option<usize>,
+) -> Limits {
     let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
-    let changes = max_txn.nested_ops().saturating_sub(RECORD_OPS).min(bytes / 4 / (prefix + OP_OVERHEAD)).max(1);
+    let changes = max_txn
+        .nested_ops()
+        .saturating_sub(RECORD_OPS)
+        .min(bytes / 4 / (prefix + OP_OVERHEAD))
+        .max(1);
     let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));
     // Base64 turns three bytes into four.
-    let bytes = if layout == Layout::Cluster { bytes / 4 * 3 } else { bytes };
-    Limits { changes, bytes: bytes.max(4 << 10), stage: false, in_flight: IN_FLIGHT }
+    let bytes = if layout == Layout::Cluster {
+        bytes / 4 * 3
+    } else {
+        bytes
+    };
+    Limits {
+        changes,
+        bytes: bytes.max(4 << 10),
+        stage: false,
+        in_flight: IN_FLIGHT,
+    }
 }
 
 /// Measures how many operations a transaction can have, up to etcd's default. That is enough for [`MAX_TXN`].
@@ -155,7 +202,11 @@ async fn ops(cluster: &Cluster) -> Result<usize> {
     }
     while most - least > 1 {
         let next = usize::midpoint(least, most);
-        if accepts_ops(cluster, next).await? { least = next } else { most = next }
+        if accepts_ops(cluster, next).await? {
+            least = next
+        } else {
+            most = next
+        }
     }
     Ok(least)
 }
@@ -163,9 +214,16 @@ async fn ops(cluster: &Cluster) -> Result<usize> {
 async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
     const ATTEMPT: &str = "find out how many operations a transaction may have";
     let compare = Compare::version(ledger::pipelines(), CompareOp::Equal, 0);
-    match cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().when(vec![compare.clone(); count]))).await? {
+    match cluster
+        .try_ask(ATTEMPT, |live| {
+            live.txn(Txn::new().when(vec![compare.clone(); count]))
+        })
+        .await?
+    {
         Ok(_) => Ok(true),
-        Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => Ok(false),
+        Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => {
+            Ok(false)
+        }
         Err(error) => Err(cluster.fault(ATTEMPT, &error)),
     }
 }
@@ -176,11 +234,22 @@ mod tests {
 
     #[test]
     fn full_commit_fits_the_server_limits() {
-        for max_txn in [ETCD_DEFAULT, MAX_TXN, TxnSize { ops: 16, bytes: 300_000 }] {
+        for max_txn in [
+            ETCD_DEFAULT,
+            MAX_TXN,
+            TxnSize {
+                ops: 16,
+                bytes: 300_000,
+            },
+        ] {
             for (layout, prefix) in [(Layout::Raw, 1), (Layout::Cluster, 200)] {
                 let limits = limits(max_txn, layout, prefix, None);
                 assert!(limits.changes + RECORD_OPS <= max_txn.nested_ops() && !limits.stage);
-                let values = if layout == Layout::Raw { limits.bytes } else { limits.bytes.div_ceil(3) * 4 };
+                let values = if layout == Layout::Raw {
+                    limits.bytes
+                } else {
+                    limits.bytes.div_ceil(3) * 4
+                };
                 let request = values + limits.changes * (prefix + OP_OVERHEAD) + RECORD;
                 assert!(request <= max_txn.bytes + 4, "{max_txn:?}: {request}");
             }
@@ -193,8 +262,20 @@ mod tests {
     fn limits_shrink_after_a_refusal() {
         let measured = MeasuredLimits::default();
         assert_eq!(measured.max_txn(), ETCD_DEFAULT);
-        measured.shrink(false, TxnSize { ops: 9, bytes: 1_000_000 });
-        assert_eq!(measured.max_txn(), TxnSize { bytes: 500_000, ..ETCD_DEFAULT });
+        measured.shrink(
+            false,
+            TxnSize {
+                ops: 9,
+                bytes: 1_000_000,
+            },
+        );
+        assert_eq!(
+            measured.max_txn(),
+            TxnSize {
+                bytes: 500_000,
+                ..ETCD_DEFAULT
+            }
+        );
         measured.shrink(true, ETCD_DEFAULT);
         assert_eq!(measured.max_txn(), ETCD_DEFAULT);
     }

@@ -56,8 +56,15 @@ pub struct Options {
 impl Options {
     /// Whether both lead to the same peers, with the same credentials and the same trust.
     pub(crate) fn connects_like(&self, other: &Self) -> bool {
-        let [ours, theirs] =
-            [self, other].map(|one| (&one.peers, &one.identity, &one.authorities, one.insecure, &one.user));
+        let [ours, theirs] = [self, other].map(|one| {
+            (
+                &one.peers,
+                &one.identity,
+                &one.authorities,
+                one.insecure,
+                &one.user,
+            )
+        });
         ours == theirs
     }
 

@@ -43,12 +43,19 @@ impl Branches {
     /// Removes and returns the branch of the page that begins at `from`. If none is stored, returns the root branch.
     pub(crate) fn take(&mut self, from: &[u8]) -> Branch {
         let found = self.0.iter().position(|(begins, _)| begins == from);
-        found.and_then(|at| self.0.remove(at)).map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
+        found
+            .and_then(|at| self.0.remove(at))
+            .map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
     /// Returns the key at which the scan's next page begins, and remembers the branch of that page. Returns `None` if
     /// the scan has reached `end`.
-    pub(crate) fn next(&mut self, branch: Branch, answer: Answer<'_>, end: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn next(
+        &mut self,
+        branch: Branch,
+        answer: Answer<'_>,
+        end: &[u8],
+    ) -> Option<Vec<u8>> {
         let (from, branch) = match answer.keys {
             Some((first, last)) if answer.more => {
                 let mut shared = branch.shared;
@@ -60,7 +67,13 @@ impl Branches {
             _ if answer.until == end => return None,
             keys => {
                 let shared = branch.shared.saturating_sub(branch.up);
-                (answer.until, Branch { shared, up: if keys.is_some() { 1 } else { 2 * branch.up } })
+                (
+                    answer.until,
+                    Branch {
+                        shared,
+                        up: if keys.is_some() { 1 } else { 2 * branch.up },
+                    },
+                )
             }
         };
         if self.0.len() == MAX_SCANS {
@@ -92,7 +105,11 @@ mod tests {
     /// counted.
     fn read(keys: &BTreeSet<Vec<u8>>, from: &[u8], end: &[u8], limit: usize) -> (usize, usize) {
         let bounds = |from: &[u8], end: &[u8]| {
-            let end = if end == b"\0" { Bound::Unbounded } else { Bound::Excluded(end.to_vec()) };
+            let end = if end == b"\0" {
+                Bound::Unbounded
+            } else {
+                Bound::Excluded(end.to_vec())
+            };
             (Bound::Included(from.to_vec()), end)
         };
         let (mut branches, mut found) = (Branches::default(), Vec::new());
@@ -100,25 +117,45 @@ mod tests {
         while let Some(from) = next {
             let branch = branches.take(&from);
             let until = branch.until(&from, end);
-            assert!(until == b"\0" || until > from, "each page must start after the last one");
+            assert!(
+                until == b"\0" || until > from,
+                "each page must start after the last one"
+            );
             let all: Vec<_> = keys.range(bounds(&from, &until)).collect();
             let page = all.get(..limit).unwrap_or(&all);
             (asked, counted) = (asked + 1, counted + all.len());
             found.extend(page.iter().map(|key| (*key).clone()));
-            let keys = page.first().zip(page.last()).map(|(first, last)| (first.as_slice(), last.as_slice()));
-            let answer = Answer { until, keys, more: all.len() > page.len(), count: all.len() as i64 };
+            let keys = page
+                .first()
+                .zip(page.last())
+                .map(|(first, last)| (first.as_slice(), last.as_slice()));
+            let answer = Answer {
+                until,
+                keys,
+                more: all.len() > page.len(),
+                count: all.len() as i64,
+            };
             next = branches.next(branch, answer, end);
         }
-        assert!(found.iter().eq(keys.range(bounds(from, end))), "each key must be read once, in order");
+        assert!(
+            found.iter().eq(keys.range(bounds(from, end))),
+            "each key must be read once, in order"
+        );
         (asked, counted)
     }
 
     #[test]
     fn pages_do_not_count_the_remaining_keys_again() {
-        let nodes = (0..200_000u32).map(|n| format!("/t/nodes/default/{:08x}-1", n.wrapping_mul(2_654_435_761)));
-        let users = (0..50_000).flat_map(|n| ["pwd", "mfa/0"].map(|what| format!("/t/web/users/user-{n}/{what}")));
+        let nodes = (0..200_000u32)
+            .map(|n| format!("/t/nodes/default/{:08x}-1", n.wrapping_mul(2_654_435_761)));
+        let users = (0..50_000)
+            .flat_map(|n| ["pwd", "mfa/0"].map(|what| format!("/t/web/users/user-{n}/{what}")));
         let other = (0..300).map(|n| format!("/t/{n}/only"));
-        let keys: BTreeSet<_> = nodes.chain(users).chain(other).map(String::into_bytes).collect();
+        let keys: BTreeSet<_> = nodes
+            .chain(users)
+            .chain(other)
+            .map(String::into_bytes)
+            .collect();
         for (from, end) in [(&b"/t/."[..], &b"/t0"[..]), (b"\0", b"\0")] {
             let (asked, counted) = read(&keys, from, end, 500);
             assert!(asked < 2 * keys.len() / 500, "{asked} requests");
@@ -129,7 +166,9 @@ mod tests {
 
     #[test]
     fn small_ranges_need_one_request_per_page() {
-        let keys: BTreeSet<_> = (0..9_000).map(|n| format!("/t/{n:05}/{}", n % 7).into_bytes()).collect();
+        let keys: BTreeSet<_> = (0..9_000)
+            .map(|n| format!("/t/{n:05}/{}", n % 7).into_bytes())
+            .collect();
         assert_eq!(read(&keys, b"/t/", b"/t0", 500).0, 18);
         assert_eq!(read(&BTreeSet::new(), b"\0", b"\0", 500), (1, 0));
     }

@@ -15,7 +15,11 @@ pub(crate) fn partition(cluster: u64) -> PartitionId {
 
 /// Returns the revision in a checkpoint; `None` unless its pipeline follows etcd itself.
 pub(crate) fn reached(checkpoint: &Checkpoint) -> Result<Option<i64>> {
-    checkpoint.iter().find(|(name, _)| name.as_str().starts_with("etcd/")).map(|(_, at)| revision(at)).transpose()
+    checkpoint
+        .iter()
+        .find(|(name, _)| name.as_str().starts_with("etcd/"))
+        .map(|(_, at)| revision(at))
+        .transpose()
 }
 
 /// Returns the position after a revision.
@@ -31,13 +35,18 @@ pub(crate) fn between(revision: i64, at: Micros) -> Position {
 
 /// If `position` belongs to a lease renewal (see [`between`]), returns its time part. Otherwise returns 0.
 pub(crate) fn time(position: &Position) -> Micros {
-    let text = position.boundary().and_then(|text| std::str::from_utf8(text).ok());
-    text.and_then(|text| text.split_once('+')).and_then(|(_, at)| at.parse().ok()).unwrap_or(0)
+    let text = position
+        .boundary()
+        .and_then(|text| std::str::from_utf8(text).ok());
+    text.and_then(|text| text.split_once('+'))
+        .and_then(|(_, at)| at.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Returns the revision of a position; 0 at the start.
 pub(crate) fn revision(position: &Position) -> Result<i64> {
-    let broken = || Error::corrupt("cannot read a position of an etcd cluster: it is not a revision");
+    let broken =
+        || Error::corrupt("cannot read a position of an etcd cluster: it is not a revision");
     let text = position.boundary().ok_or_else(broken)?;
     if text.is_empty() {
         return Ok(0);
@@ -55,11 +64,24 @@ mod tests {
 
     #[test]
     fn partition_names_and_positions_are_stable() {
-        assert_eq!(partition(0xcdf8_1818_e32f_9c6d).as_str(), "etcd/cdf81818e32f9c6d");
+        assert_eq!(
+            partition(0xcdf8_1818_e32f_9c6d).as_str(),
+            "etcd/cdf81818e32f9c6d"
+        );
         assert_eq!(position(4711).to_string(), "@0000000000000004711");
-        assert_eq!(between(4711, 5).to_string(), "@0000000000000004711+0000000000000000005");
+        assert_eq!(
+            between(4711, 5).to_string(),
+            "@0000000000000004711+0000000000000000005"
+        );
         assert_eq!(revision(&between(4711, 5)).unwrap(), 4711);
-        assert_eq!([time(&between(4711, 5)), time(&position(4711)), time(&Position::Start)], [5, 0, 0]);
+        assert_eq!(
+            [
+                time(&between(4711, 5)),
+                time(&position(4711)),
+                time(&Position::Start)
+            ],
+            [5, 0, 0]
+        );
         assert_eq!(revision(&Position::Start).unwrap(), 0);
         assert!(revision(&Position::End).is_err());
         assert!(revision(&Position::at("x")).is_err());

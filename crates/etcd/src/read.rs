@@ -60,7 +60,10 @@ impl Cluster {
     /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
     pub(crate) async fn current_id(&self) -> Result<u64> {
-        KeyReader::new(self).newest().await.map(|(cluster, _)| cluster)
+        KeyReader::new(self)
+            .newest()
+            .await
+            .map(|(cluster, _)| cluster)
     }
 }
 
@@ -73,14 +76,21 @@ impl KeyReader {
             leases: Leases::new(cluster),
             at: None,
             // LIMIT: the first guess is high, so the first page is small. Its rows then correct the guess.
-            guess: Arc::new(Mutex::new(Estimates { row: 8 << 10, ops: MAX_OPS, reported: false })),
+            guess: Arc::new(Mutex::new(Estimates {
+                row: 8 << 10,
+                ops: MAX_OPS,
+                reported: false,
+            })),
             branches: Arc::default(),
         }
     }
 
     /// Returns a copy of this reader that reads at `revision`, or at the newest revision for `None`.
     pub(crate) fn at(&self, revision: Option<i64>) -> Self {
-        Self { at: revision, ..self.clone() }
+        Self {
+            at: revision,
+            ..self.clone()
+        }
     }
 
     fn guess<T>(&self, f: impl FnOnce(&mut Estimates) -> T) -> T {
@@ -91,7 +101,10 @@ impl KeyReader {
     pub(crate) async fn newest(&self) -> Result<(u64, i64)> {
         const ATTEMPT: &str = "read the newest revision";
         let (key, options) = (self.keys.first(b""), GetOptions::new().with_count_only());
-        let answer = self.cluster.ask(ATTEMPT, |live| live.get(key.clone(), options.clone())).await?;
+        let answer = self
+            .cluster
+            .ask(ATTEMPT, |live| live.get(key.clone(), options.clone()))
+            .await?;
         let headless = || Error::corrupt(format!("cannot {ATTEMPT}: the response has no header"));
         let header = answer.header().ok_or_else(headless)?;
         Ok((header.cluster_id(), header.revision()))
@@ -100,14 +113,27 @@ impl KeyReader {
     /// Tries to read at `revision`. If the revision is compacted or in the future, the inner result has etcd's error.
     pub(crate) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
         let options = GetOptions::new().with_count_only().with_revision(revision);
-        Ok(self.get_once(attempt, &self.keys.first(b""), &options).await?.map(drop))
+        Ok(self
+            .get_once(attempt, &self.keys.first(b""), &options)
+            .await?
+            .map(drop))
     }
 
     /// Returns the number of stored keys from `from` to `end` (exclusive), and the first of them.
-    pub(crate) async fn count(&self, from: Vec<u8>, end: Vec<u8>) -> Result<(u64, Option<Vec<u8>>)> {
-        let options = self.options().with_keys_only().with_limit(1).with_range(end);
-        let mut answer =
-            self.get_once("count keys", &from, &options).await?.map_err(|e| self.failed("count keys", &e))?;
+    pub(crate) async fn count(
+        &self,
+        from: Vec<u8>,
+        end: Vec<u8>,
+    ) -> Result<(u64, Option<Vec<u8>>)> {
+        let options = self
+            .options()
+            .with_keys_only()
+            .with_limit(1)
+            .with_range(end);
+        let mut answer = self
+            .get_once("count keys", &from, &options)
+            .await?
+            .map_err(|e| self.failed("count keys", &e))?;
         let count = u64::try_from(answer.count()).unwrap_or_default();
         Ok((count, answer.0.kvs.pop().map(|row| row.key)))
     }
@@ -122,17 +148,36 @@ impl KeyReader {
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
         let branch = self.branches.lock().take(from);
-        let most = if self.keys.layout() == Layout::Cluster { MAX_ITEMS } else { MAX_KEYS };
+        let most = if self.keys.layout() == Layout::Cluster {
+            MAX_ITEMS
+        } else {
+            MAX_KEYS
+        };
         loop {
             let limit = self.guess(|guess| (bytes.min(PAGE_BYTES) / guess.row).clamp(1, most));
             let until = branch.until(from, end);
-            let options = self.options().with_limit(i64::try_from(limit).unwrap_or(1)).with_range(until.clone());
+            let options = self
+                .options()
+                .with_limit(i64::try_from(limit).unwrap_or(1))
+                .with_range(until.clone());
             match self.get_once(ATTEMPT, from, &options).await? {
                 Ok(answer) => {
                     let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
                     self.learn(&rows);
-                    let keys = rows.first().zip(rows.last()).map(|(first, last)| (&first.key[..], &last.key[..]));
-                    let next = self.branches.lock().next(branch, Answer { until, keys, more, count }, end);
+                    let keys = rows
+                        .first()
+                        .zip(rows.last())
+                        .map(|(first, last)| (&first.key[..], &last.key[..]));
+                    let next = self.branches.lock().next(
+                        branch,
+                        Answer {
+                            until,
+                            keys,
+                            more,
+                            count,
+                        },
+                        end,
+                    );
                     return Ok((rows, next));
                 }
                 Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {
@@ -149,17 +194,30 @@ impl KeyReader {
         let mut found = Vec::new();
         let mut left = stored;
         while !left.is_empty() {
-            let count = self.guess(|guess| (MAX_ANSWER / 4 / guess.row).clamp(1, guess.ops)).min(left.len());
+            let count = self
+                .guess(|guess| (MAX_ANSWER / 4 / guess.row).clamp(1, guess.ops))
+                .min(left.len());
             let (now, later) = left.split_at(count);
-            let gets: Vec<TxnOp> = now.iter().map(|key| TxnOp::get(key.clone(), Some(self.options()))).collect();
-            match self.cluster.try_ask(ATTEMPT, |live| live.txn(Txn::new().and_then(gets.clone()))).await? {
+            let gets: Vec<TxnOp> = now
+                .iter()
+                .map(|key| TxnOp::get(key.clone(), Some(self.options())))
+                .collect();
+            match self
+                .cluster
+                .try_ask(ATTEMPT, |live| live.txn(Txn::new().and_then(gets.clone())))
+                .await?
+            {
                 Ok(answer) => {
                     found.extend(ranges(answer).into_iter().flatten());
                     left = later;
                 }
                 Err(error) if count > 1 => match cause(&error) {
-                    Cause::TooManyOps | Cause::RequestTooLarge => self.guess(|guess| guess.ops = count / 2),
-                    Cause::AnswerTooLarge => self.guess(|guess| guess.row = (MAX_ANSWER / count).max(guess.row) * 2),
+                    Cause::TooManyOps | Cause::RequestTooLarge => {
+                        self.guess(|guess| guess.ops = count / 2)
+                    }
+                    Cause::AnswerTooLarge => {
+                        self.guess(|guess| guess.row = (MAX_ANSWER / count).max(guess.row) * 2)
+                    }
                     _ => return Err(self.failed(ATTEMPT, &error)),
                 },
                 Err(error) => return Err(self.failed(ATTEMPT, &error)),
@@ -170,23 +228,46 @@ impl KeyReader {
     }
 
     /// Appends rows to a batch, in their order, as puts.
-    pub(crate) async fn push(&self, mut rows: Vec<PbKeyValue>, batch: &mut Batch, table: u16) -> Result<()> {
+    pub(crate) async fn push(
+        &self,
+        mut rows: Vec<PbKeyValue>,
+        batch: &mut Batch,
+        table: u16,
+    ) -> Result<()> {
         // Rows of another layout are dropped first, because they need no expiry.
         rows.retain(|row| self.keys.key(&row.key).is_some());
         let mut ends = self.leases.ends(&leases_of(rows.iter())).await?;
-        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>| ends.get(&row.lease) == Some(&LeaseEnd::Gone);
-        let again: Vec<Vec<u8>> = rows.iter().filter(|row| gone(row, &ends)).map(|row| row.key.clone()).collect();
+        let gone = |row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>| {
+            ends.get(&row.lease) == Some(&LeaseEnd::Gone)
+        };
+        let again: Vec<Vec<u8>> = rows
+            .iter()
+            .filter(|row| gone(row, &ends))
+            .map(|row| row.key.clone())
+            .collect();
         if !again.is_empty() {
             let present = self.at(None);
-            let mut newer: HashMap<_, _> =
-                present.rows(&again).await?.into_iter().map(|row| (row.key.clone(), row)).collect();
+            let mut newer: HashMap<_, _> = present
+                .rows(&again)
+                .await?
+                .into_iter()
+                .map(|row| (row.key.clone(), row))
+                .collect();
             ends.extend(self.leases.ends(&leases_of(newer.values())).await?);
-            let newest = |row: PbKeyValue| if gone(&row, &ends) { newer.remove(&row.key) } else { Some(row) };
+            let newest = |row: PbKeyValue| {
+                if gone(&row, &ends) {
+                    newer.remove(&row.key)
+                } else {
+                    Some(row)
+                }
+            };
             rows = rows.into_iter().filter_map(newest).collect();
         }
         let (mut bytes, mut unreadable) = (Vec::new(), 0);
         for row in &rows {
-            let Some(key) = self.keys.key(&row.key) else { continue };
+            let Some(key) = self.keys.key(&row.key) else {
+                continue;
+            };
             bytes.clear();
             if self.body(row, &ends, &mut bytes)? {
                 batch.push(Op::Put, false, table, key, &bytes, 0);
@@ -199,7 +280,12 @@ impl KeyReader {
     }
 
     /// Appends the body of a row to `out`. Returns false if the row's value cannot be read.
-    pub(crate) fn body(&self, row: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, out: &mut Vec<u8>) -> Result<bool> {
+    pub(crate) fn body(
+        &self,
+        row: &PbKeyValue,
+        ends: &HashMap<i64, LeaseEnd>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         let (expires, granted) = match ends.get(&row.lease) {
             _ if row.lease == 0 => (None, 0),
             Some(LeaseEnd::At(at, granted)) => (Some(*at), *granted),
@@ -234,8 +320,15 @@ impl KeyReader {
         GetOptions::new().with_revision(self.at.unwrap_or(0))
     }
 
-    async fn get_once(&self, attempt: &str, from: &[u8], options: &GetOptions) -> Result<Reply<GetResponse>> {
-        self.cluster.try_ask(attempt, |live| live.get(from.to_vec(), options.clone())).await
+    async fn get_once(
+        &self,
+        attempt: &str,
+        from: &[u8],
+        options: &GetOptions,
+    ) -> Result<Reply<GetResponse>> {
+        self.cluster
+            .try_ask(attempt, |live| live.get(from.to_vec(), options.clone()))
+            .await
     }
 
     /// Translates an error. If this reader reads at a fixed revision that is now compacted, the error is transient: the
@@ -251,7 +344,10 @@ impl KeyReader {
     }
 
     fn learn(&self, rows: &[PbKeyValue]) {
-        let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len() + 64).sum();
+        let bytes: usize = rows
+            .iter()
+            .map(|row| row.key.len() + row.value.len() + 64)
+            .sum();
         if let Some(row) = bytes.checked_div(rows.len()) {
             // The guess rises at once and falls in steps: unexpectedly large rows cost memory, small ones only time.
             self.guess(|guess| guess.row = row.max(guess.row / 2));
@@ -260,7 +356,9 @@ impl KeyReader {
 }
 
 fn leases_of<'a>(rows: impl Iterator<Item = &'a PbKeyValue>) -> BTreeSet<i64> {
-    rows.map(|row| row.lease).filter(|lease| *lease != 0).collect()
+    rows.map(|row| row.lease)
+        .filter(|lease| *lease != 0)
+        .collect()
 }
 
 /// Returns the rows that each read of a transaction has found.
@@ -269,5 +367,10 @@ pub(crate) fn ranges(answer: TxnResponse) -> Vec<Vec<PbKeyValue>> {
         PbTxnOpResponse::ResponseRange(PbRangeResponse { kvs, .. }) => Some(kvs),
         _ => None,
     };
-    answer.0.responses.into_iter().filter_map(|part| part.response.and_then(range)).collect()
+    answer
+        .0
+        .responses
+        .into_iter()
+        .filter_map(|part| part.response.and_then(range))
+        .collect()
 }

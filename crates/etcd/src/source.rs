@@ -22,7 +22,10 @@ pub struct EtcdSource {
 impl EtcdSource {
     /// Creates the source for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { reader: KeyReader::new(cluster), shared: Arc::default() }
+        Self {
+            reader: KeyReader::new(cluster),
+            shared: Arc::default(),
+        }
     }
 }
 
@@ -35,7 +38,11 @@ impl Source for EtcdSource {
             self.shared.raise_target(revision);
             self.shared.settled().await;
             let newest = position::position(revision);
-            let head = self.shared.delivered().filter(|delivered| *delivered > newest).unwrap_or(newest);
+            let head = self
+                .shared
+                .delivered()
+                .filter(|delivered| *delivered > newest)
+                .unwrap_or(newest);
             Ok([(position::partition(cluster), head)].into_iter().collect())
         })
     }
@@ -43,7 +50,11 @@ impl Source for EtcdSource {
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
-            Ok([(position::partition(cluster), position::position(revision))].into_iter().collect())
+            Ok(
+                [(position::partition(cluster), position::position(revision))]
+                    .into_iter()
+                    .collect(),
+            )
         })
     }
 
@@ -55,6 +66,7 @@ impl Source for EtcdSource {
     }
 
     fn problem(&self) -> Option<String> {
-        self.shared.warning(self.reader.cluster.options().lease_budget)
+        self.shared
+            .warning(self.reader.cluster.options().lease_budget)
     }
 }

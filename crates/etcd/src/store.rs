@@ -32,7 +32,10 @@ pub struct EtcdStore {
 impl EtcdStore {
     /// Creates the store for the prefix of this cluster. Connects to nothing yet.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { reader: KeyReader::new(cluster), table: Arc::default() }
+        Self {
+            reader: KeyReader::new(cluster),
+            table: Arc::default(),
+        }
     }
 
     async fn cut(&self, count: usize) -> Result<Vec<Range>> {
@@ -40,19 +43,40 @@ impl EtcdStore {
         let whole = (keys.first(b""), keys.end(b""));
         let ask = |from, end| self.reader.count(from, end);
         let stored = cuts(whole, SMALLEST_RANGE, count.clamp(1, MAX_RANGES), ask).await?;
-        let found = stored.iter().filter_map(|stored| keys.key(stored)).filter(|key| !key.is_empty());
-        let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(found).chain([&b""[..]]).collect();
-        Ok(ends.windows(2).map(|pair| self.named(between(pair[0], pair[1]))).collect())
+        let found = stored
+            .iter()
+            .filter_map(|stored| keys.key(stored))
+            .filter(|key| !key.is_empty());
+        let ends: Vec<&[u8]> = [&b""[..]]
+            .into_iter()
+            .chain(found)
+            .chain([&b""[..]])
+            .collect();
+        Ok(ends
+            .windows(2)
+            .map(|pair| self.named(between(pair[0], pair[1])))
+            .collect())
     }
 
     fn named(&self, name: String) -> Range {
-        Range { name, table: Arc::clone(&self.table) }
+        Range {
+            name,
+            table: Arc::clone(&self.table),
+        }
     }
 
-    async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+    async fn fill(
+        &self,
+        range: &Range,
+        after: &Position,
+        mut batch: Batch,
+        fill_bytes: usize,
+    ) -> Result<Batch> {
         let keys = &self.reader.keys;
         let (from, to) = bounds_of(&range.name)?;
-        let after = after.boundary().ok_or_else(|| Error::bug("cannot scan keys: the range was read to its end"))?;
+        let after = after
+            .boundary()
+            .ok_or_else(|| Error::bug("cannot scan keys: the range was read to its end"))?;
         let mut next = keys.first(&from);
         // If `after` is empty or before the range, the scan starts at the beginning of the range.
         if !after.is_empty() && *after >= *from {
@@ -127,13 +151,27 @@ impl Store for EtcdStore {
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        _: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
-            let stored: Vec<Vec<u8>> = keys.iter().map(|key| self.reader.keys.stored(key)).collect();
+            let stored: Vec<Vec<u8>> = keys
+                .iter()
+                .map(|key| self.reader.keys.stored(key))
+                .collect();
             let rows = self.reader.rows(&stored).await?;
             let table = batch.table(&self.table);
             self.reader.push(rows, &mut batch, table).await?;
@@ -145,14 +183,19 @@ impl Store for EtcdStore {
         Box::pin(async {
             let (_, revision) = self.reader.newest().await?;
             let reader = self.reader.at(Some(revision));
-            Ok(Some(Box::new(Self { reader, table: Arc::clone(&self.table) }) as Box<dyn Store>))
+            Ok(Some(Box::new(Self {
+                reader,
+                table: Arc::clone(&self.table),
+            }) as Box<dyn Store>))
         })
     }
 }
 
 fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     // The error does not repeat the name of the range, because that name contains keys.
-    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of etcd keys"))
+    bounds(name).ok_or_else(|| {
+        Error::corrupt("cannot read a range in the checkpoint: it is not a range of etcd keys")
+    })
 }
 
 #[cfg(test)]

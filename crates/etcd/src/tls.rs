@@ -25,11 +25,21 @@ const MAX_FILE: u64 = 4 << 20;
 /// Returns the endpoint of each peer, in the order of the configuration.
 pub(crate) fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
     let tls = options.peers.iter().any(|peer| peer.starts_with("https:"));
-    let tls = tls.then(|| Ok::<_, Error>((settings(options)?, Arc::new(verifier(options)?)))).transpose()?;
-    options.peers.iter().map(|peer| endpoint(peer, options, tls.as_ref())).collect()
+    let tls = tls
+        .then(|| Ok::<_, Error>((settings(options)?, Arc::new(verifier(options)?))))
+        .transpose()?;
+    options
+        .peers
+        .iter()
+        .map(|peer| endpoint(peer, options, tls.as_ref()))
+        .collect()
 }
 
-fn endpoint(peer: &str, options: &Options, tls: Option<&(ClientTlsConfig, Arc<Verifier>)>) -> Result<Endpoint> {
+fn endpoint(
+    peer: &str,
+    options: &Options,
+    tls: Option<&(ClientTlsConfig, Arc<Verifier>)>,
+) -> Result<Endpoint> {
     let wrong = |what: &str| Error::config(format!("cannot connect to {peer}: {what}"));
     let endpoint = Endpoint::from_shared(peer.to_owned())
         .map_err(|_| wrong("it is not an address such as https://etcd-1:2379"))?
@@ -40,15 +50,25 @@ fn endpoint(peer: &str, options: &Options, tls: Option<&(ClientTlsConfig, Arc<Ve
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(WATCHES * STREAM_WINDOW)
         .tcp_nodelay(true);
-    let Some((tls, verifier)) = tls.filter(|_| peer.starts_with("https:")) else { return Ok(endpoint) };
-    let refused = "the certificate or its key is not usable; check `tls_cert_file` and `tls_key_file`";
-    endpoint.tls_config_with_verifier(tls.clone(), Arc::clone(verifier) as _).map_err(|_| wrong(refused))
+    let Some((tls, verifier)) = tls.filter(|_| peer.starts_with("https:")) else {
+        return Ok(endpoint);
+    };
+    let refused =
+        "the certificate or its key is not usable; check `tls_cert_file` and `tls_key_file`";
+    endpoint
+        .tls_config_with_verifier(tls.clone(), Arc::clone(verifier) as _)
+        .map_err(|_| wrong(refused))
 }
 
 fn settings(options: &Options) -> Result<ClientTlsConfig> {
     let tls = ClientTlsConfig::new().timeout(options.dial_timeout);
-    let Some((certificate, key)) = &options.identity else { return Ok(tls) };
-    let (certificate, key) = (read("tls_cert_file", certificate)?, read("tls_key_file", key)?);
+    let Some((certificate, key)) = &options.identity else {
+        return Ok(tls);
+    };
+    let (certificate, key) = (
+        read("tls_cert_file", certificate)?,
+        read("tls_key_file", key)?,
+    );
     Ok(tls.identity(Identity::from_pem(certificate, key)))
 }
 
@@ -68,11 +88,20 @@ fn verifier(options: &Options) -> Result<Verifier> {
 /// Reads one of the small files that the configuration names. `key`: the configuration key that names it.
 pub(crate) fn read(key: &str, path: &Path) -> Result<Vec<u8>> {
     use std::io::Read as _;
-    let failed = |error: std::io::Error| Error::config(format!("cannot read {key} {}", path.display())).because(error);
+    let failed = |error: std::io::Error| {
+        Error::config(format!("cannot read {key} {}", path.display())).because(error)
+    };
     let mut bytes = Vec::new();
-    std::fs::File::open(path).map_err(failed)?.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(failed)?;
+    std::fs::File::open(path)
+        .map_err(failed)?
+        .take(MAX_FILE + 1)
+        .read_to_end(&mut bytes)
+        .map_err(failed)?;
     if bytes.len() as u64 > MAX_FILE {
-        return Err(Error::config(format!("cannot read {key} {}: it is larger than 4 MiB", path.display())));
+        return Err(Error::config(format!(
+            "cannot read {key} {}: it is larger than 4 MiB",
+            path.display()
+        )));
     }
     Ok(bytes)
 }

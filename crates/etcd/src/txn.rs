@@ -36,12 +36,19 @@ impl<'a> Folded<'a> {
     /// Folds the changes of a commit to at most one per key. `now`: the time of the write, which decides what has
     /// expired.
     pub(crate) fn of(changes: &'a Changes, keys: &'a Keys, now: Micros) -> Result<Self> {
-        let mut folded = Self { keys, rows: Vec::new(), clears: false, buckets: BTreeSet::new() };
+        let mut folded = Self {
+            keys,
+            rows: Vec::new(),
+            clears: false,
+            buckets: BTreeSet::new(),
+        };
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
         for row in changes.iter() {
             if row.op == Op::Clear {
                 if keys.layout() == Layout::Raw {
-                    return Err(Error::bug("cannot write changes: a raw etcd source must not clear the destination"));
+                    return Err(Error::bug(
+                        "cannot write changes: a raw etcd source must not clear the destination",
+                    ));
                 }
                 folded.clears = true;
                 folded.rows.clear();
@@ -68,8 +75,16 @@ impl<'a> Folded<'a> {
     /// Returns an upper bound for the number of operations that the changes need. If the commit clears the destination,
     /// this includes the range deletes between the written keys.
     pub(crate) fn len(&self) -> usize {
-        let puts = self.rows.iter().filter(|(_, what)| *what != KeyWrite::Delete).count();
-        if self.clears { 2 * puts + 1 } else { self.rows.len() }
+        let puts = self
+            .rows
+            .iter()
+            .filter(|(_, what)| *what != KeyWrite::Delete)
+            .count();
+        if self.clears {
+            2 * puts + 1
+        } else {
+            self.rows.len()
+        }
     }
 
     /// Returns the operation that deletes all keys of the layout, for a separate transaction before the commit.
@@ -96,13 +111,17 @@ impl<'a> Folded<'a> {
             let options = |bucket: Option<Bucket>| match bucket.map(|bucket| leases.get(&bucket)) {
                 None => Ok(PutOptions::new()),
                 Some(Some(lease)) => Ok(PutOptions::new().with_lease(*lease)),
-                Some(None) => Err(Error::bug("cannot write changes: no lease was granted for a key that expires")),
+                Some(None) => Err(Error::bug(
+                    "cannot write changes: no lease was granted for a key that expires",
+                )),
             };
             out.push(match what {
                 KeyWrite::Delete => TxnOp::delete(key, None),
                 KeyWrite::Put(value, bucket) => {
                     let value = self.keys.stored_value(value);
-                    let value = value.ok_or_else(|| Error::bug("cannot write changes: the value of a put is empty"))?;
+                    let value = value.ok_or_else(|| {
+                        Error::bug("cannot write changes: the value of a put is empty")
+                    })?;
                     TxnOp::put(key, value, Some(options(bucket)?))
                 }
             });
@@ -118,11 +137,17 @@ impl<'a> Folded<'a> {
         let mut from = self.keys.first(b"");
         for key in puts {
             if from[..] < *key {
-                out.push(TxnOp::delete(from, Some(DeleteOptions::new().with_range(key))));
+                out.push(TxnOp::delete(
+                    from,
+                    Some(DeleteOptions::new().with_range(key)),
+                ));
             }
             from = [key, b"\0"].concat();
         }
-        out.push(TxnOp::delete(from, Some(DeleteOptions::new().with_range(self.keys.end(b"")))));
+        out.push(TxnOp::delete(
+            from,
+            Some(DeleteOptions::new().with_range(self.keys.end(b""))),
+        ));
     }
 }
 
@@ -130,12 +155,20 @@ fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
     Ok(match row.op {
         Op::Delete | Op::Clear => KeyWrite::Delete,
         // An etcd source sends whole rows, and driftless completes the rows of other backends before this.
-        Op::Patch => return Err(Error::bug("cannot write changes: etcd accepts only whole rows, not patches")),
+        Op::Patch => {
+            return Err(Error::bug(
+                "cannot write changes: etcd accepts only whole rows, not patches",
+            ));
+        }
         Op::Put => {
             let body = Body::decode(row.body)?;
             let unstorable = layout == Layout::Cluster && body.value.is_empty();
             let delete = unstorable || body.expired(now);
-            if delete { KeyWrite::Delete } else { KeyWrite::Put(body.value, body.expires.map(bucket)) }
+            if delete {
+                KeyWrite::Delete
+            } else {
+                KeyWrite::Put(body.value, body.expires.map(bucket))
+            }
         }
     })
 }
@@ -169,7 +202,13 @@ mod tests {
 
     fn put(expires: Option<Micros>, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body { expires, revision: 0, granted: 0, value }.encode(&mut out);
+        Body {
+            expires,
+            revision: 0,
+            granted: 0,
+            value,
+        }
+        .encode(&mut out);
         out
     }
 
@@ -189,7 +228,11 @@ mod tests {
     fn rows(rows: &[(Op, &str, Vec<u8>)]) -> Vec<String> {
         let (changes, keys) = (changes(rows), teleport());
         let folded = Folded::of(&changes, &keys, NOW).unwrap();
-        folded.rows.iter().map(|(key, what)| format!("{} {what:?}", String::from_utf8_lossy(key))).collect()
+        folded
+            .rows
+            .iter()
+            .map(|(key, what)| format!("{} {what:?}", String::from_utf8_lossy(key)))
+            .collect()
     }
 
     #[test]
@@ -206,7 +249,11 @@ mod tests {
         let end = bucket(NOW + 7_000_000);
         assert_eq!(
             rows(&all),
-            ["/t//a Delete".into(), format!("/t//b Put([50], Some({end}))"), "/t//c Put([51], None)".into()]
+            [
+                "/t//a Delete".into(),
+                format!("/t//b Put([50], Some({end}))"),
+                "/t//c Put([51], None)".into()
+            ]
         );
     }
 
@@ -224,7 +271,10 @@ mod tests {
         let folded = Folded::of(&changes, &keys, NOW).unwrap();
         assert_eq!(folded.buckets.len(), 1);
         let mut out = Vec::new();
-        assert!(folded.operations(&HashMap::new(), false, &mut out).is_err(), "a key that expires must have a lease");
+        assert!(
+            folded.operations(&HashMap::new(), false, &mut out).is_err(),
+            "a key that expires must have a lease"
+        );
         let holes = self::changes(&[(Op::Patch, "/a", vec![])]);
         assert!(Folded::of(&holes, &keys, NOW).is_err());
     }

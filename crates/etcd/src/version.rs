@@ -23,23 +23,38 @@ pub(crate) const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
 impl Version {
     /// Creates the version `major.minor.patch`.
     pub const fn new(major: u16, minor: u16, patch: u16) -> Self {
-        Self { major, minor, patch }
+        Self {
+            major,
+            minor,
+            patch,
+        }
     }
 
     /// Parses `3.6.16`, with or without a suffix (`3.6.0-rc.1`); `None` for anything else.
     pub fn parse(text: &str) -> Option<Self> {
-        let end = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
+        let end = text
+            .find(|c: char| !(c.is_ascii_digit() || c == '.'))
+            .unwrap_or(text.len());
         let mut parts = text.get(..end)?.split('.').map(|part| part.parse().ok());
-        let version = Self { major: parts.next()??, minor: parts.next()??, patch: parts.next().unwrap_or(Some(0))? };
+        let version = Self {
+            major: parts.next()??,
+            minor: parts.next()??,
+            patch: parts.next().unwrap_or(Some(0))?,
+        };
         parts.next().is_none().then_some(version)
     }
 
     /// Returns whether this version has a fix. `fixed` names the first release with the fix in each minor version of
     /// etcd 3, as (minor, patch). Later minor versions have it from the beginning. Earlier ones never got it.
     fn has(self, fixed: &[(u16, u16)]) -> bool {
-        match fixed.iter().find(|(minor, _)| (self.major, self.minor) == (3, *minor)) {
+        match fixed
+            .iter()
+            .find(|(minor, _)| (self.major, self.minor) == (3, *minor))
+        {
             Some((_, patch)) => self.patch >= *patch,
-            None => fixed.iter().all(|(minor, _)| (self.major, self.minor) > (3, *minor)),
+            None => fixed
+                .iter()
+                .all(|(minor, _)| (self.major, self.minor) > (3, *minor)),
         }
     }
 
@@ -56,7 +71,10 @@ impl Version {
 
     /// Returns the watch defects of this version, each as a sentence.
     pub(crate) fn defects(self) -> impl Iterator<Item = &'static str> {
-        DEFECTS.iter().filter(move |(fixed, _)| !self.has(fixed)).map(|(_, what)| *what)
+        DEFECTS
+            .iter()
+            .filter(move |(fixed, _)| !self.has(fixed))
+            .map(|(_, what)| *what)
     }
 }
 
@@ -74,11 +92,26 @@ const QUIET: &[(u16, u16)] = &[(4, 31), (5, 13)];
 /// The known watch defects. Each entry has the first releases with the fix, and a description of the defect. See
 /// etcd#15220, #15271, #17529 with #17566, #18089 and #19179.
 const DEFECTS: &[(&[(u16, u16)], &str)] = &[
-    (PROGRESS, "a watch may report progress before it has delivered the events"),
-    (&[(4, 25), (5, 8)], "a watch may see old events again after its member was disconnected"),
-    (QUIET, "a slow watch may lose events at a compaction, and a quiet watch gets no progress notifications"),
-    (&[(4, 34), (5, 16)], "a watch may miss a delete if the cluster compacts it right away"),
-    (&[(4, 36), (5, 18)], "a watch that starts at the compaction revision may miss a delete"),
+    (
+        PROGRESS,
+        "a watch may report progress before it has delivered the events",
+    ),
+    (
+        &[(4, 25), (5, 8)],
+        "a watch may see old events again after its member was disconnected",
+    ),
+    (
+        QUIET,
+        "a slow watch may lose events at a compaction, and a quiet watch gets no progress notifications",
+    ),
+    (
+        &[(4, 34), (5, 16)],
+        "a watch may miss a delete if the cluster compacts it right away",
+    ),
+    (
+        &[(4, 36), (5, 18)],
+        "a watch that starts at the compaction revision may miss a delete",
+    ),
 ];
 
 #[cfg(test)]
@@ -119,18 +152,28 @@ mod tests {
 
     #[test]
     fn newer_releases_report_progress_to_quiet_watches() {
-        for (version, told) in
-            [("3.4.30", false), ("3.4.31", true), ("3.5.12", false), ("3.5.13", true), ("3.6.0", true)]
-        {
+        for (version, told) in [
+            ("3.4.30", false),
+            ("3.4.31", true),
+            ("3.5.12", false),
+            ("3.5.13", true),
+            ("3.6.0", true),
+        ] {
             assert_eq!(of(version).notifies_idle_watches(), told, "{version}");
         }
     }
 
     #[test]
     fn release_has_the_defects_that_later_ones_fixed() {
-        for (version, count) in
-            [("3.4.23", 5), ("3.4.25", 3), ("3.4.36", 0), ("3.5.12", 3), ("3.5.15", 2), ("3.5.17", 1), ("3.6.16", 0)]
-        {
+        for (version, count) in [
+            ("3.4.23", 5),
+            ("3.4.25", 3),
+            ("3.4.36", 0),
+            ("3.5.12", 3),
+            ("3.5.15", 2),
+            ("3.5.17", 1),
+            ("3.6.16", 0),
+        ] {
             assert_eq!(of(version).defects().count(), count, "{version}");
         }
     }

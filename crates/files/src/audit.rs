@@ -37,39 +37,69 @@ type Columns = (Micros, String, Option<String>);
 
 fn columns(fields: &Map<String, Value>) -> Option<Columns> {
     let time: Timestamp = fields.get("time")?.as_str()?.parse().ok()?;
-    Some((time.as_microsecond(), fields.get("event")?.as_str()?.to_owned(), Event::sid(fields).map(str::to_owned)))
+    Some((
+        time.as_microsecond(),
+        fields.get("event")?.as_str()?.to_owned(),
+        Event::sid(fields).map(str::to_owned),
+    ))
 }
 
 /// Returns the origin of a line, and the text of its other fields.
 fn origin(line: &[u8]) -> Option<(Origin, &[u8])> {
     let rest = line.strip_prefix(ORIGIN.as_bytes())?;
     let mut values = serde_json::Deserializer::from_slice(rest).into_iter();
-    Some((values.next()?.ok()?, rest[values.byte_offset()..].strip_prefix(b",")?))
+    Some((
+        values.next()?.ok()?,
+        rest[values.byte_offset()..].strip_prefix(b",")?,
+    ))
 }
 
 /// Returns the key of any line.
 pub(crate) fn id(line: &[u8]) -> Uuid {
-    origin(line).and_then(|(origin, _)| origin.id.parse().ok()).unwrap_or_else(|| Uuid::new_v5(&LINES, line))
+    origin(line)
+        .and_then(|(origin, _)| origin.id.parse().ok())
+        .unwrap_or_else(|| Uuid::new_v5(&LINES, line))
 }
 
 /// Returns the day in UTC, which names a file.
 pub(crate) fn day(time: Micros) -> Option<Date> {
-    Some(Offset::UTC.to_datetime(Timestamp::from_microsecond(time).ok()?).date()).filter(|day| day.year() >= 0)
+    Some(
+        Offset::UTC
+            .to_datetime(Timestamp::from_microsecond(time).ok()?)
+            .date(),
+    )
+    .filter(|day| day.year() >= 0)
 }
 
 /// Returns the event in a line, if it holds one.
 pub(crate) fn event(line: &[u8]) -> Option<Event> {
-    let (stored, text) =
-        origin(line).map_or_else(|| (None, line.to_vec()), |(origin, rest)| (origin.columns, [b"{", rest].concat()));
+    let (stored, text) = origin(line).map_or_else(
+        || (None, line.to_vec()),
+        |(origin, rest)| (origin.columns, [b"{", rest].concat()),
+    );
     let fields = serde_json::from_slice(&text).ok()?;
-    let (time, kind, session) = stored.or_else(|| columns(&fields)).filter(|(time, ..)| day(*time).is_some())?;
+    let (time, kind, session) = stored
+        .or_else(|| columns(&fields))
+        .filter(|(time, ..)| day(*time).is_some())?;
     let text = String::from_utf8(text).ok();
-    Some(Event { time, id: id(line), kind, session, fields, text, created: time, expires: None })
+    Some(Event {
+        time,
+        id: id(line),
+        kind,
+        session,
+        fields,
+        text,
+        created: time,
+        expires: None,
+    })
 }
 
 /// Whether two lines hold the same event, perhaps with its fields in another order.
 pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
-    one == other || event(one).zip(event(other)).is_some_and(|(one, other)| one.is_same(&other))
+    one == other
+        || event(one)
+            .zip(event(other))
+            .is_some_and(|(one, other)| one.is_same(&other))
 }
 
 #[derive(Default)]
@@ -96,15 +126,32 @@ impl Events for EventLines {
 
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
         // Teleport searches files by these fields alone.
-        let implied = day(event.time).and(columns(&event.fields)).ok_or(LeftOut::Malformed)?;
-        let text = event.text.as_deref().map(str::trim).filter(|text| !text.contains('\n'));
-        let mut line = text.map_or_else(|| Value::from(event.fields.clone()).to_string(), str::to_owned);
-        let columns = Some((event.time, event.kind.clone(), event.session.clone())).filter(|own| *own != implied);
+        let implied = day(event.time)
+            .and(columns(&event.fields))
+            .ok_or(LeftOut::Malformed)?;
+        let text = event
+            .text
+            .as_deref()
+            .map(str::trim)
+            .filter(|text| !text.contains('\n'));
+        let mut line = text.map_or_else(
+            || Value::from(event.fields.clone()).to_string(),
+            str::to_owned,
+        );
+        let columns = Some((event.time, event.kind.clone(), event.session.clone()))
+            .filter(|own| *own != implied);
         if columns.is_some() || Uuid::new_v5(&LINES, line.as_bytes()) != event.id {
-            let origin = serde_json::json!(Origin { id: event.id.to_string(), columns });
+            let origin = serde_json::json!(Origin {
+                id: event.id.to_string(),
+                columns
+            });
             line.replace_range(..1, &format!("{ORIGIN}{origin},"));
         }
-        if line.len() > LONGEST { Err(LeftOut::TooLarge) } else { Ok((event.id.into(), line.into())) }
+        if line.len() > LONGEST {
+            Err(LeftOut::TooLarge)
+        } else {
+            Ok((event.id.into(), line.into()))
+        }
     }
 }
 
@@ -115,7 +162,9 @@ impl Converter for EventLines {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("cannot complete a partial row: a log has only whole lines"))
+        Err(Error::bug(
+            "cannot complete a partial row: a log has only whole lines",
+        ))
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
@@ -143,15 +192,35 @@ mod tests {
     #[test]
     fn an_event_is_the_same_after_a_round_trip() {
         let own = event(LINE.as_bytes()).unwrap();
-        assert_eq!(EventLines::default().encode(&own).unwrap().1, LINE.as_bytes());
+        assert_eq!(
+            EventLines::default().encode(&own).unwrap().1,
+            LINE.as_bytes()
+        );
         for other in [
-            Event { text: None, ..own.clone() },
-            Event { text: Some(format!(" {}", LINE.replace(',', ",\n"))), ..own.clone() },
-            Event { id: Uuid::max(), ..own.clone() },
-            Event { time: 7, session: None, ..own },
+            Event {
+                text: None,
+                ..own.clone()
+            },
+            Event {
+                text: Some(format!(" {}", LINE.replace(',', ",\n"))),
+                ..own.clone()
+            },
+            Event {
+                id: Uuid::max(),
+                ..own.clone()
+            },
+            Event {
+                time: 7,
+                session: None,
+                ..own
+            },
         ] {
             let (key, line) = EventLines::default().encode(&other).unwrap();
-            assert!(event(&line).unwrap().is_same(&other) && key == id(&line).as_bytes() && !line.contains(&b'\n'));
+            assert!(
+                event(&line).unwrap().is_same(&other)
+                    && key == id(&line).as_bytes()
+                    && !line.contains(&b'\n')
+            );
         }
     }
 }

@@ -50,7 +50,9 @@ pub(crate) struct Listing {
 }
 
 /// Runs `work` on a thread that may block.
-pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Fut<'static, T> {
+pub(crate) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Fut<'static, T> {
     let panicked = |_| Error::bug("cannot use the log files: the task has panicked");
     Box::pin(async move { tokio::task::spawn_blocking(work).await.map_err(panicked)? })
 }
@@ -60,9 +62,15 @@ pub(crate) fn failed(verb: &'static str, path: impl AsRef<Path>) -> impl Fn(io::
     move |error| {
         let what = format!("cannot {verb} {}: {error}", path.as_ref().display());
         match error.kind() {
-            ErrorKind::NotFound | ErrorKind::NotADirectory => Error::refused(what + "; check the path, and its mount"),
-            ErrorKind::PermissionDenied => Error::refused(what + "; run driftless as a user with this permission"),
-            ErrorKind::ReadOnlyFilesystem => Error::refused(what + "; under systemd, add it to `ReadWritePaths=`"),
+            ErrorKind::NotFound | ErrorKind::NotADirectory => {
+                Error::refused(what + "; check the path, and its mount")
+            }
+            ErrorKind::PermissionDenied => {
+                Error::refused(what + "; run driftless as a user with this permission")
+            }
+            ErrorKind::ReadOnlyFilesystem => {
+                Error::refused(what + "; under systemd, add it to `ReadWritePaths=`")
+            }
             ErrorKind::Other => Error::refused(what),
             _ => Error::transient(what),
         }
@@ -70,34 +78,66 @@ pub(crate) fn failed(verb: &'static str, path: impl AsRef<Path>) -> impl Fn(io::
 }
 
 pub(crate) fn list(root: &Path) -> Result<Listing> {
-    let (mut found, mut folders, today) = (Listing::default(), vec![String::new()], audit::day(wall_clock() + SKEW));
+    let (mut found, mut folders, today) = (
+        Listing::default(),
+        vec![String::new()],
+        audit::day(wall_clock() + SKEW),
+    );
     while let Some(folder) = folders.pop() {
         let failed = failed("list", root.join(&folder));
         // Read all names before the first size, so that the size of a closed file is final.
-        for entry in fs::read_dir(root.join(&folder)).and_then(io::Result::<Vec<_>>::from_iter).map_err(&failed)? {
+        for entry in fs::read_dir(root.join(&folder))
+            .and_then(io::Result::<Vec<_>>::from_iter)
+            .map_err(&failed)?
+        {
             let metadata = match entry.metadata() {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 metadata => metadata.map_err(&failed)?,
             };
-            let (file, is_text) =
-                (entry.file_name().to_string_lossy().into_owned(), entry.file_name().to_str().is_some());
+            let (file, is_text) = (
+                entry.file_name().to_string_lossy().into_owned(),
+                entry.file_name().to_str().is_some(),
+            );
             let name = format!("{folder}{file}");
             match DateTime::strptime("%F.%T.log", &file) {
                 _ if OTHERS.contains(&&*name) || file == "events.log" => {}
                 _ if metadata.is_dir() && folder.is_empty() && is_text => folders.push(name + "/"),
                 Ok(at) if metadata.is_file() && at.strftime("%F.%T.log").to_string() == file => {
                     // A file from a wrong clock must not close those that come after it.
-                    let series = if Some(at.date()) > today { name.clone() } else { format!("{folder}{}", at.time()) };
-                    let modified = metadata.modified().map_err(&failed)?.duration_since(UNIX_EPOCH).unwrap_or_default();
+                    let series = if Some(at.date()) > today {
+                        name.clone()
+                    } else {
+                        format!("{folder}{}", at.time())
+                    };
+                    let modified = metadata
+                        .modified()
+                        .map_err(&failed)?
+                        .duration_since(UNIX_EPOCH)
+                        .unwrap_or_default();
                     let (size, modified) = (metadata.len(), modified.as_micros() as u64);
-                    found.files.push(LogFile { name, series, day: at.date(), size, modified, is_closed: true });
+                    found.files.push(LogFile {
+                        name,
+                        series,
+                        day: at.date(),
+                        size,
+                        modified,
+                        is_closed: true,
+                    });
                 }
-                _ => found.skipped.extend((metadata.is_symlink() || file.contains(".log") || !is_text).then_some(name)),
+                _ => found.skipped.extend(
+                    (metadata.is_symlink() || file.contains(".log") || !is_text).then_some(name),
+                ),
             }
         }
     }
-    found.files.sort_unstable_by(|one, other| (&one.series, one.day).cmp(&(&other.series, other.day)));
-    for last in found.files.chunk_by_mut(|one, next| one.series == next.series).filter_map(<[_]>::last_mut) {
+    found
+        .files
+        .sort_unstable_by(|one, other| (&one.series, one.day).cmp(&(&other.series, other.day)));
+    for last in found
+        .files
+        .chunk_by_mut(|one, next| one.series == next.series)
+        .filter_map(<[_]>::last_mut)
+    {
         last.is_closed = false;
     }
     Ok(found)
@@ -106,22 +146,38 @@ pub(crate) fn list(root: &Path) -> Result<Listing> {
 impl LogFile {
     /// Opens the file for `read`. Fails with a transient error if the file is rewritten meanwhile, because the result
     /// could mix both versions.
-    pub(crate) fn read<T>(&self, root: &Path, read: impl FnOnce(&File) -> io::Result<T>) -> Result<T> {
+    pub(crate) fn read<T>(
+        &self,
+        root: &Path,
+        read: impl FnOnce(&File) -> io::Result<T>,
+    ) -> Result<T> {
         let file = Entry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
         let read_one_version = |file| {
             let (before, result) = (fingerprint(&file, self.size)?, read(&file)?);
             let rewritten = || io::Error::new(ErrorKind::Interrupted, "it was rewritten meanwhile");
-            if fingerprint(&file, self.size)? == before { Ok(result) } else { Err(rewritten()) }
+            if fingerprint(&file, self.size)? == before {
+                Ok(result)
+            } else {
+                Err(rewritten())
+            }
         };
-        file.and_then(read_one_version).map_err(failed("read", root.join(&self.name)))
+        file.and_then(read_one_version)
+            .map_err(failed("read", root.join(&self.name)))
     }
 
     /// Returns the lines of the opened `file` after `offset`, up to the listed size. A last line without its end
     /// counts only if nobody will write there again.
     pub(crate) fn lines<'f>(&self, mut file: &'f File, offset: u64) -> io::Result<Lines<'f>> {
         file.seek(SeekFrom::Start(offset))?;
-        let end = if self.is_closed && !self.name.ends_with(OWN) { self.size } else { end_of_lines(file, self.size)? };
-        Ok(Lines { reader: BufReader::new(file.take(end.saturating_sub(offset))), offset })
+        let end = if self.is_closed && !self.name.ends_with(OWN) {
+            self.size
+        } else {
+            end_of_lines(file, self.size)?
+        };
+        Ok(Lines {
+            reader: BufReader::new(file.take(end.saturating_sub(offset))),
+            offset,
+        })
     }
 }
 
@@ -136,10 +192,20 @@ impl Lines<'_> {
     pub(crate) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         loop {
             let mut line = Vec::new();
-            if self.reader.by_ref().take(LONGEST).read_until(b'\n', &mut line)? == 0 {
+            if self
+                .reader
+                .by_ref()
+                .take(LONGEST)
+                .read_until(b'\n', &mut line)?
+                == 0
+            {
                 return Ok(None);
             }
-            let skipped = if line.ends_with(b"\n") { 0 } else { self.reader.skip_until(b'\n')? };
+            let skipped = if line.ends_with(b"\n") {
+                0
+            } else {
+                self.reader.skip_until(b'\n')?
+            };
             self.offset += (line.len() + skipped) as u64;
             // A power failure may leave zeros where the last lines were.
             let text = line[line.iter().take_while(|byte| **byte == 0).count()..].trim_ascii();
@@ -152,13 +218,19 @@ impl Lines<'_> {
 
 fn bytes_before(file: &File, offset: u64) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; offset.min(FINGERPRINTED) as usize];
-    file.read_exact_at(&mut bytes, offset.saturating_sub(FINGERPRINTED)).map(|()| bytes)
+    file.read_exact_at(&mut bytes, offset.saturating_sub(FINGERPRINTED))
+        .map(|()| bytes)
 }
 
 /// Returns the offset after the last line break in the first `size` bytes.
 pub(crate) fn end_of_lines(file: &File, mut size: u64) -> io::Result<u64> {
     loop {
-        match bytes_before(file, size)?.iter().rev().take_while(|byte| **byte != b'\n').count() {
+        match bytes_before(file, size)?
+            .iter()
+            .rev()
+            .take_while(|byte| **byte != b'\n')
+            .count()
+        {
             0 => return Ok(size),
             unfinished => size -= unfinished as u64,
         }

@@ -34,7 +34,11 @@ pub const REGISTRATION: Registration = Registration {
     backend: Backend("files"),
     aliases: &["file"],
     read: settings::read,
-    codec: |_| Err(Error::config("cannot read a cluster's state: log files hold only audit events")),
+    codec: |_| {
+        Err(Error::config(
+            "cannot read a cluster's state: log files hold only audit events",
+        ))
+    },
     raw: Some(|_| Arc::new(audit::EventLines::default())),
     events: Some(|| Ok(Arc::new(audit::EventLines::default()))),
 };

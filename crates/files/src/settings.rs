@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    Inspect, PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    Inspect, PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint,
+    SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Dataset, Finding, Layout, Retention, Unseen};
@@ -37,13 +38,24 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     let (key, path) = match (keys.text("data_dir")?, keys.text("path")?) {
         (Some(folder), None) => ("data_dir", PathBuf::from(folder).join("log")),
         (None, Some(folder)) => ("path", PathBuf::from(folder)),
-        (Some(_), Some(_)) => return Err(keys.wrong("path", "cannot stand beside `data_dir`; remove one of them")),
-        (None, None) => return Err(keys.missing("data_dir", "that of Teleport, unless `path` names the log's folder")),
+        (Some(_), Some(_)) => {
+            return Err(keys.wrong("path", "cannot stand beside `data_dir`; remove one of them"));
+        }
+        (None, None) => {
+            return Err(keys.missing(
+                "data_dir",
+                "that of Teleport, unless `path` names the log's folder",
+            ));
+        }
     };
     if path.is_relative() {
         return Err(keys.wrong(key, "must be an absolute path"));
     }
-    let options = Options { path, is_in_data_dir: key == "data_dir", timing: keys.context.timing };
+    let options = Options {
+        path,
+        is_in_data_dir: key == "data_dir",
+        timing: keys.context.timing,
+    };
     keys.finish().map(|()| Arc::new(options) as _)
 }
 
@@ -77,11 +89,19 @@ impl Settings for Options {
 
     fn audit_uri(&self) -> Option<String> {
         const SPECIAL: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
-        (!self.is_in_data_dir).then(|| format!("file://{}", utf8_percent_encode(&self.path.to_string_lossy(), SPECIAL)))
+        (!self.is_in_data_dir).then(|| {
+            format!(
+                "file://{}",
+                utf8_percent_encode(&self.path.to_string_lossy(), SPECIAL)
+            )
+        })
     }
 
     fn data_dir(&self) -> Option<PathBuf> {
-        self.path.parent().filter(|_| self.is_in_data_dir).map(PathBuf::from)
+        self.path
+            .parent()
+            .filter(|_| self.is_in_data_dir)
+            .map(PathBuf::from)
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
@@ -90,22 +110,36 @@ impl Settings for Options {
 
     /// A log includes its subfolders.
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
-        let [one, other] =
-            [self, settings_of(other)?].map(|side| side.path.canonicalize().unwrap_or_else(|_| side.path.clone()));
-        (one == other || one.parent() == Some(&other) || other.parent() == Some(&one)).then_some("log")
+        let [one, other] = [self, settings_of(other)?].map(|side| {
+            side.path
+                .canonicalize()
+                .unwrap_or_else(|_| side.path.clone())
+        });
+        (one == other || one.parent() == Some(&other) || other.parent() == Some(&one))
+            .then_some("log")
     }
 
     fn traits(&self) -> SourceTraits {
-        SourceTraits { lacks_commit_times: true, ..SourceTraits::default() }
+        SourceTraits {
+            lacks_commit_times: true,
+            ..SourceTraits::default()
+        }
     }
 
     fn written_part(&self, _: &dyn Settings) -> String {
-        if self.is_in_data_dir { ", in a data_dir".into() } else { String::new() }
+        if self.is_in_data_dir {
+            ", in a data_dir".into()
+        } else {
+            String::new()
+        }
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         let store = LogStore::new(&self.path, Side::Source, &pipeline.state_dir);
-        let source = LogSource { store: store.clone(), pause: self.timing.periods.tick / 4 };
+        let source = LogSource {
+            store: store.clone(),
+            pause: self.timing.periods.tick / 4,
+        };
         Ok(SourceEndpoint {
             inspector: Arc::new(Inspector(self.path.clone())),
             ..SourceEndpoint::new(self.place(), Arc::new(source), Arc::new(store))
@@ -116,7 +150,11 @@ impl Settings for Options {
         let store = LogStore::new(&self.path, Side::Sink, &pipeline.state_dir);
         let sink = LogSink {
             store: store.clone(),
-            subfolder: if self.is_in_data_dir { "driftless/" } else { "" },
+            subfolder: if self.is_in_data_dir {
+                "driftless/"
+            } else {
+                ""
+            },
             patience: self.timing.limits.request,
             was_locked: Arc::default(),
         };
@@ -141,11 +179,19 @@ impl Inspect for Inspector {
         let root = self.0.clone();
         blocking(move || {
             let files = folder::list(&root)?.files;
-            files.iter().try_for_each(|file| file.read(&root, |_| Ok(())))?;
-            let mebibytes = files.iter().map(|file| file.size).sum::<u64>() as f64 / f64::from(1 << 20);
+            files
+                .iter()
+                .try_for_each(|file| file.read(&root, |_| Ok(())))?;
+            let mebibytes =
+                files.iter().map(|file| file.size).sum::<u64>() as f64 / f64::from(1 << 20);
             Ok(vec![match files.len() {
-                0 => Finding::warning(format!("{} has no log files", root.display()), "check the path, and its mount"),
-                count => Finding::note(format!("the log has {count} files, with {mebibytes:.1} MiB")),
+                0 => Finding::warning(
+                    format!("{} has no log files", root.display()),
+                    "check the path, and its mount",
+                ),
+                count => Finding::note(format!(
+                    "the log has {count} files, with {mebibytes:.1} MiB"
+                )),
             }])
         })
     }
@@ -155,14 +201,25 @@ impl Inspect for Inspector {
         blocking(move || {
             let Listing { files, skipped } = folder::list(&root)?;
             let mut all = Vec::from_iter(skipped.iter().min().map(|first| {
-                let what =
-                    format!("{} compressed, renamed or linked files are not copied, such as {first:?}", skipped.len());
-                Unseen::new(what, "make each a plain file with a name such as 2026-04-01.00:00:00.log")
+                let what = format!(
+                    "{} compressed, renamed or linked files are not copied, such as {first:?}",
+                    skipped.len()
+                );
+                Unseen::new(
+                    what,
+                    "make each a plain file with a name such as 2026-04-01.00:00:00.log",
+                )
             }));
             for file in files.iter().filter(|file| !file.is_closed) {
                 if file.read(&root, |opened| end_of_lines(opened, file.size))? < file.size {
-                    let what = format!("the last line of {:?} has no end yet, and is not copied", file.name);
-                    all.push(Unseen::new(what, "if its server has stopped, append a line break"));
+                    let what = format!(
+                        "the last line of {:?} has no end yet, and is not copied",
+                        file.name
+                    );
+                    all.push(Unseen::new(
+                        what,
+                        "if its server has stopped, append a line break",
+                    ));
                 }
             }
             Ok(all)

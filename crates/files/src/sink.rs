@@ -32,7 +32,12 @@ const RECORDS: &str = ".driftless.json";
 const NEXT_RECORDS: &str = ".driftless.new";
 const LOCK: &str = ".driftless.lock";
 /// LIMIT: a commit syncs one file for each day of its events, so it should be large.
-const LIMITS: Limits = Limits { changes: 10_000, bytes: 4 << 20, stage: false, in_flight: 1 };
+const LIMITS: Limits = Limits {
+    changes: 10_000,
+    bytes: 4 << 20,
+    stage: false,
+    in_flight: 1,
+};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Records {
@@ -42,20 +47,38 @@ struct Records {
 
 impl Records {
     fn pipeline(&self, name: &PipelineId) -> Option<PipelineRecord> {
-        self.pipelines.get(name.as_str()).cloned().map(|(manifest, lanes)| PipelineRecord { lanes, ..manifest })
+        self.pipelines
+            .get(name.as_str())
+            .cloned()
+            .map(|(manifest, lanes)| PipelineRecord { lanes, ..manifest })
     }
 
     fn takeover(&self, claim: &Claim) -> Result<Takeover> {
         let known = self.pipeline(&claim.pipeline);
-        refuse_neighbours(claim, "the log", self.pipelines.keys().filter(|_| known.is_none()))?;
+        refuse_neighbours(
+            claim,
+            "the log",
+            self.pipelines.keys().filter(|_| known.is_none()),
+        )?;
         Takeover::of(claim, "", known.as_ref(), false)
     }
 
     /// Returns a lane, if it still has this epoch.
     fn lane(&mut self, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<&mut LaneRecord> {
-        let lost = || Error::new(Fault::StageLost, "cannot write to the log: it has lost the record of the pipeline");
-        let lane = self.pipelines.get_mut(pipeline.as_str()).ok_or_else(lost)?.1.get_mut(usize::from(lane));
-        let fenced = || Error::fenced("cannot write to the log: another process has claimed the lane");
+        let lost = || {
+            Error::new(
+                Fault::StageLost,
+                "cannot write to the log: it has lost the record of the pipeline",
+            )
+        };
+        let lane = self
+            .pipelines
+            .get_mut(pipeline.as_str())
+            .ok_or_else(lost)?
+            .1
+            .get_mut(usize::from(lane));
+        let fenced =
+            || Error::fenced("cannot write to the log: another process has claimed the lane");
         lane.filter(|lane| lane.epoch == epoch).ok_or_else(fenced)
     }
 }
@@ -74,10 +97,17 @@ pub(crate) struct LogSink {
 impl LogSink {
     /// Opens or creates a file.
     fn open(&self, name: &str) -> io::Result<(Entry, File)> {
-        let (entry, flags) = (Entry::make(&self.store.root, name)?, OFlags::RDWR | OFlags::APPEND);
-        let file = entry
-            .create(flags)
-            .or_else(|error| if error.kind() == ErrorKind::AlreadyExists { entry.open(flags) } else { Err(error) })?;
+        let (entry, flags) = (
+            Entry::make(&self.store.root, name)?,
+            OFlags::RDWR | OFlags::APPEND,
+        );
+        let file = entry.create(flags).or_else(|error| {
+            if error.kind() == ErrorKind::AlreadyExists {
+                entry.open(flags)
+            } else {
+                Err(error)
+            }
+        })?;
         Ok((entry, file))
     }
 
@@ -89,9 +119,13 @@ impl LogSink {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Records::default()),
             read => read.map_err(failed("read", &path))?,
         };
-        let is_whole =
-            |all: &Records| all.pipelines.values().all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes));
-        let records = document::decode(&bytes).and_then(|all| Some(all).filter(is_whole).ok_or_else(document::damaged));
+        let is_whole = |all: &Records| {
+            all.pipelines
+                .values()
+                .all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes))
+        };
+        let records = document::decode(&bytes)
+            .and_then(|all| Some(all).filter(is_whole).ok_or_else(document::damaged));
         records.map_err(|error| error.during(format!("read {}", path.display())))
     }
 
@@ -113,7 +147,10 @@ impl LogSink {
                     std::thread::sleep(Duration::from_millis(2));
                 }
                 Err(TryLockError::WouldBlock) => {
-                    return Err(io::Error::new(ErrorKind::TimedOut, "another process keeps the log locked; stop it"));
+                    return Err(io::Error::new(
+                        ErrorKind::TimedOut,
+                        "another process keeps the log locked; stop it",
+                    ));
                 }
                 locked => return Ok(locked.map(|()| lock)?),
             }
@@ -135,32 +172,52 @@ impl LogSink {
                 let next = Entry::find(root, NEXT_RECORDS)?;
                 drop(next.remove());
                 let mut file = next.create(OFlags::WRONLY)?;
-                file.write_all(document::encode(&records).as_bytes()).and_then(|()| file.sync_data())?;
+                file.write_all(document::encode(&records).as_bytes())
+                    .and_then(|()| file.sync_data())?;
                 next.replace(&Entry::find(root, RECORDS)?)
             };
-            if records == before { Ok(result) } else { write().map(|()| result).map_err(failed) }
+            if records == before {
+                Ok(result)
+            } else {
+                write().map(|()| result).map_err(failed)
+            }
         })
     }
 
     /// Appends each event that the log lacks to the file of its day. A log only grows, so deletes have no effect.
     fn append(&self, changes: &Changes) -> Result<()> {
         let (mut ids, mut events, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
-        for row in changes.iter().filter(|row| row.op == Op::Put && seen.insert(row.key)) {
+        for row in changes
+            .iter()
+            .filter(|row| row.op == Op::Put && seen.insert(row.key))
+        {
             let day = audit::event(row.body).and_then(|event| audit::day(event.time));
-            events.push((day.ok_or_else(|| Error::bug("cannot write to the log: a row is no event"))?, row.body));
+            events.push((
+                day.ok_or_else(|| Error::bug("cannot write to the log: a row is no event"))?,
+                row.body,
+            ));
             ids.push(row.key);
         }
         // A server writes an event after it has happened, but its clock may be behind.
-        let Some(since) = events.iter().map(|(day, _)| day.yesterday().unwrap_or(*day)).min() else { return Ok(()) };
+        let Some(since) = events
+            .iter()
+            .map(|(day, _)| day.yesterday().unwrap_or(*day))
+            .min()
+        else {
+            return Ok(());
+        };
         let mut days = BTreeMap::<_, Vec<u8>>::new();
         for ((day, line), known) in events.into_iter().zip(self.store.find(since, &ids)?) {
             if known.is_none_or(|known| !audit::is_same(&known, line)) {
-                days.entry(day).or_default().extend(line.iter().chain(b"\n"));
+                days.entry(day)
+                    .or_default()
+                    .extend(line.iter().chain(b"\n"));
             }
         }
         days.into_iter().try_for_each(|(day, lines)| {
             let name = format!("{}{day}{OWN}", self.subfolder);
-            self.extend(&name, &lines).map_err(failed("write", self.store.root.join(&name)))
+            self.extend(&name, &lines)
+                .map_err(failed("write", self.store.root.join(&name)))
         })
     }
 
@@ -168,9 +225,15 @@ impl LogSink {
         let (entry, mut file) = self.open(name)?;
         // A crash or a full disk may have left half a line.
         let size = end_of_lines(&file, file.metadata()?.len())?;
-        file.set_len(size).and_then(|()| file.write_all(lines)).and_then(|()| file.sync_data())?;
+        file.set_len(size)
+            .and_then(|()| file.write_all(lines))
+            .and_then(|()| file.sync_data())?;
         failpoint::reach("log-appended");
-        if size == 0 { entry.parent()?.sync_all() } else { Ok(()) }
+        if size == 0 {
+            entry.parent()?.sync_all()
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -187,18 +250,40 @@ impl Sink for LogSink {
         let (sink, claim) = (self.clone(), claim.clone());
         self.edit(move |records| {
             let Takeover { record, lane, .. } = records.takeover(&claim)?;
-            records.pipelines.insert(claim.pipeline.to_string(), (record.clone(), record.lanes));
-            let writer = LogWriter { sink, pipeline: claim.pipeline, lane: claim.lane, epoch: lane.epoch };
+            records
+                .pipelines
+                .insert(claim.pipeline.to_string(), (record.clone(), record.lanes));
+            let writer = LogWriter {
+                sink,
+                pipeline: claim.pipeline,
+                lane: claim.lane,
+                epoch: lane.epoch,
+            };
             Ok((lane, Box::new(writer) as Box<dyn Writer>))
         })
     }
 
     fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        let (impatient, pipeline) = (Self { patience: Duration::ZERO, ..self.clone() }, pipeline.clone());
-        impatient.edit(move |records| records.lane(&pipeline, lane, epoch).map(|lane| lane.keepalive += 1))
+        let (impatient, pipeline) = (
+            Self {
+                patience: Duration::ZERO,
+                ..self.clone()
+            },
+            pipeline.clone(),
+        );
+        impatient.edit(move |records| {
+            records
+                .lane(&pipeline, lane, epoch)
+                .map(|lane| lane.keepalive += 1)
+        })
     }
 
-    fn preflight<'a>(&'a self, claim: &'a Claim, _: &'a [Arc<Table>], _: bool) -> Fut<'a, Vec<Finding>> {
+    fn preflight<'a>(
+        &'a self,
+        claim: &'a Claim,
+        _: &'a [Arc<Table>],
+        _: bool,
+    ) -> Fut<'a, Vec<Finding>> {
         Box::pin(async {
             self.check_writable().await?;
             self.read().await?.takeover(claim).map(|_| Vec::new())
@@ -208,7 +293,10 @@ impl Sink for LogSink {
     fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
         let (pipeline, seen) = (pipeline.clone(), seen.clone());
         self.edit(move |records| {
-            records.pipeline(&pipeline).iter().try_for_each(|now| refuse_if_claimed(&pipeline, &seen, now))?;
+            records
+                .pipeline(&pipeline)
+                .iter()
+                .try_for_each(|now| refuse_if_claimed(&pipeline, &seen, now))?;
             records.pipelines.remove(pipeline.as_str());
             Ok(())
         })
@@ -224,16 +312,26 @@ struct LogWriter {
 
 impl Writer for LogWriter {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(async { Err(Error::bug("cannot stage changes: a log has no transactions")) })
+        Box::pin(async {
+            Err(Error::bug(
+                "cannot stage changes: a log has no transactions",
+            ))
+        })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
-        let (sink, pipeline, lane, epoch) = (self.sink.clone(), self.pipeline.clone(), self.lane, self.epoch);
+        let (sink, pipeline, lane, epoch) = (
+            self.sink.clone(),
+            self.pipeline.clone(),
+            self.lane,
+            self.epoch,
+        );
         self.sink.edit(move |records| {
             let lane = records.lane(&pipeline, lane, epoch)?;
             if CommitState::of(lane.number, commit.number, commit.number)? == CommitState::Next {
                 sink.append(&commit.changes)?;
-                (lane.number, lane.checkpoint) = (commit.number, commit.checkpoint_after(&lane.checkpoint));
+                (lane.number, lane.checkpoint) =
+                    (commit.number, commit.checkpoint_after(&lane.checkpoint));
             }
             Ok(())
         })
@@ -247,14 +345,23 @@ impl ControlStore for LogSink {
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
         let (seen, new) = (seen.map(str::to_owned), new.to_owned());
-        self.edit(move |records| Ok((records.control == seen).then(|| records.control = Some(new)).is_some()))
+        self.edit(move |records| {
+            Ok((records.control == seen)
+                .then(|| records.control = Some(new))
+                .is_some())
+        })
     }
 
     fn check_writable(&self) -> Fut<'_, ()> {
         let root = self.store.root.clone();
         blocking(move || {
-            let nearest = root.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&root).join(".");
-            rustix::fs::access(nearest, Access::WRITE_OK).map_err(|error| failed("write to", &root)(error.into()))
+            let nearest = root
+                .ancestors()
+                .find(|ancestor| ancestor.exists())
+                .unwrap_or(&root)
+                .join(".");
+            rustix::fs::access(nearest, Access::WRITE_OK)
+                .map_err(|error| failed("write to", &root)(error.into()))
         })
     }
 }

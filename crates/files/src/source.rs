@@ -39,18 +39,38 @@ impl Bookmark {
         let closed = || series.iter().take_while(|file| file.day < day);
         let modified = closed().map(|file| file.modified).max().unwrap_or_default();
         let earlier = closed().map(|file| file.size).sum();
-        Ok(Self { day, offset, modified, earlier, fingerprint: fingerprint(file, offset)? })
+        Ok(Self {
+            day,
+            offset,
+            modified,
+            earlier,
+            fingerprint: fingerprint(file, offset)?,
+        })
     }
 
     fn position(self) -> Position {
-        let Self { day, offset, modified, earlier, fingerprint } = self;
-        Position::at(format!("{day}/{offset:015}/{modified:017}/{earlier:015}/{fingerprint}"))
+        let Self {
+            day,
+            offset,
+            modified,
+            earlier,
+            fingerprint,
+        } = self;
+        Position::at(format!(
+            "{day}/{offset:015}/{modified:017}/{earlier:015}/{fingerprint}"
+        ))
     }
 
     fn of(position: &Position) -> Option<Self> {
         let mut parts = str::from_utf8(position.boundary()?).ok()?.split('/');
         let (day, mut number) = (parts.next()?.parse().ok()?, || parts.next()?.parse().ok());
-        Some(Self { day, offset: number()?, modified: number()?, earlier: number()?, fingerprint: number()? })
+        Some(Self {
+            day,
+            offset: number()?,
+            modified: number()?,
+            earlier: number()?,
+            fingerprint: number()?,
+        })
     }
 }
 
@@ -67,7 +87,9 @@ fn partition(series: &str) -> PartitionId {
 }
 
 fn each_series(files: &[LogFile]) -> impl Iterator<Item = (PartitionId, &[LogFile])> {
-    files.chunk_by(|one, next| one.series == next.series).map(|series| (partition(&series[0].series), series))
+    files
+        .chunk_by(|one, next| one.series == next.series)
+        .map(|series| (partition(&series[0].series), series))
 }
 
 impl Source for LogSource {
@@ -76,12 +98,19 @@ impl Source for LogSource {
         blocking(move || {
             let end = |(partition, series): (_, &[LogFile])| {
                 let last = &series[series.len() - 1];
-                let end =
-                    last.read(&root, |file| Bookmark::new(series, last.day, file, end_of_lines(file, last.size)?))?;
+                let end = last.read(&root, |file| {
+                    Bookmark::new(series, last.day, file, end_of_lines(file, last.size)?)
+                })?;
                 Ok((partition, end.position()))
             };
-            let head: Checkpoint = each_series(&folder::list(&root)?.files).map(end).collect::<Result<_>>()?;
-            Ok(if head.is_empty() { Checkpoint::from_iter([(partition("00:00:00"), Position::Start)]) } else { head })
+            let head: Checkpoint = each_series(&folder::list(&root)?.files)
+                .map(end)
+                .collect::<Result<_>>()?;
+            Ok(if head.is_empty() {
+                Checkpoint::from_iter([(partition("00:00:00"), Position::Start)])
+            } else {
+                head
+            })
         })
     }
 
@@ -90,10 +119,23 @@ impl Source for LogSource {
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
-        let read: HashMap<_, _> =
-            from.tail().iter().filter_map(|(partition, at)| Some((partition.clone(), Bookmark::of(at)?))).collect();
-        let sent = read.iter().map(|(partition, at)| (partition.clone(), at.position())).collect();
-        let (mut follower, pool) = (Follower { source: self.clone(), read, sent }, pool.clone());
+        let read: HashMap<_, _> = from
+            .tail()
+            .iter()
+            .filter_map(|(partition, at)| Some((partition.clone(), Bookmark::of(at)?)))
+            .collect();
+        let sent = read
+            .iter()
+            .map(|(partition, at)| (partition.clone(), at.position()))
+            .collect();
+        let (mut follower, pool) = (
+            Follower {
+                source: self.clone(),
+                read,
+                sent,
+            },
+            pool.clone(),
+        );
         Box::pin(async {
             let follower = blocking(move || follower.list().map(|_| follower)).await?;
             let follow = |out| async move {
@@ -119,10 +161,18 @@ impl Follower {
             let (fill_bytes, mut is_quiet) = (pool.batch_bytes(), true);
             let mut files;
             (files, self) = blocking(move || Ok((self.list()?, self))).await?;
-            while let Some((partition, count)) = each_series(&files).last().map(|(name, series)| (name, series.len())) {
+            while let Some((partition, count)) = each_series(&files)
+                .last()
+                .map(|(name, series)| (name, series.len()))
+            {
                 let (series, mut batch) = (files.split_off(files.len() - count), pool.take().await);
-                batch.begin(&partition, self.sent.get(&partition).clone(), Steps::Ordinal);
-                (batch, self) = blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
+                batch.begin(
+                    &partition,
+                    self.sent.get(&partition).clone(),
+                    Steps::Ordinal,
+                );
+                (batch, self) =
+                    blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
                 if batch.upto() > batch.base() {
                     is_quiet &= batch.bytes() < fill_bytes;
                     self.sent.advance(&partition, batch.upto());
@@ -136,29 +186,45 @@ impl Follower {
     }
 
     fn lost(root: &Path, what: &str) -> Error {
-        Error::position_lost(format!("cannot follow the log in {}: {what}", root.display()))
+        Error::position_lost(format!(
+            "cannot follow the log in {}: {what}",
+            root.display()
+        ))
     }
 
     /// Lists the files, and proves that each series goes on where it was left.
     fn list(&mut self) -> Result<Vec<LogFile>> {
         let root = &self.source.store.root;
         let files = folder::list(root)?.files;
-        if files.iter().all(|file| file.size == 0) && self.read.values().any(|at| at.offset + at.earlier > 0) {
+        if files.iter().all(|file| file.size == 0)
+            && self.read.values().any(|at| at.offset + at.earlier > 0)
+        {
             // The next event may end this, so it must not end the pipeline as an empty source would.
             let what = "it has become empty; check its mount, or wait for the next event";
-            return Err(Error::transient(format!("cannot follow the log in {}: {what}", root.display())));
+            return Err(Error::transient(format!(
+                "cannot follow the log in {}: {what}",
+                root.display()
+            )));
         }
         for (partition, series) in each_series(&files) {
-            let Some(known) = self.read.get_mut(&partition) else { continue };
+            let Some(known) = self.read.get_mut(&partition) else {
+                continue;
+            };
             let day = known.day;
-            let file = series.iter().find(|file| file.day == day && file.size >= known.offset);
-            let file = file.ok_or_else(|| Self::lost(root, &format!("a file of {day} was cut or removed")))?;
+            let file = series
+                .iter()
+                .find(|file| file.day == day && file.size >= known.offset);
+            let file = file
+                .ok_or_else(|| Self::lost(root, &format!("a file of {day} was cut or removed")))?;
             *known = match file.read(root, |file| Bookmark::new(series, day, file, known.offset))? {
                 now if now.fingerprint != known.fingerprint => {
                     return Err(Self::lost(root, &format!("{} was rewritten", file.name)));
                 }
                 now if now.earlier > known.earlier || now.modified > known.modified => {
-                    return Err(Self::lost(root, &format!("a file before {} has changed", file.name)));
+                    return Err(Self::lost(
+                        root,
+                        &format!("a file before {} has changed", file.name),
+                    ));
                 }
                 now => now,
             };
@@ -169,7 +235,10 @@ impl Follower {
     fn fill(&mut self, series: &[LogFile], mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
         let (store, known) = (&self.source.store, self.read.get(&batch.partition).copied());
         let (table, now) = (batch.table(&store.table), wall_clock());
-        for file in series.iter().filter(|file| known.is_none_or(|known| file.day >= known.day)) {
+        for file in series
+            .iter()
+            .filter(|file| known.is_none_or(|known| file.day >= known.day))
+        {
             let known = known.filter(|known| known.day == file.day);
             let reached = file.read(&store.root, |opened| {
                 // The proof of `list` is some moments old, and a new bookmark would hide a rewrite for good.
@@ -181,8 +250,9 @@ impl Follower {
                 let mut lines = file.lines(opened, known.map_or(0, |known| known.offset))?;
                 loop {
                     let line = lines.next()?;
-                    line.iter()
-                        .for_each(|line| batch.push(Op::Put, false, table, audit::id(line).as_bytes(), line, now));
+                    line.iter().for_each(|line| {
+                        batch.push(Op::Put, false, table, audit::id(line).as_bytes(), line, now)
+                    });
                     let reached = Bookmark::new(series, file.day, opened, lines.offset)?;
                     if reached.position() > *batch.upto() {
                         batch.resume_at(reached.position());
@@ -192,7 +262,8 @@ impl Follower {
                     }
                 }
             })?;
-            let reached = reached.ok_or_else(|| Self::lost(&store.root, &format!("{} was rewritten", file.name)))?;
+            let reached = reached
+                .ok_or_else(|| Self::lost(&store.root, &format!("{} was rewritten", file.name)))?;
             self.read.insert(batch.partition.clone(), reached);
             if batch.bytes() >= fill_bytes {
                 break;
@@ -213,19 +284,36 @@ mod tests {
     fn a_file_that_is_rewritten_between_two_steps_is_never_taken_for_read() {
         let folder = tempfile::tempdir().unwrap();
         let (root, path) = (folder.path(), folder.path().join("2026-04-01.00:00:00.log"));
-        let source = LogSource { store: LogStore::new(root, Side::Source, root), pause: Duration::ZERO };
-        let mut follower = Follower { source, read: HashMap::new(), sent: Checkpoint::default() };
+        let source = LogSource {
+            store: LogStore::new(root, Side::Source, root),
+            pause: Duration::ZERO,
+        };
+        let mut follower = Follower {
+            source,
+            read: HashMap::new(),
+            sent: Checkpoint::default(),
+        };
         let mut fill_after = |text: &str| {
             let (files, mut batch) = (follower.list()?, Batch::unpooled());
             std::fs::write(&path, text).unwrap();
-            batch.begin(&partition(&files[0].series), Position::Start, Steps::Ordinal);
-            follower.fill(&files, batch, usize::MAX).map(|batch| batch.len())
+            batch.begin(
+                &partition(&files[0].series),
+                Position::Start,
+                Steps::Ordinal,
+            );
+            follower
+                .fill(&files, batch, usize::MAX)
+                .map(|batch| batch.len())
         };
         std::fs::write(&path, "one\n").unwrap();
         assert_eq!(fill_after("one\n").unwrap(), 1);
-        assert_eq!(fill_after("two\n").unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(
+            fill_after("two\n").unwrap_err().fault(),
+            Fault::PositionLost
+        );
 
-        let rewritten = folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
+        let rewritten =
+            folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
         assert_eq!(rewritten.unwrap_err().fault(), Fault::Transient);
     }
 }

@@ -25,7 +25,12 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(root: &Path, side: Side, state_dir: &Path) -> Self {
-        Self { root: root.to_owned(), table: Arc::default(), side, index: Arc::new(Index::new(root, state_dir).into()) }
+        Self {
+            root: root.to_owned(),
+            table: Arc::default(),
+            side,
+            index: Arc::new(Index::new(root, state_dir).into()),
+        }
     }
 
     /// Lists the files; `None` for a destination that does not exist yet.
@@ -38,7 +43,9 @@ impl LogStore {
 
     /// See [`Index::find`].
     pub(crate) fn find(&self, since: Date, ids: &[&[u8]]) -> Result<Vec<Option<Vec<u8>>>> {
-        self.index.lock().find(&self.files()?.unwrap_or_default(), since, ids)
+        self.index
+            .lock()
+            .find(&self.files()?.unwrap_or_default(), since, ids)
     }
 
     /// Reads a page. A row's cursor is the name of its file, and the offset after its line.
@@ -54,7 +61,12 @@ impl LogStore {
                 let mut lines = file.lines(opened, if file.name == name { offset } else { 0 })?;
                 while let Some(line) = lines.next()? {
                     let cursor = format!("{}+{:015}", file.name, lines.offset);
-                    batch.push_scanned(table, audit::id(&line).as_bytes(), &line, cursor.as_bytes());
+                    batch.push_scanned(
+                        table,
+                        audit::id(&line).as_bytes(),
+                        &line,
+                        cursor.as_bytes(),
+                    );
                     if batch.bytes() >= fill_bytes {
                         return Ok(Some(cursor));
                     }
@@ -79,29 +91,57 @@ impl Store for LogStore {
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async {
-            Ok(self.tables().await?.into_iter().map(|table| Range { name: "lines".into(), table }).collect())
+            Ok(self
+                .tables()
+                .await?
+                .into_iter()
+                .map(|table| Range {
+                    name: "lines".into(),
+                    table,
+                })
+                .collect())
         })
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::clone(&self.table) }) })
+        Box::pin(async {
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::clone(&self.table),
+            })
+        })
     }
 
-    fn scan<'a>(&'a self, _: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        _: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         let (store, after) = (self.clone(), after.clone());
         blocking(move || store.page(&after, batch, fill_bytes))
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
-        let (store, table, keys) =
-            (self.clone(), batch.table(table), Vec::from_iter(keys.iter().map(|key| key.to_vec())));
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
+        let (store, table, keys) = (
+            self.clone(),
+            batch.table(table),
+            Vec::from_iter(keys.iter().map(|key| key.to_vec())),
+        );
         blocking(move || {
             let mut ids: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
             // A log may repeat a line, and then so does a page of it.
             ids.sort_unstable();
             ids.dedup();
             for (id, line) in ids.iter().zip(store.find(Date::MIN, &ids)?) {
-                line.iter().for_each(|line| batch.push(Op::Put, false, table, id, line, 0));
+                line.iter()
+                    .for_each(|line| batch.push(Op::Put, false, table, id, line, 0));
             }
             Ok(batch)
         })

@@ -34,37 +34,77 @@ impl Events for EventDocuments {
     }
 
     fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
-        Fields::decode(row.body).is_ok_and(|stored| stored.text(KIND).is_some_and(|kind| kinds.contains(&kind)))
+        Fields::decode(row.body)
+            .is_ok_and(|stored| stored.text(KIND).is_some_and(|kind| kinds.contains(&kind)))
     }
 
     fn decode(&self, row: Row<'_>) -> Option<Event> {
         let stored = Fields::decode(row.body).ok()?;
-        let (text, created) = (stored.text(FIELDS)?, stored.integer(CREATED)?.checked_mul(SECOND)?);
+        let (text, created) = (
+            stored.text(FIELDS)?,
+            stored.integer(CREATED)?.checked_mul(SECOND)?,
+        );
         let fields = serde_json::from_str(text).ok()?;
         let (time, session) = match stored.integer(ORIGIN) {
-            Some(time) => (time, stored.text(SESSION).filter(|session| session.as_bytes() != row.key)),
+            Some(time) => (
+                time,
+                stored
+                    .text(SESSION)
+                    .filter(|session| session.as_bytes() != row.key),
+            ),
             None => (Event::time_within(&fields, created), Event::sid(&fields)),
         };
-        let id = Uuid::try_parse_ascii(row.key).unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, row.key));
+        let id = Uuid::try_parse_ascii(row.key)
+            .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, row.key));
         let (kind, session) = (stored.text(KIND)?.to_owned(), session.map(str::to_owned));
-        Some(Event { time, id, kind, session, fields, text: Some(text.to_owned()), created, expires: None })
+        Some(Event {
+            time,
+            id,
+            kind,
+            session,
+            fields,
+            text: Some(text.to_owned()),
+            created,
+            expires: None,
+        })
     }
 
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
         let (id, created) = (event.id.to_string(), event.time.div_euclid(SECOND));
-        let text = event.text.clone().map_or_else(|| serde_json::to_string(&event.fields), Ok);
-        let implied = (Event::time_within(&event.fields, created * SECOND), Event::sid(&event.fields));
-        let index = event.fields.get("ei").and_then(serde_json::Value::as_i64).filter(|index| *index != 0);
+        let text = event
+            .text
+            .clone()
+            .map_or_else(|| serde_json::to_string(&event.fields), Ok);
+        let implied = (
+            Event::time_within(&event.fields, created * SECOND),
+            Event::sid(&event.fields),
+        );
+        let index = event
+            .fields
+            .get("ei")
+            .and_then(serde_json::Value::as_i64)
+            .filter(|index| *index != 0);
         let body = Fields::default()
-            .with(SESSION, StringValue(event.session.as_ref().unwrap_or(&id).clone()))
+            .with(
+                SESSION,
+                StringValue(event.session.as_ref().unwrap_or(&id).clone()),
+            )
             .with("eventIndex", index.map(IntegerValue))
             .with(KIND, StringValue(event.kind.clone()))
             .with("eventNamespace", StringValue("default".into()))
             .with(CREATED, IntegerValue(created))
             .with(FIELDS, StringValue(text.map_err(|_| LeftOut::Malformed)?))
-            .with(ORIGIN, (implied != (event.time, event.session.as_deref())).then_some(IntegerValue(event.time)))
+            .with(
+                ORIGIN,
+                (implied != (event.time, event.session.as_deref()))
+                    .then_some(IntegerValue(event.time)),
+            )
             .encode();
-        if body.len() > LARGEST { Err(LeftOut::TooLarge) } else { Ok((id.into_bytes(), body)) }
+        if body.len() > LARGEST {
+            Err(LeftOut::TooLarge)
+        } else {
+            Ok((id.into_bytes(), body))
+        }
     }
 }
 

@@ -11,7 +11,9 @@ use driftless_core::model::Micros;
 use prost::Message as _;
 use prost_types::Timestamp;
 
-use crate::api::value::ValueType::{self, ArrayValue, BytesValue, IntegerValue, NullValue, StringValue};
+use crate::api::value::ValueType::{
+    self, ArrayValue, BytesValue, IntegerValue, NullValue, StringValue,
+};
 use crate::api::{Document, MapValue, Value};
 
 pub(crate) const SECOND: Micros = 1_000_000;
@@ -34,8 +36,8 @@ pub(crate) struct Fields(pub(crate) BTreeMap<String, Value>);
 
 impl Fields {
     pub(crate) fn decode(body: &[u8]) -> Result<Self> {
-        let map =
-            MapValue::decode(body).map_err(|_| Error::corrupt("cannot read a row of Firestore: it is damaged"))?;
+        let map = MapValue::decode(body)
+            .map_err(|_| Error::corrupt("cannot read a row of Firestore: it is damaged"))?;
         Ok(Self(map.fields))
     }
 
@@ -53,17 +55,29 @@ impl Fields {
     }
 
     pub(crate) fn integer(&self, name: &str) -> Option<i64> {
-        if let Some(IntegerValue(number)) = self.0.get(name)?.value_type { Some(number) } else { None }
+        if let Some(IntegerValue(number)) = self.0.get(name)?.value_type {
+            Some(number)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
-        if let Some(StringValue(text)) = &self.0.get(name)?.value_type { Some(text) } else { None }
+        if let Some(StringValue(text)) = &self.0.get(name)?.value_type {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     /// Removes a field with bytes in any form that a release of Teleport has written. A missing field is empty.
     pub(crate) fn take_bytes(&mut self, name: &str) -> Option<Vec<u8>> {
         let byte = |value: Value| {
-            if let Some(IntegerValue(number)) = value.value_type { number.try_into().ok() } else { None }
+            if let Some(IntegerValue(number)) = value.value_type {
+                number.try_into().ok()
+            } else {
+                None
+            }
         };
         match self.0.remove(name).and_then(|value| value.value_type) {
             None | Some(NullValue(_)) => Some(Vec::new()),
@@ -93,7 +107,9 @@ impl Contents {
     /// Returns the id of the document with this key; `None` if there can be no such document.
     pub(crate) fn id(self, key: &[u8]) -> Option<String> {
         match self {
-            Self::State => (1..=LONGEST_KEY).contains(&key.len()).then(|| BASE64_URL_SAFE.encode(key)),
+            Self::State => (1..=LONGEST_KEY)
+                .contains(&key.len())
+                .then(|| BASE64_URL_SAFE.encode(key)),
             Self::Events => String::from_utf8(key.to_vec()).ok(),
         }
     }
@@ -116,24 +132,36 @@ impl Contents {
         let value = fields.take_bytes(VALUE)?;
         // Teleport 14 would purge an item that expires at 0.
         let expires = fields.integer(EXPIRES).filter(|second| *second != 0);
-        let revision = match fields.text(REVISION).filter(|revision| !revision.is_empty()) {
+        let revision = match fields
+            .text(REVISION)
+            .filter(|revision| !revision.is_empty())
+        {
             Some(revision) => prefixed(revision),
             None => prefixed(&format!("{}000", micros(document.update_time?))),
         };
-        let fields = fields.with(VALUE, BytesValue(value)).with(EXPIRES, expires.map(IntegerValue));
+        let fields = fields
+            .with(VALUE, BytesValue(value))
+            .with(EXPIRES, expires.map(IntegerValue));
         Some((key, fields.with(REVISION, StringValue(revision)).encode()))
     }
 
     /// Returns the fields of the document that stores a row.
     pub(crate) fn fields(self, key: &[u8], body: &[u8]) -> Result<Fields> {
         let fields = Fields::decode(body)?;
-        Ok(if self == Self::State { fields.with(KEY, BytesValue(key.to_vec())) } else { fields })
+        Ok(if self == Self::State {
+            fields.with(KEY, BytesValue(key.to_vec()))
+        } else {
+            fields
+        })
     }
 }
 
 /// Returns a revision as a document stores it.
 pub(crate) fn prefixed(revision: &str) -> String {
-    format!("{REVISION_PREFIX}{}", revision.strip_prefix(REVISION_PREFIX).unwrap_or(revision))
+    format!(
+        "{REVISION_PREFIX}{}",
+        revision.strip_prefix(REVISION_PREFIX).unwrap_or(revision)
+    )
 }
 
 /// Returns the last part of a document's name.
@@ -143,9 +171,14 @@ pub(crate) fn id_of(name: &str) -> &str {
 
 /// Converts a time. Those of Firestore are whole microseconds.
 pub(crate) fn micros(time: Timestamp) -> Micros {
-    time.seconds.saturating_mul(SECOND).saturating_add(i64::from(time.nanos / 1_000))
+    time.seconds
+        .saturating_mul(SECOND)
+        .saturating_add(i64::from(time.nanos / 1_000))
 }
 
 pub(crate) fn timestamp(at: Micros) -> Timestamp {
-    Timestamp { seconds: at.div_euclid(SECOND), nanos: at.rem_euclid(SECOND) as i32 * 1_000 }
+    Timestamp {
+        seconds: at.div_euclid(SECOND),
+        nanos: at.rem_euclid(SECOND) as i32 * 1_000,
+    }
 }

@@ -49,7 +49,11 @@ impl Client {
     }
 
     pub(crate) fn database(&self) -> String {
-        format!("projects/{}/databases/{}", self.options().project, self.options().database)
+        format!(
+            "projects/{}/databases/{}",
+            self.options().project,
+            self.options().database
+        )
     }
 
     /// Returns the parent of all collections.
@@ -64,7 +68,12 @@ impl Client {
 
     /// Returns the name of one of driftless' own documents.
     pub(crate) fn record(&self, id: &str) -> String {
-        format!("{}/{}{RECORDS}/{}.{id}", self.root(), self.options().collection, self.options().contents().name())
+        format!(
+            "{}/{}{RECORDS}/{}.{id}",
+            self.root(),
+            self.options().collection,
+            self.options().contents().name()
+        )
     }
 
     /// Returns the name of a document that nobody writes.
@@ -74,7 +83,10 @@ impl Client {
 
     /// Returns a time of the service that is later than every commit so far. Costs one read.
     pub(crate) async fn now(&self) -> Result<Micros> {
-        self.get(vec![self.absent()], None).await?.1.ok_or_else(|| self.incomplete())
+        self.get(vec![self.absent()], None)
+            .await?
+            .1
+            .ok_or_else(|| self.incomplete())
     }
 
     /// Reads those of the `documents` that exist, now or `at` a time of the last hour. Also returns the read's time.
@@ -87,22 +99,35 @@ impl Client {
         if count == 0 {
             return Ok((found, read_time));
         }
-        let consistency_selector =
-            at.map(timestamp).map(api::batch_get_documents_request::ConsistencySelector::ReadTime);
-        let request =
-            api::BatchGetDocumentsRequest { database: self.database(), documents, mask: None, consistency_selector };
+        let consistency_selector = at
+            .map(timestamp)
+            .map(api::batch_get_documents_request::ConsistencySelector::ReadTime);
+        let request = api::BatchGetDocumentsRequest {
+            database: self.database(),
+            documents,
+            mask: None,
+            consistency_selector,
+        };
         let (mut answers, mut answered) = (
-            self.call(READ, request, |mut api, request| async move { api.batch_get_documents(request).await }).await?,
+            self.call(READ, request, |mut api, request| async move {
+                api.batch_get_documents(request).await
+            })
+            .await?,
             0,
         );
         while let Some(answer) = self.answer(READ, answers.message()).await? {
             read_time = read_time.max(answer.read_time.map(micros));
             answered += usize::from(answer.result.is_some());
-            if let Some(api::batch_get_documents_response::Result::Found(document)) = answer.result {
+            if let Some(api::batch_get_documents_response::Result::Found(document)) = answer.result
+            {
                 found.push(document);
             }
         }
-        if answered == count { Ok((found, read_time)) } else { Err(self.incomplete()) }
+        if answered == count {
+            Ok((found, read_time))
+        } else {
+            Err(self.incomplete())
+        }
     }
 
     pub(crate) async fn get_one(&self, name: String) -> Result<Option<Document>> {
@@ -113,11 +138,21 @@ impl Client {
         let request = api::RunQueryRequest {
             parent: self.root(),
             query_type: Some(api::run_query_request::QueryType::StructuredQuery(query.0)),
-            consistency_selector: at.map(timestamp).map(api::run_query_request::ConsistencySelector::ReadTime),
+            consistency_selector: at
+                .map(timestamp)
+                .map(api::run_query_request::ConsistencySelector::ReadTime),
             explain_options: None,
         };
-        let answers = self.call(READ, request, |mut api, request| async move { api.run_query(request).await }).await?;
-        Ok(Documents { client: self.clone(), answers, read_time: None })
+        let answers = self
+            .call(READ, request, |mut api, request| async move {
+                api.run_query(request).await
+            })
+            .await?;
+        Ok(Documents {
+            client: self.clone(),
+            answers,
+            read_time: None,
+        })
     }
 
     /// Counts documents. Costs one read for each thousand.
@@ -126,18 +161,30 @@ impl Client {
         let operator = Some(aggregation::Operator::Count(aggregation::Count::default()));
         let request = api::RunAggregationQueryRequest {
             parent: self.root(),
-            query_type: Some(QueryType::StructuredAggregationQuery(api::StructuredAggregationQuery {
-                aggregations: vec![Aggregation { alias: "count".into(), operator }],
-                query_type: Some(api::structured_aggregation_query::QueryType::StructuredQuery(query.0)),
-            })),
+            query_type: Some(QueryType::StructuredAggregationQuery(
+                api::StructuredAggregationQuery {
+                    aggregations: vec![Aggregation {
+                        alias: "count".into(),
+                        operator,
+                    }],
+                    query_type: Some(
+                        api::structured_aggregation_query::QueryType::StructuredQuery(query.0),
+                    ),
+                },
+            )),
             consistency_selector: at.map(timestamp).map(ConsistencySelector::ReadTime),
             explain_options: None,
         };
         let mut answers = self
-            .call(READ, request, |mut api, request| async move { api.run_aggregation_query(request).await })
+            .call(READ, request, |mut api, request| async move {
+                api.run_aggregation_query(request).await
+            })
             .await?;
         while let Some(answer) = self.answer(READ, answers.message()).await? {
-            if let Some(count) = answer.result.and_then(|result| Fields(result.aggregate_fields).integer("count")) {
+            if let Some(count) = answer
+                .result
+                .and_then(|result| Fields(result.aggregate_fields).integer("count"))
+            {
                 return Ok(count);
             }
         }
@@ -146,11 +193,18 @@ impl Client {
 
     /// Applies all `writes` or none, and does not retry. Returns `None` if a precondition did not hold.
     pub(crate) async fn commit(&self, writes: Vec<Write>) -> Result<Option<Vec<api::WriteResult>>> {
-        let request = api::CommitRequest { database: self.database(), writes, transaction: Vec::new() };
+        let request = api::CommitRequest {
+            database: self.database(),
+            writes,
+            transaction: Vec::new(),
+        };
         self.call("write documents", request, |mut api, request| async move {
             match api.commit(request).await {
                 Err(status)
-                    if matches!(status.code(), Code::FailedPrecondition | Code::AlreadyExists | Code::NotFound) =>
+                    if matches!(
+                        status.code(),
+                        Code::FailedPrecondition | Code::AlreadyExists | Code::NotFound
+                    ) =>
                 {
                     Ok(Response::new(None))
                 }
@@ -164,7 +218,12 @@ impl Client {
         &self,
         requests: impl Stream<Item = api::ListenRequest> + Send + 'static,
     ) -> Result<Streaming<api::ListenResponse>> {
-        self.call("listen to documents", requests, |mut api, request| async move { api.listen(request).await }).await
+        self.call(
+            "listen to documents",
+            requests,
+            |mut api, request| async move { api.listen(request).await },
+        )
+        .await
     }
 
     async fn call<M, T, F>(
@@ -177,36 +236,63 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let failed = |error: Error| error.during(format!("log in to {}", self.options().place()));
-        let connection =
-            self.0.1.get_or_try_init(|| async { Connection::new(self.options()) }).await.map_err(failed)?;
-        let token = connection.token(self.options().timing.limits.request).await.map_err(failed)?;
+        let connection = self
+            .0
+            .1
+            .get_or_try_init(|| async { Connection::new(self.options()) })
+            .await
+            .map_err(failed)?;
+        let token = connection
+            .token(self.options().timing.limits.request)
+            .await
+            .map_err(failed)?;
         let (mut request, database) = (Request::new(message), self.database());
-        let route = url::form_urlencoded::Serializer::new(String::new()).append_pair("database", &database).finish();
+        let route = url::form_urlencoded::Serializer::new(String::new())
+            .append_pair("database", &database)
+            .finish();
         for (name, value) in [
             ("authorization", format!("Bearer {token}")),
             ("google-cloud-resource-prefix", database),
             ("x-goog-request-params", route),
         ] {
-            let unfit = |_| failed(Error::config(format!("the header `{name}` would not be ASCII")));
+            let unfit = |_| {
+                failed(Error::config(format!(
+                    "the header `{name}` would not be ASCII"
+                )))
+            };
             let mut value: tonic::metadata::AsciiMetadataValue = value.parse().map_err(unfit)?;
             value.set_sensitive(name == "authorization");
             request.metadata_mut().insert(name, value);
         }
-        let sent = Box::pin(send(FirestoreClient::new(connection.channel.clone()), request));
+        let sent = Box::pin(send(
+            FirestoreClient::new(connection.channel.clone()),
+            request,
+        ));
         Ok(self.answer(attempt, sent).await?.into_inner())
     }
 
-    async fn answer<T>(&self, attempt: &str, answer: impl Future<Output = Result<T, Status>>) -> Result<T> {
+    async fn answer<T>(
+        &self,
+        attempt: &str,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T> {
         let answer = tokio::time::timeout(self.options().timing.limits.request, answer).await;
-        answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))).map_err(|status| self.fault(attempt, &status))
+        answer
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("")))
+            .map_err(|status| self.fault(attempt, &status))
     }
 
     pub(crate) fn fault(&self, attempt: &str, status: &Status) -> Error {
-        let Options { project, database, .. } = self.options();
+        let Options {
+            project, database, ..
+        } = self.options();
         let error = match (std::error::Error::source(status), status.code()) {
             (Some(transport), _) => Error::transient(root_cause(transport)),
             (_, Code::DeadlineExceeded) => Error::transient("it does not answer"),
-            (_, Code::ResourceExhausted) => Error::new(Fault::Throttled(Duration::from_secs(1)), "a quota is used up"),
+            (_, Code::ResourceExhausted) => Error::new(
+                Fault::Throttled(Duration::from_secs(1)),
+                "a quota is used up",
+            ),
             (_, Code::Unauthenticated) => {
                 Error::refused("it does not accept the credentials; check `credentials_path`")
             }
@@ -221,14 +307,19 @@ impl Client {
             (_, Code::FailedPrecondition) => Error::refused(
                 "it cannot serve the request; the database must be in Native mode, and index `key` and `createdAt`",
             ),
-            (_, Code::InvalidArgument | Code::OutOfRange) => Error::rejected("it calls the request invalid"),
+            (_, Code::InvalidArgument | Code::OutOfRange) => {
+                Error::rejected("it calls the request invalid")
+            }
             (_, code) => Error::transient(format!("it answers {code:?}")),
         };
         error.during(format!("{attempt} of {}", self.options().place()))
     }
 
     pub(crate) fn incomplete(&self) -> Error {
-        Error::transient(format!("cannot use an answer of {}: it is incomplete", self.options().place()))
+        Error::transient(format!(
+            "cannot use an answer of {}: it is incomplete",
+            self.options().place()
+        ))
     }
 }
 
@@ -237,7 +328,8 @@ impl Connection {
         let (endpoint, credentials) = match &options.endpoint {
             Some(emulator) => (Endpoint::from_shared(format!("http://{emulator}")), None),
             None => (
-                Endpoint::from_static(SERVICE).tls_config(ClientTlsConfig::new().with_native_roots()),
+                Endpoint::from_static(SERVICE)
+                    .tls_config(ClientTlsConfig::new().with_native_roots()),
                 Some(find_credentials(options.credentials.as_deref())?),
             ),
         };
@@ -248,12 +340,17 @@ impl Connection {
             .http2_keep_alive_interval(Duration::from_secs(30))
             .initial_connection_window_size(WINDOW)
             .connect_lazy();
-        Ok(Self { channel, credentials })
+        Ok(Self {
+            channel,
+            credentials,
+        })
     }
 
     async fn token(&self, limit: Duration) -> Result<String> {
         const ADVICE: &str = "set `credentials_path` or GOOGLE_APPLICATION_CREDENTIALS, or run with a service account";
-        let Some(credentials) = &self.credentials else { return Ok("owner".to_owned()) };
+        let Some(credentials) = &self.credentials else {
+            return Ok("owner".to_owned());
+        };
         match tokio::time::timeout(limit, credentials.access_token()).await {
             Ok(Ok(token)) => Ok(token.token),
             Ok(Err(error)) if !error.is_transient() => {
@@ -269,18 +366,28 @@ fn find_credentials(file: Option<&Path>) -> Result<AccessTokenCredentials> {
     let Some(file) = file else {
         let found = credentials::Builder::default().build_access_token_credentials();
         return found.map_err(|_| {
-            Error::config("the file in GOOGLE_APPLICATION_CREDENTIALS, or that of gcloud, has no credentials")
+            Error::config(
+                "the file in GOOGLE_APPLICATION_CREDENTIALS, or that of gcloud, has no credentials",
+            )
         });
     };
-    let wrong =
-        |what: &dyn std::fmt::Display| Error::config(format!("`credentials_path` is {}: {what}", file.display()));
+    let wrong = |what: &dyn std::fmt::Display| {
+        Error::config(format!("`credentials_path` is {}: {what}", file.display()))
+    };
     let unusable = || wrong(&"it has no credentials of Google Cloud");
     let json: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(file).map_err(|error| wrong(&error))?).map_err(|_| unusable())?;
+        serde_json::from_slice(&std::fs::read(file).map_err(|error| wrong(&error))?)
+            .map_err(|_| unusable())?;
     let built = match json["type"].as_str() {
-        Some("service_account") => credentials::service_account::Builder::new(json).build_access_token_credentials(),
-        Some("external_account") => credentials::external_account::Builder::new(json).build_access_token_credentials(),
-        Some("authorized_user") => credentials::user_account::Builder::new(json).build_access_token_credentials(),
+        Some("service_account") => {
+            credentials::service_account::Builder::new(json).build_access_token_credentials()
+        }
+        Some("external_account") => {
+            credentials::external_account::Builder::new(json).build_access_token_credentials()
+        }
+        Some("authorized_user") => {
+            credentials::user_account::Builder::new(json).build_access_token_credentials()
+        }
         Some("impersonated_service_account") => {
             credentials::impersonated::Builder::new(json).build_access_token_credentials()
         }
@@ -311,22 +418,40 @@ impl Documents {
 
 /// Creates or replaces a document.
 pub(crate) fn put(name: String, fields: Fields) -> Write {
-    let document = Document { name, fields: fields.0, ..Document::default() };
-    Write { operation: Some(api::write::Operation::Update(document)), ..Write::default() }
+    let document = Document {
+        name,
+        fields: fields.0,
+        ..Document::default()
+    };
+    Write {
+        operation: Some(api::write::Operation::Update(document)),
+        ..Write::default()
+    }
 }
 
 /// Sets these fields of a document, and keeps its others.
 pub(crate) fn patch(name: String, fields: Fields) -> Write {
-    let update_mask = Some(api::DocumentMask { field_paths: fields.0.keys().cloned().collect() });
-    Write { update_mask, ..put(name, fields) }
+    let update_mask = Some(api::DocumentMask {
+        field_paths: fields.0.keys().cloned().collect(),
+    });
+    Write {
+        update_mask,
+        ..put(name, fields)
+    }
 }
 
 pub(crate) fn delete(name: String) -> Write {
-    Write { operation: Some(api::write::Operation::Delete(name)), ..Write::default() }
+    Write {
+        operation: Some(api::write::Operation::Delete(name)),
+        ..Write::default()
+    }
 }
 
 /// Requires that the document still has the update time `seen`. For `None`, it must not exist.
 pub(crate) fn if_unchanged(write: Write, seen: Option<Timestamp>) -> Write {
     let condition_type = Some(seen.map_or(ConditionType::Exists(false), ConditionType::UpdateTime));
-    Write { current_document: Some(api::Precondition { condition_type }), ..write }
+    Write {
+        current_document: Some(api::Precondition { condition_type }),
+        ..write
+    }
 }

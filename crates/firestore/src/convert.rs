@@ -8,7 +8,8 @@ use driftless_core::model::{Item, Micros, Row};
 
 use crate::api::value::ValueType::{BytesValue, IntegerValue, StringValue};
 use crate::body::{
-    Contents, EXPIRES, Fields, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX, SECOND, VALUE, prefixed,
+    Contents, EXPIRES, Fields, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX, SECOND, VALUE,
+    prefixed,
 };
 
 /// Nanoseconds in the unit of `expires`.
@@ -23,19 +24,30 @@ impl Codec for ItemDocuments {
             value: fields
                 .take_bytes(VALUE)
                 .ok_or_else(|| Error::corrupt("cannot read an item: its value has no bytes"))?,
-            expires: fields.integer(EXPIRES).map(|second| i128::from(second) * UNIT),
+            expires: fields
+                .integer(EXPIRES)
+                .map(|second| i128::from(second) * UNIT),
             revision: fields.text(REVISION).unwrap_or_default().into(),
         })
     }
 
     fn encode(&self, row: Row<'_>, item: &Item, now: Micros, out: &mut Vec<u8>) -> Result<()> {
-        let expires = item.expires.map(|at| i64::try_from((at + UNIT - 1).div_euclid(UNIT)).unwrap_or(i64::MAX));
-        let revision = Some(String::from_utf8_lossy(&item.revision)).filter(|revision| !revision.is_empty());
+        let expires = item
+            .expires
+            .map(|at| i64::try_from((at + UNIT - 1).div_euclid(UNIT)).unwrap_or(i64::MAX));
+        let revision =
+            Some(String::from_utf8_lossy(&item.revision)).filter(|revision| !revision.is_empty());
         let fields = Fields::default()
             .with(VALUE, BytesValue(item.value.clone()))
             .with(EXPIRES, expires.map(IntegerValue))
-            .with(REVISION, revision.map(|revision| StringValue(prefixed(&revision))))
-            .with("timestamp", IntegerValue(if row.at == 0 { now } else { row.at } / SECOND));
+            .with(
+                REVISION,
+                revision.map(|revision| StringValue(prefixed(&revision))),
+            )
+            .with(
+                "timestamp",
+                IntegerValue(if row.at == 0 { now } else { row.at } / SECOND),
+            );
         out.extend(fields.encode());
         Ok(())
     }
@@ -61,7 +73,8 @@ impl Codec for ItemDocuments {
     }
 
     fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
-        let is_too_large = item.value.len() + item.revision.len() > LARGEST || Contents::State.id(key).is_none();
+        let is_too_large =
+            item.value.len() + item.revision.len() > LARGEST || Contents::State.id(key).is_none();
         Ok(is_too_large.then_some(LeftOut::TooLarge))
     }
 
@@ -80,9 +93,19 @@ impl Bodies for ItemDocuments {
     }
 
     /// The body does not contain the key, so a new key does not change it.
-    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        _: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         let Some(value) = value else { return Ok(false) };
-        out.extend(Fields::decode(row.body)?.with(VALUE, BytesValue(value.to_vec())).encode());
+        out.extend(
+            Fields::decode(row.body)?
+                .with(VALUE, BytesValue(value.to_vec()))
+                .encode(),
+        );
         Ok(true)
     }
 }

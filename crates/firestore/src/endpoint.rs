@@ -6,8 +6,8 @@ use driftless_core::conditional::ConditionalSink;
 use driftless_core::control::ControlStore as _;
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::{
-    Capacity, Facts, Inspect, PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    Capacity, Facts, Inspect, PipelineOptions, Registration, Settings, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Finding, Layout, Retention, Table, Unseen};
@@ -44,7 +44,11 @@ impl Settings for Options {
     }
 
     fn layout(&self) -> Layout {
-        if self.is_audit { Layout::Raw } else { Layout::Cluster }
+        if self.is_audit {
+            Layout::Raw
+        } else {
+            Layout::Cluster
+        }
     }
 
     fn is_audit(&self) -> bool {
@@ -58,10 +62,18 @@ impl Settings for Options {
     fn audit_uri(&self) -> Option<String> {
         let mut query = url::form_urlencoded::Serializer::new(String::new());
         query.append_pair("projectID", &self.project);
-        query.extend_pairs(self.named_database().map(|database| ("databaseID", database)));
-        query.extend_pairs(self.credentials.iter().map(|path| ("credentialsPath", path.to_string_lossy())));
+        query.extend_pairs(
+            self.named_database()
+                .map(|database| ("databaseID", database)),
+        );
+        query.extend_pairs(
+            self.credentials
+                .iter()
+                .map(|path| ("credentialsPath", path.to_string_lossy())),
+        );
         query.extend_pairs(self.endpoint.iter().map(|address| ("endpoint", address)));
-        self.is_audit.then(|| format!("firestore://{}?{}", self.collection, query.finish()))
+        self.is_audit
+            .then(|| format!("firestore://{}?{}", self.collection, query.finish()))
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
@@ -74,23 +86,46 @@ impl Settings for Options {
     }
 
     fn traits(&self) -> SourceTraits {
-        SourceTraits { forgets: !self.is_audit, is_billed: true, ..SourceTraits::default() }
+        SourceTraits {
+            forgets: !self.is_audit,
+            is_billed: true,
+            ..SourceTraits::default()
+        }
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        let mut keys =
-            vec![("project_id", self.project.as_str().into()), ("collection_name", self.collection.as_str().into())];
-        keys.extend(self.named_database().map(|database| ("database_id", database.into())));
-        keys.extend(self.credentials.iter().map(|path| ("credentials_path", path.to_string_lossy().into())));
-        keys.extend(self.endpoint.iter().map(|address| ("endpoint", address.as_str().into())));
+        let mut keys = vec![
+            ("project_id", self.project.as_str().into()),
+            ("collection_name", self.collection.as_str().into()),
+        ];
+        keys.extend(
+            self.named_database()
+                .map(|database| ("database_id", database.into())),
+        );
+        keys.extend(
+            self.credentials
+                .iter()
+                .map(|path| ("credentials_path", path.to_string_lossy().into())),
+        );
+        keys.extend(
+            self.endpoint
+                .iter()
+                .map(|address| ("endpoint", address.as_str().into())),
+        );
         keys
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         let client = Client::new(self);
-        let (source, store) = (FirestoreSource::new(&client, pipeline.memory), FirestoreStore::new(&client));
+        let (source, store) = (
+            FirestoreSource::new(&client, pipeline.memory),
+            FirestoreStore::new(&client),
+        );
         Ok(SourceEndpoint {
-            inspector: Arc::new(Inspector { client, is_sink: false }),
+            inspector: Arc::new(Inspector {
+                client,
+                is_sink: false,
+            }),
             ..SourceEndpoint::new(self.place(), Arc::new(source), Arc::new(store))
         })
     }
@@ -110,8 +145,15 @@ impl Settings for Options {
                 write_units: None,
                 unit_price: None,
             }),
-            inspector: Arc::new(Inspector { client: client.clone(), is_sink: true }),
-            ..SinkEndpoint::new(self.place(), Arc::new(sink), Arc::new(FirestoreStore::new(&client)))
+            inspector: Arc::new(Inspector {
+                client: client.clone(),
+                is_sink: true,
+            }),
+            ..SinkEndpoint::new(
+                self.place(),
+                Arc::new(sink),
+                Arc::new(FirestoreStore::new(&client)),
+            )
         })
     }
 }
@@ -122,9 +164,16 @@ impl Options {
     }
 
     fn index_command(&self, fields: &str) -> String {
-        let Self { project, database, collection, .. } = self;
+        let Self {
+            project,
+            database,
+            collection,
+            ..
+        } = self;
         let field = |field: &str| {
-            let (name, order) = field.strip_prefix('-').map_or((field, "ascending"), |name| (name, "descending"));
+            let (name, order) = field
+                .strip_prefix('-')
+                .map_or((field, "ascending"), |name| (name, "descending"));
             format!(" --field-config=field-path={name},order={order}")
         };
         format!(
@@ -144,7 +193,11 @@ impl Inspector {
     async fn source_findings(&self) -> Result<Vec<Finding>> {
         let options = self.client.options();
         let count = self.client.count(Query::rows(options), None).await?;
-        let (when, count) = if options.is_audit { ("a snapshot", count) } else { ("each start", 3 * count) };
+        let (when, count) = if options.is_audit {
+            ("a snapshot", count)
+        } else {
+            ("each start", 3 * count)
+        };
         let idle = READ * MONTH * 2.0 / options.timing.periods.tick.as_secs_f64();
         Ok(vec![Finding::note(format!(
             "{when} reads about {count} documents, at ${:.2} a million; then each change is one read, and measuring the lag \
@@ -156,18 +209,31 @@ impl Inspector {
     async fn sink_findings(&self) -> Result<Vec<Finding>> {
         self.client.check_writable().await?;
         let options = self.client.options();
-        let indexes = if options.is_audit { EVENT_INDEXES } else { STATE_INDEXES };
+        let indexes = if options.is_audit {
+            EVENT_INDEXES
+        } else {
+            STATE_INDEXES
+        };
         let why = "an auth server waits for its indexes at its first start, which delays a failover; driftless cannot \
                    see whether they exist; `check -v` prints the commands that create them";
         let roles = "driftless needs roles/datastore.user; auth servers also need roles/datastore.indexAdmin";
-        let commands = indexes.iter().map(|fields| Finding::note(options.index_command(fields)));
+        let commands = indexes
+            .iter()
+            .map(|fields| Finding::note(options.index_command(fields)));
         let cost = format!(
             "the replica costs about ${:.0} a month, and ${:.0} to ${:.0} more for each change a second",
             WRITE * MONTH / options.timing.periods.idle_commit.as_secs_f64(),
             WRITE * MONTH,
             WRITE * MONTH * 2.0
         );
-        Ok([Finding::info(cost), Finding::info(why), Finding::note(roles)].into_iter().chain(commands).collect())
+        Ok([
+            Finding::info(cost),
+            Finding::info(why),
+            Finding::note(roles),
+        ]
+        .into_iter()
+        .chain(commands)
+        .collect())
     }
 }
 
@@ -178,7 +244,11 @@ impl Inspect for Inspector {
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         Box::pin(async {
-            let found = if self.is_sink { self.sink_findings().await } else { self.source_findings().await };
+            let found = if self.is_sink {
+                self.sink_findings().await
+            } else {
+                self.source_findings().await
+            };
             Ok(found.unwrap_or_else(|error| vec![Finding::of_error(&error)]))
         })
     }
@@ -189,21 +259,28 @@ impl Inspect for Inspector {
             if !count || self.is_sink || options.is_audit {
                 return Ok(Vec::new());
             }
-            let (mut documents, mut rows) = (self.client.query(Query::rows(options), None).await?, 0);
+            let (mut documents, mut rows) =
+                (self.client.query(Query::rows(options), None).await?, 0);
             while let Some(document) = documents.next().await? {
                 rows += u64::from(Contents::State.row(document).is_none());
             }
             let what = format!(
                 "{rows} documents are not copied, because their fields do not fit their ids or Teleport's format"
             );
-            let unseen = Unseen { rows, ..Unseen::new(what, "find out which program has written them") };
+            let unseen = Unseen {
+                rows,
+                ..Unseen::new(what, "find out which program has written them")
+            };
             Ok(Vec::from_iter((rows > 0).then_some(unseen)))
         })
     }
 
     fn facts<'a>(&'a self, _: &'a [Arc<Table>]) -> Fut<'a, Facts> {
         Box::pin(async {
-            Ok(Facts { clock_ahead: Some((self.client.now().await? - wall_clock()) / SECOND), ..Facts::default() })
+            Ok(Facts {
+                clock_ahead: Some((self.client.now().await? - wall_clock()) / SECOND),
+                ..Facts::default()
+            })
         })
     }
 }

@@ -27,14 +27,28 @@ pub(crate) fn counter(number: u64) -> ValueType {
 /// Returns the fields that each commit writes.
 pub(crate) fn progress(number: u64, checkpoint: &Checkpoint) -> Fields {
     let checkpoint = serde_json::to_string(checkpoint).expect("a checkpoint is a map of texts");
-    Fields::default().with(NUMBER, counter(number)).with(CHECKPOINT, StringValue(checkpoint))
+    Fields::default()
+        .with(NUMBER, counter(number))
+        .with(CHECKPOINT, StringValue(checkpoint))
 }
 
 pub(crate) fn decode(fields: &Fields) -> Result<LaneRecord> {
-    let counter = |name| fields.integer(name).and_then(|number| number.try_into().ok()).ok_or_else(document::damaged);
-    let checkpoint =
-        fields.text(CHECKPOINT).and_then(|text| serde_json::from_str(text).ok()).ok_or_else(document::damaged)?;
-    Ok(LaneRecord { epoch: counter(EPOCH)?, number: counter(NUMBER)?, keepalive: 0, checkpoint })
+    let counter = |name| {
+        fields
+            .integer(name)
+            .and_then(|number| number.try_into().ok())
+            .ok_or_else(document::damaged)
+    };
+    let checkpoint = fields
+        .text(CHECKPOINT)
+        .and_then(|text| serde_json::from_str(text).ok())
+        .ok_or_else(document::damaged)?;
+    Ok(LaneRecord {
+        epoch: counter(EPOCH)?,
+        number: counter(NUMBER)?,
+        keepalive: 0,
+        checkpoint,
+    })
 }
 
 pub(crate) struct FirestoreLane {
@@ -49,12 +63,19 @@ pub(crate) struct FirestoreLane {
 
 impl FirestoreLane {
     pub(crate) fn new(client: &Client, name: String, claim: String) -> Self {
-        Self { client: client.clone(), name, claim, known: Mutex::default() }
+        Self {
+            client: client.clone(),
+            name,
+            claim,
+            known: Mutex::default(),
+        }
     }
 
     /// Reads the lane's record. The inner error says why it is no longer this writer's.
     pub(crate) async fn read(&self) -> Result<Result<LaneRecord, Answer>> {
-        let Some(document) = self.client.get_one(self.name.clone()).await? else { return Ok(Err(Answer::Gone)) };
+        let Some(document) = self.client.get_one(self.name.clone()).await? else {
+            return Ok(Err(Answer::Gone));
+        };
         let fields = Fields(document.fields);
         if fields.text(CLAIM) != Some(&self.claim) {
             return Ok(Err(Answer::Superseded));
@@ -65,21 +86,32 @@ impl FirestoreLane {
     }
 
     /// Applies `writes` if the lane is just before the commit `number`. A `checkpoint` completes that commit.
-    async fn write(&self, number: u64, mut writes: Vec<Write>, checkpoint: Option<&Checkpoint>) -> Result<Answer> {
+    async fn write(
+        &self,
+        number: u64,
+        mut writes: Vec<Write>,
+        checkpoint: Option<&Checkpoint>,
+    ) -> Result<Answer> {
         let known = self.known.lock().filter(|(known, _)| known + 1 == number);
         if let Some((before, updated)) = known {
-            let fields = checkpoint.map(|checkpoint| progress(number, checkpoint)).unwrap_or_default();
-            writes.push(if_unchanged(patch(self.name.clone(), fields), Some(updated)));
+            let fields = checkpoint
+                .map(|checkpoint| progress(number, checkpoint))
+                .unwrap_or_default();
+            writes.push(if_unchanged(
+                patch(self.name.clone(), fields),
+                Some(updated),
+            ));
             if let Some(mut results) = self.client.commit(writes).await? {
                 let updated = results.pop().and_then(|result| result.update_time);
-                *self.known.lock() = updated.map(|updated| (checkpoint.map_or(before, |_| number), updated));
+                *self.known.lock() =
+                    updated.map(|updated| (checkpoint.map_or(before, |_| number), updated));
                 return Ok(Answer::Applied);
             }
         }
         match self.read_state().await? {
-            Answer::At(last) if last + 1 == number => {
-                Err(Error::transient("the lane's record had another update time"))
-            }
+            Answer::At(last) if last + 1 == number => Err(Error::transient(
+                "the lane's record had another update time",
+            )),
             answer => Ok(answer),
         }
     }
@@ -87,7 +119,10 @@ impl FirestoreLane {
     /// Deletes all rows before the commit `number`, in as many commits as that takes.
     async fn clear(&self, number: u64) -> Result<Answer> {
         loop {
-            let mut documents = self.client.query(Query::rows(self.client.options()).page(&[], CLEARED), None).await?;
+            let mut documents = self
+                .client
+                .query(Query::rows(self.client.options()).page(&[], CLEARED), None)
+                .await?;
             let mut writes = Vec::new();
             while let Some(document) = documents.next().await? {
                 writes.push(delete(document.name));
@@ -105,9 +140,10 @@ impl FirestoreLane {
         let contents = self.client.options().contents();
         match (row.op, contents.id(row.key).map(|id| self.client.name(&id))) {
             (Op::Put, Some(name)) => Ok(Some(put(name, contents.fields(row.key, row.body)?))),
-            (Op::Put, None) => {
-                Err(Error::rejected(format!("cannot write {}: its key is too long for Firestore", shown("", row.key))))
-            }
+            (Op::Put, None) => Err(Error::rejected(format!(
+                "cannot write {}: its key is too long for Firestore",
+                shown("", row.key)
+            ))),
             (Op::Patch, _) => Err(no_patches()),
             (Op::Delete, name) => Ok(name.map(delete)),
             (Op::Clear, _) => Ok(None),
@@ -123,16 +159,28 @@ impl LaneCommits for FirestoreLane {
     }
 
     async fn send(&self, commit: &Commit, checkpoint: &Checkpoint) -> Result<Answer> {
-        let cleared = (0..commit.changes.len()).rfind(|index| commit.changes.row(*index).op == Op::Clear);
-        let writes = commit.changes.iter().skip(cleared.unwrap_or(0)).filter_map(|row| self.change(row).transpose());
+        let cleared =
+            (0..commit.changes.len()).rfind(|index| commit.changes.row(*index).op == Op::Clear);
+        let writes = commit
+            .changes
+            .iter()
+            .skip(cleared.unwrap_or(0))
+            .filter_map(|row| self.change(row).transpose());
         let writes = writes.collect::<Result<_>>()?;
-        match if cleared.is_some() { self.clear(commit.number).await? } else { Answer::Applied } {
+        match if cleared.is_some() {
+            self.clear(commit.number).await?
+        } else {
+            Answer::Applied
+        } {
             Answer::Applied => self.write(commit.number, writes, Some(checkpoint)).await,
             refused => Ok(refused),
         }
     }
 
     async fn read_state(&self) -> Result<Answer> {
-        Ok(self.read().await?.map_or_else(|lost| lost, |record| Answer::At(record.number)))
+        Ok(self
+            .read()
+            .await?
+            .map_or_else(|lost| lost, |record| Answer::At(record.number)))
     }
 }

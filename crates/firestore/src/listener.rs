@@ -32,7 +32,11 @@ pub(crate) enum Change {
 
 impl Change {
     pub(crate) fn updated(&self) -> Option<Micros> {
-        if let Self::Put { updated, .. } = self { Some(*updated) } else { None }
+        if let Self::Put { updated, .. } = self {
+            Some(*updated)
+        } else {
+            None
+        }
     }
 }
 
@@ -134,7 +138,10 @@ impl Listener {
     pub(crate) fn note_read(&mut self, document: &Document, at: Micros) {
         let id = id_of(&document.name);
         if self.index.get(id).map(|(updated, _)| *updated) != document.update_time.map(micros) {
-            self.reads.entry(id.to_owned()).and_modify(|last| *last = at.max(*last)).or_insert(at);
+            self.reads
+                .entry(id.to_owned())
+                .and_modify(|last| *last = at.max(*last))
+                .or_insert(at);
         }
     }
 
@@ -163,10 +170,17 @@ impl Listener {
     }
 
     fn put(&mut self, document: Document) -> Outcome {
-        let (id, Some(updated)) = (id_of(&document.name).to_owned(), document.update_time.map(micros)) else {
+        let (id, Some(updated)) = (
+            id_of(&document.name).to_owned(),
+            document.update_time.map(micros),
+        ) else {
             return Outcome::StartOver;
         };
-        if let Some((_, round)) = self.index.get_mut(&id).filter(|(known, _)| *known == updated) {
+        if let Some((_, round)) = self
+            .index
+            .get_mut(&id)
+            .filter(|(known, _)| *known == updated)
+        {
             *round = self.round;
             self.pending.remove(&id);
             return Outcome::Wait;
@@ -185,8 +199,16 @@ impl Listener {
 
     /// Returns how many documents the stream has announced.
     fn count(&self) -> usize {
-        let kept = self.index.iter().filter(|(id, (_, round))| *round == self.round && !self.pending.contains_key(*id));
-        kept.count() + self.pending.values().filter(|change| **change != Change::Delete).count()
+        let kept = self
+            .index
+            .iter()
+            .filter(|(id, (_, round))| *round == self.round && !self.pending.contains_key(*id));
+        kept.count()
+            + self
+                .pending
+                .values()
+                .filter(|change| **change != Change::Delete)
+                .count()
     }
 
     fn target_changed(&mut self, change: TargetChange) -> Outcome {
@@ -205,8 +227,14 @@ impl Listener {
             }
             (TargetChangeType::Current, _) => self.is_current = true,
             // A new stream may begin at a time that an earlier one has passed.
-            (TargetChangeType::NoChange, Some(time)) if is_global && self.is_current && self.reached < Some(time) => {
-                return Outcome::Confirm(Point { time, token: change.resume_token, doubts: self.doubts(time) });
+            (TargetChangeType::NoChange, Some(time))
+                if is_global && self.is_current && self.reached < Some(time) =>
+            {
+                return Outcome::Confirm(Point {
+                    time,
+                    token: change.resume_token,
+                    doubts: self.doubts(time),
+                });
             }
             _ => {}
         }
@@ -215,19 +243,37 @@ impl Listener {
 
     fn doubts(&self, time: Micros) -> BTreeMap<String, Option<Micros>> {
         let updated = |id: &String| self.pending.get(id).and_then(Change::updated);
-        let older =
-            self.pending.keys().filter(|id| updated(id).zip(self.index.get(*id)).is_some_and(|(new, old)| new < old.0));
+        let older = self.pending.keys().filter(|id| {
+            updated(id)
+                .zip(self.index.get(*id))
+                .is_some_and(|(new, old)| new < old.0)
+        });
         let omitted = self.is_reset.then_some(&self.index).into_iter().flatten();
-        let omitted = omitted.filter(|(id, (_, round))| *round != self.round && !self.pending.contains_key(*id));
-        let unknown =
-            self.reads.iter().filter(|(id, at)| **at <= time && !self.index.contains_key(*id) && updated(id).is_none());
-        let all = older.chain(omitted.map(|(id, _)| id)).chain(unknown.map(|(id, _)| id));
+        let omitted = omitted
+            .filter(|(id, (_, round))| *round != self.round && !self.pending.contains_key(*id));
+        let unknown = self.reads.iter().filter(|(id, at)| {
+            **at <= time && !self.index.contains_key(*id) && updated(id).is_none()
+        });
+        let all = older
+            .chain(omitted.map(|(id, _)| id))
+            .chain(unknown.map(|(id, _)| id));
         all.map(|id| (id.clone(), updated(id))).collect()
     }
 
     /// Moves to a point that was confirmed. No message may be taken between the point and this call.
-    pub(crate) fn step(&mut self, Point { time, token, doubts }: Point) -> Step {
-        (self.reached, self.token, self.is_reset) = (Some(time), Some(token).filter(|token| !token.is_empty()), false);
+    pub(crate) fn step(
+        &mut self,
+        Point {
+            time,
+            token,
+            doubts,
+        }: Point,
+    ) -> Step {
+        (self.reached, self.token, self.is_reset) = (
+            Some(time),
+            Some(token).filter(|token| !token.is_empty()),
+            false,
+        );
         let mut changes = std::mem::take(&mut self.pending);
         changes.retain(|id, change| match change {
             Change::Put { updated, .. } => {
@@ -241,8 +287,14 @@ impl Listener {
             changes.insert(id, Change::Delete);
         }
         // A read that was noted since the point is judged at the next one.
-        self.reads.retain(|id, at| *at > time || !(self.index.contains_key(id) || changes.contains_key(id)));
+        self.reads.retain(|id, at| {
+            *at > time || !(self.index.contains_key(id) || changes.contains_key(id))
+        });
         let bytes = std::mem::take(&mut self.held) + changes.len() * ENTRY_BYTES;
-        Step { time, changes: changes.into_iter().collect(), bytes }
+        Step {
+            time,
+            changes: changes.into_iter().collect(),
+            bytes,
+        }
     }
 }

@@ -7,7 +7,9 @@ use proptest::prelude::*;
 use crate::api::listen_response::ResponseType;
 use crate::api::target_change::TargetChangeType::{self, Add, Current, NoChange, Remove, Reset};
 use crate::api::value::ValueType::{IntegerValue, StringValue};
-use crate::api::{Document, DocumentChange, DocumentDelete, DocumentRemove, ExistenceFilter, TargetChange};
+use crate::api::{
+    Document, DocumentChange, DocumentDelete, DocumentRemove, ExistenceFilter, TargetChange,
+};
 use crate::body::{Contents, Fields, KIND, id_of, timestamp};
 use crate::listener::{Body, Change, Listener, Outcome, Point, TARGET};
 
@@ -28,8 +30,16 @@ struct Script {
 }
 
 fn document(id: &str, updated: i64) -> Document {
-    let fields = Fields::default().with(KIND, StringValue("any".into())).with("version", IntegerValue(updated)).0;
-    Document { name: format!("c/{id}"), fields, create_time: None, update_time: Some(timestamp(updated)) }
+    let fields = Fields::default()
+        .with(KIND, StringValue("any".into()))
+        .with("version", IntegerValue(updated))
+        .0;
+    Document {
+        name: format!("c/{id}"),
+        fields,
+        create_time: None,
+        update_time: Some(timestamp(updated)),
+    }
 }
 
 fn target(kind: TargetChangeType, ids: &[i32], time: usize) -> ResponseType {
@@ -46,11 +56,21 @@ fn target(kind: TargetChangeType, ids: &[i32], time: usize) -> ResponseType {
 fn removal(id: &str, form: usize, from: i32) -> ResponseType {
     let (old, removed_target_ids) = (document(id, 0), vec![from]);
     match form % 3 {
-        0 => ResponseType::DocumentDelete(DocumentDelete { document: old.name, removed_target_ids, read_time: None }),
-        1 => ResponseType::DocumentRemove(DocumentRemove { document: old.name, removed_target_ids, read_time: None }),
-        _ => {
-            ResponseType::DocumentChange(DocumentChange { document: Some(old), target_ids: vec![], removed_target_ids })
-        }
+        0 => ResponseType::DocumentDelete(DocumentDelete {
+            document: old.name,
+            removed_target_ids,
+            read_time: None,
+        }),
+        1 => ResponseType::DocumentRemove(DocumentRemove {
+            document: old.name,
+            removed_target_ids,
+            read_time: None,
+        }),
+        _ => ResponseType::DocumentChange(DocumentChange {
+            document: Some(old),
+            target_ids: vec![],
+            removed_target_ids,
+        }),
     }
 }
 
@@ -68,9 +88,16 @@ impl Script {
     /// Returns the messages that bring the stream up to `behind` writes ago. All writes in between are merged.
     fn messages(&mut self, resets: bool, behind: usize) -> Vec<ResponseType> {
         let is_new = self.sent.is_none();
-        let known = self.sent.or_else(|| Some(usize::from_be_bytes(self.listener.connect()?.try_into().unwrap())));
+        let known = self.sent.or_else(|| {
+            Some(usize::from_be_bytes(
+                self.listener.connect()?.try_into().unwrap(),
+            ))
+        });
         let to = self.now().saturating_sub(behind).max(known.unwrap_or(0));
-        let (old, new) = (&self.history[known.filter(|_| !resets).unwrap_or(0)], &self.history[to]);
+        let (old, new) = (
+            &self.history[known.filter(|_| !resets).unwrap_or(0)],
+            &self.history[to],
+        );
         let mut all = Vec::from_iter(is_new.then(|| target(Add, &[TARGET], to)));
         all.extend(resets.then(|| target(Reset, &[TARGET], to)));
         // None of these is a consistent point of our target, or a change of it.
@@ -81,7 +108,10 @@ impl Script {
             removal("0", to, 2),
         ]);
         all.extend((is_new || resets).then(|| target(NoChange, &[], to)));
-        for (id, updated) in new.iter().filter(|(id, updated)| old.get(*id) != Some(updated)) {
+        for (id, updated) in new
+            .iter()
+            .filter(|(id, updated)| old.get(*id) != Some(updated))
+        {
             let document = Some(document(id, *updated));
             all.push(ResponseType::DocumentChange(DocumentChange {
                 document,
@@ -89,7 +119,11 @@ impl Script {
                 removed_target_ids: vec![],
             }));
         }
-        all.extend(old.keys().filter(|id| !is_new && !new.contains_key(*id)).map(|id| removal(id, to, TARGET)));
+        all.extend(
+            old.keys()
+                .filter(|id| !is_new && !new.contains_key(*id))
+                .map(|id| removal(id, to, TARGET)),
+        );
         all.push(ResponseType::Filter(ExistenceFilter {
             target_id: TARGET,
             count: new.len() as i32,
@@ -120,20 +154,27 @@ impl Script {
     }
 
     fn agrees(&self, point: &Point) -> bool {
-        point.doubts.iter().all(|(id, updated)| self.history[point.time as usize].get(id) == updated.as_ref())
+        point
+            .doubts
+            .iter()
+            .all(|(id, updated)| self.history[point.time as usize].get(id) == updated.as_ref())
     }
 
     /// Sends a round in which a document of the last step is left out, or older than it was there.
     fn lie(&mut self, id: &str, is_older: bool) {
-        let known = self.history[self.reached].get(id).filter(|_| self.history[self.now()].contains_key(id)).copied();
+        let known = self.history[self.reached]
+            .get(id)
+            .filter(|_| self.history[self.now()].contains_key(id))
+            .copied();
         let Some(known) = known else { return };
         self.write(|_, _| None);
         for mut message in self.messages(true, 0) {
             match &mut message {
                 ResponseType::Filter(_) => continue,
-                ResponseType::DocumentChange(DocumentChange { document: Some(sent), .. })
-                    if id_of(&sent.name) == id =>
-                {
+                ResponseType::DocumentChange(DocumentChange {
+                    document: Some(sent),
+                    ..
+                }) if id_of(&sent.name) == id => {
                     if !is_older {
                         continue;
                     }
@@ -152,7 +193,10 @@ impl Script {
     fn apply(&mut self, time: usize, changes: Vec<(String, Change)>) {
         for (id, change) in changes {
             let Change::Put { updated, body } = change else {
-                assert!(!self.history[time].contains_key(&id), "a living document was deleted");
+                assert!(
+                    !self.history[time].contains_key(&id),
+                    "a living document was deleted"
+                );
                 self.replica.remove(&id);
                 continue;
             };
@@ -160,17 +204,24 @@ impl Script {
                 Body::Held(body) => Fields::decode(&body).unwrap().integer("version").unwrap(),
                 _ => self.history[time][&id],
             };
-            assert!(version == updated && version > self.reached as i64, "a key went back, or was sent again");
+            assert!(
+                version == updated && version > self.reached as i64,
+                "a key went back, or was sent again"
+            );
             self.replica.insert(id, version);
         }
         self.reached = time;
-        assert!(time < self.scanned || self.replica == self.history[time], "the replica differs at {time}");
+        assert!(
+            time < self.scanned || self.replica == self.history[time],
+            "the replica differs at {time}"
+        );
     }
 
     fn scan(&mut self, id: String) {
         if let Some(updated) = self.history[self.now()].get(&id).copied() {
             self.scanned = self.now();
-            self.listener.note_read(&document(&id, updated), self.scanned as i64);
+            self.listener
+                .note_read(&document(&id, updated), self.scanned as i64);
             self.replica.insert(id, updated);
         }
     }

@@ -47,8 +47,11 @@ static LISTENERS: Mutex<Vec<(Options, Weak<Mutex<Listener>>)>> = Mutex::new(Vec:
 
 /// See [`Listener::note_read`].
 pub(crate) fn note_read(options: &Options, document: &Document, at: Micros) {
-    for listener in
-        LISTENERS.lock().iter().filter(|(of, _)| of == options).filter_map(|(_, listener)| listener.upgrade())
+    for listener in LISTENERS
+        .lock()
+        .iter()
+        .filter(|(of, _)| of == options)
+        .filter_map(|(_, listener)| listener.upgrade())
     {
         listener.lock().note_read(document, at);
     }
@@ -69,9 +72,17 @@ pub(crate) struct StepLog {
 impl StepLog {
     /// Drops the oldest steps for as long as `is_needless` says so.
     pub(crate) fn trim(&mut self, is_needless: impl Fn(&Self, &Step) -> bool) {
-        while let Some(oldest) = self.steps.front().filter(|oldest| is_needless(self, &oldest.1)).cloned() {
+        while let Some(oldest) = self
+            .steps
+            .front()
+            .filter(|oldest| is_needless(self, &oldest.1))
+            .cloned()
+        {
             self.steps.pop_front();
-            (self.bytes, self.span) = (self.bytes - oldest.1.bytes, self.span.map(|(_, end)| (oldest.1.time, end)));
+            (self.bytes, self.span) = (
+                self.bytes - oldest.1.bytes,
+                self.span.map(|(_, end)| (oldest.1.time, end)),
+            );
         }
     }
 }
@@ -87,25 +98,48 @@ pub(crate) struct Series {
 impl Series {
     /// Starts to listen. Audit events are followed `after` a time, and state from its first consistent point on.
     pub(crate) fn start(client: &Client, memory: usize, after: Option<Micros>) -> Self {
-        let listener = Arc::new(Mutex::new(Listener::new(client.options().contents(), memory / 32)));
+        let listener = Arc::new(Mutex::new(Listener::new(
+            client.options().contents(),
+            memory / 32,
+        )));
         if after.is_none() {
             let mut all = LISTENERS.lock();
             all.retain(|(_, listener)| listener.strong_count() > 0);
             all.push((client.options().clone(), Arc::downgrade(&listener)));
         }
-        let log = watch::Sender::new(StepLog { span: after.map(|after| (after, after)), ..StepLog::default() });
+        let log = watch::Sender::new(StepLog {
+            span: after.map(|after| (after, after)),
+            ..StepLog::default()
+        });
         let ((wanted, wishes), mut task) = (watch::channel(Micros::MIN), JoinSet::new());
         // An earlier process may have ended just before its next search.
-        let window = after.map(|after| Window { moved: after, unsearched: Some(after - MOVE_EVERY), late: Vec::new() });
+        let window = after.map(|after| Window {
+            moved: after,
+            unsearched: Some(after - MOVE_EVERY),
+            late: Vec::new(),
+        });
         task.spawn(
-            Follower { client: client.clone(), listener, log: log.clone(), wanted: wishes, memory, window }.run(),
+            Follower {
+                client: client.clone(),
+                listener,
+                log: log.clone(),
+                wanted: wishes,
+                memory,
+                window,
+            }
+            .run(),
         );
-        Self { log, wanted, _task: task }
+        Self {
+            log,
+            wanted,
+            _task: task,
+        }
     }
 
     /// Asks for a consistent point at or after `time`. A quiet stream need not send any.
     pub(crate) fn hurry_to(&self, time: Micros) {
-        self.wanted.send_modify(|wanted| *wanted = time.max(*wanted));
+        self.wanted
+            .send_modify(|wanted| *wanted = time.max(*wanted));
     }
 
     /// Whether the listener has given up.
@@ -118,8 +152,14 @@ impl Series {
         let mut log = self.log.subscribe();
         loop {
             match &*log.borrow_and_update() {
-                StepLog { span: Some((_, end)), .. } if *end >= time => return Ok(*end),
-                StepLog { failure: Some((fault, what)), .. } => return Err(Error::new(*fault, what)),
+                StepLog {
+                    span: Some((_, end)),
+                    ..
+                } if *end >= time => return Ok(*end),
+                StepLog {
+                    failure: Some((fault, what)),
+                    ..
+                } => return Err(Error::new(*fault, what)),
                 _ => {}
             }
             log.changed().await.expect("the series has the sender");
@@ -152,18 +192,28 @@ impl Follower {
         loop {
             let before = self.reached();
             let ended = Box::pin(self.follow()).await;
-            failures = if self.reached() == before { failures + 1 } else { 0 };
+            failures = if self.reached() == before {
+                failures + 1
+            } else {
+                0
+            };
             if let Err(error) = ended {
                 let may_pass = error.fault().is_transient() || error.fault() == Fault::Refused;
                 // The service ends healthy streams, too.
                 if failures > 0 || !may_pass {
-                    self.log.send_modify(|log| log.failure = Some((error.fault(), error.to_string())));
+                    self.log
+                        .send_modify(|log| log.failure = Some((error.fault(), error.to_string())));
                 }
                 if !may_pass {
                     return;
                 }
             }
-            sleep(jitter(pause(PROBE_EVERY, self.client.options().timing.periods.retry, failures))).await;
+            sleep(jitter(pause(
+                PROBE_EVERY,
+                self.client.options().timing.periods.retry,
+                failures,
+            )))
+            .await;
         }
     }
 
@@ -175,15 +225,19 @@ impl Follower {
     async fn follow(&mut self) -> Result<()> {
         let (target, least) = self.target().await?;
         let ((probes, mut queue), database) = (mpsc::unbounded_channel(), self.client.database());
-        let requests =
-            stream::iter([AddTarget(target)]).chain(stream::poll_fn(move |context| queue.poll_recv(context)));
+        let requests = stream::iter([AddTarget(target)])
+            .chain(stream::poll_fn(move |context| queue.poll_recv(context)));
         let request = move |change| ListenRequest {
             database: database.clone(),
             target_change: Some(change),
             ..ListenRequest::default()
         };
         let mut answers = self.client.listen(requests.map(request)).await?;
-        let (mut probe, mut next_probe, limit) = (TARGET, Instant::now(), self.client.options().timing.limits.request);
+        let (mut probe, mut next_probe, limit) = (
+            TARGET,
+            Instant::now(),
+            self.client.options().timing.limits.request,
+        );
         // The time by which a message must arrive, while the stream owes a consistent point.
         let mut due = Some(Instant::now() + limit);
         loop {
@@ -203,7 +257,10 @@ impl Follower {
                     continue;
                 }
             };
-            let Some(message) = answer.map_err(|status| self.client.fault(ATTEMPT, &status))?.response_type else {
+            let Some(message) = answer
+                .map_err(|status| self.client.fault(ATTEMPT, &status))?
+                .response_type
+            else {
                 continue;
             };
             let outcome = self.listener.lock().take(message);
@@ -211,7 +268,9 @@ impl Follower {
             match outcome {
                 Outcome::Wait => due = due.map(|_| Instant::now() + limit),
                 Outcome::StartOver => return Ok(()),
-                Outcome::Removed(code) => return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), ""))),
+                Outcome::Removed(code) => {
+                    return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), "")));
+                }
                 Outcome::Confirm(point) if Some(point.time) < least => break,
                 Outcome::Confirm(point) if !self.is_true(&point).await? => {
                     if self.window.is_some() {
@@ -225,7 +284,11 @@ impl Follower {
                     let (time, step) = (point.time, self.listener.lock().step(point));
                     self.append(step);
                     due = None;
-                    if let Some(window) = self.window.as_mut().filter(|window| time >= window.moved + MOVE_EVERY) {
+                    if let Some(window) = self
+                        .window
+                        .as_mut()
+                        .filter(|window| time >= window.moved + MOVE_EVERY)
+                    {
                         (window.unsearched, window.moved) = (Some(window.moved), time);
                         break;
                     }
@@ -242,10 +305,15 @@ impl Follower {
         for doubts in Vec::from_iter(point.doubts.keys()).chunks(DOUBTS_AT_ONCE) {
             let names = doubts.iter().map(|id| self.client.name(id)).collect();
             let (documents, _) = self.client.get(names, Some(point.time)).await?;
-            let mut older = doubts.iter().filter(|id| point.doubts[**id].is_some()).count();
+            let mut older = doubts
+                .iter()
+                .filter(|id| point.doubts[**id].is_some())
+                .count();
             for document in documents {
                 match point.doubts.get(id_of(&document.name)).copied().flatten() {
-                    Some(updated) if document.update_time.map(micros) == Some(updated) => older -= 1,
+                    Some(updated) if document.update_time.map(micros) == Some(updated) => {
+                        older -= 1
+                    }
                     // It has lost its key, so the target no longer selects it.
                     None if self.client.options().contents().row(document).is_none() => {}
                     _ => return Ok(false),
@@ -261,31 +329,58 @@ impl Follower {
     /// Returns the target of the next stream. For events, also returns the time before which a step is of no use.
     async fn target(&mut self) -> Result<(Target, Option<Micros>)> {
         let (mut query, mut least) = (Query::rows(self.client.options()), None);
-        if let Some(Window { moved, unsearched, .. }) = self.window {
+        if let Some(Window {
+            moved, unsearched, ..
+        }) = self.window
+        {
             let (start, now) = ((moved - WINDOW) / SECOND, self.client.now().await?);
             if let Some(since) = unsearched {
-                self.window =
-                    Some(Window { moved, unsearched: None, late: self.late_events(start, since, now).await? });
+                self.window = Some(Window {
+                    moved,
+                    unsearched: None,
+                    late: self.late_events(start, since, now).await?,
+                });
             }
             (query, least) = (Query::events_since(self.client.options(), start), Some(now));
         }
         let query_type = Some(query_target::QueryType::StructuredQuery(query.0));
-        let target_type = Some(TargetType::Query(QueryTarget { parent: self.client.root(), query_type }));
+        let target_type = Some(TargetType::Query(QueryTarget {
+            parent: self.client.root(),
+            query_type,
+        }));
         let resume_type = self.listener.lock().connect().map(ResumeType::ResumeToken);
-        Ok((Target { target_id: TARGET, target_type, resume_type, ..Target::default() }, least))
+        Ok((
+            Target {
+                target_id: TARGET,
+                target_type,
+                resume_type,
+                ..Target::default()
+            },
+            least,
+        ))
     }
 
     /// Finds the events from before the second `start` that were written between `since` and `now`. Reads only the days
     /// whose count has changed, unless `since` is too long ago to count.
-    async fn late_events(&self, start: i64, since: Micros, now: Micros) -> Result<Vec<(String, Change)>> {
+    async fn late_events(
+        &self,
+        start: i64,
+        since: Micros,
+        now: Micros,
+    ) -> Result<Vec<(String, Change)>> {
         let (client, mut late) = (&self.client, Vec::new());
         for end in (0..LATE_DAYS).map(|day| start - day * DAY) {
-            let day =
-                Query::events_since(client.options(), end - DAY).filter(CREATED, Operator::LessThan, IntegerValue(end));
+            let day = Query::events_since(client.options(), end - DAY).filter(
+                CREATED,
+                Operator::LessThan,
+                IntegerValue(end),
+            );
             // A database has no past before its creation.
             if now - since < PAST
-                && let Ok((then, count)) =
-                    tokio::try_join!(client.count(day.clone(), Some(since)), client.count(day.clone(), Some(now)))
+                && let Ok((then, count)) = tokio::try_join!(
+                    client.count(day.clone(), Some(since)),
+                    client.count(day.clone(), Some(now))
+                )
                 && then == count
             {
                 continue;
@@ -293,7 +388,13 @@ impl Follower {
             let mut documents = client.query(day, Some(now)).await?;
             while let Some(document) = documents.next().await? {
                 if document.update_time.map(micros) > Some(since) {
-                    late.push((id_of(&document.name).to_owned(), Change::Put { updated: now, body: Body::Dropped }));
+                    late.push((
+                        id_of(&document.name).to_owned(),
+                        Change::Put {
+                            updated: now,
+                            body: Body::Dropped,
+                        },
+                    ));
                     self.check_memory(late.len() * ENTRY_BYTES)?;
                 }
             }
@@ -306,23 +407,38 @@ impl Follower {
             return Ok(());
         }
         // A backlog of events is gone after a resync.
-        let is_backlog = self.window.as_ref().is_some_and(|window| *self.wanted.borrow() > window.moved + WINDOW);
-        let what = format!("the ids of {} documents take a quarter of `memory`; raise it", bytes / ENTRY_BYTES);
-        let error = if is_backlog { Error::position_lost(what) } else { Error::config(what) };
+        let is_backlog = self
+            .window
+            .as_ref()
+            .is_some_and(|window| *self.wanted.borrow() > window.moved + WINDOW);
+        let what = format!(
+            "the ids of {} documents take a quarter of `memory`; raise it",
+            bytes / ENTRY_BYTES
+        );
+        let error = if is_backlog {
+            Error::position_lost(what)
+        } else {
+            Error::config(what)
+        };
         Err(error.during(format!("follow {}", self.client.options().place())))
     }
 
     fn append(&mut self, mut step: Step) {
         let reached = self.reached();
         if let Some(window) = &mut self.window {
-            step.changes.retain(|(_, change)| change.updated() > reached);
+            step.changes
+                .retain(|(_, change)| change.updated() > reached);
             step.bytes += window.late.len() * ENTRY_BYTES;
             step.changes.append(&mut window.late);
-            step.changes
-                .sort_by(|(one, first), (other, second)| (first.updated(), one).cmp(&(second.updated(), other)));
+            step.changes.sort_by(|(one, first), (other, second)| {
+                (first.updated(), one).cmp(&(second.updated(), other))
+            });
         }
         self.log.send_modify(|log| {
-            (log.span, log.failure) = (Some((log.span.map_or(step.time, |(start, _)| start), step.time)), None);
+            (log.span, log.failure) = (
+                Some((log.span.map_or(step.time, |(start, _)| start), step.time)),
+                None,
+            );
             if let Some(reached) = reached.filter(|_| !step.changes.is_empty()) {
                 log.bytes += step.bytes;
                 log.steps.push_back(Arc::new((reached, step)));

@@ -53,12 +53,19 @@ impl Options {
     }
 
     pub(crate) fn contents(&self) -> Contents {
-        if self.is_audit { Contents::Events } else { Contents::State }
+        if self.is_audit {
+            Contents::Events
+        } else {
+            Contents::State
+        }
     }
 
     /// Returns the side's name in messages.
     pub(crate) fn place(&self) -> String {
-        format!("firestore {}/{}/{}", self.project, self.database, self.collection)
+        format!(
+            "firestore {}/{}/{}",
+            self.project, self.database, self.collection
+        )
     }
 
     /// Returns the side's identity, which begins the names of its partitions. A project's id is never reused.
@@ -80,7 +87,10 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         return Err(keys.wrong("layout", "must be `teleport` or `audit` for firestore"));
     }
     let text = |key| Result::Ok(keys.text(key)?.filter(|text| !text.is_empty()));
-    let (is_audit, insecure) = (dataset == Dataset::Audit, keys.boolean("insecure")?.unwrap_or(false));
+    let (is_audit, insecure) = (
+        dataset == Dataset::Audit,
+        keys.boolean("insecure")?.unwrap_or(false),
+    );
     let options = Options {
         project: keys.required("project_id", "the id of a Google Cloud project")?,
         database: text("database_id")?.unwrap_or_else(|| DEFAULT_DATABASE.to_owned()),
@@ -91,23 +101,43 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         retention: if is_audit { keys.retention()? } else { None },
         timing: keys.context.timing,
     };
-    let Options { project, database, collection, endpoint, .. } = &options;
-    for (key, name) in [("project_id", project), ("database_id", database), ("collection_name", collection)] {
-        if !name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/') {
+    let Options {
+        project,
+        database,
+        collection,
+        endpoint,
+        ..
+    } = &options;
+    for (key, name) in [
+        ("project_id", project),
+        ("database_id", database),
+        ("collection_name", collection),
+    ] {
+        if !name
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'/')
+        {
             return Err(keys.wrong(key, "must be a name in ASCII, without spaces and slashes"));
         }
     }
     if collection.ends_with(RECORDS) {
-        return Err(
-            keys.wrong("collection_name", format!("must not end with `{RECORDS}`, where driftless keeps its records"))
-        );
+        return Err(keys.wrong(
+            "collection_name",
+            format!("must not end with `{RECORDS}`, where driftless keeps its records"),
+        ));
     }
     match endpoint.as_deref() {
         Some(address) if address.contains(['/', '@']) => {
-            return Err(keys.wrong("endpoint", "must be the host and port of an emulator, such as localhost:8080"));
+            return Err(keys.wrong(
+                "endpoint",
+                "must be the host and port of an emulator, such as localhost:8080",
+            ));
         }
         Some(address) if !is_loopback(address) && !insecure => {
-            return Err(keys.wrong("endpoint", "is not encrypted; remove it, or set `insecure: true` for an emulator"));
+            return Err(keys.wrong(
+                "endpoint",
+                "is not encrypted; remove it, or set `insecure: true` for an emulator",
+            ));
         }
         _ => {}
     }

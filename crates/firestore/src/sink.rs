@@ -32,7 +32,12 @@ use crate::settings::RECORDS;
 
 /// LIMIT: a commit has at most 500 writes, one of them the lane's. With names and keys, it stays below the 4 MiB that
 /// the emulator takes. The next commit needs the update time from the answer.
-const LIMITS: Limits = Limits { changes: 499, bytes: 2 << 20, stage: false, in_flight: 1 };
+const LIMITS: Limits = Limits {
+    changes: 499,
+    bytes: 2 << 20,
+    stage: false,
+    in_flight: 1,
+};
 const PIPELINES: &str = "pipelines";
 const MANIFEST: &str = "pipeline ";
 const LANE: &str = "lane";
@@ -44,7 +49,9 @@ pub(crate) struct Seen(Fields, Option<Timestamp>);
 
 impl From<Option<Document>> for Seen {
     fn from(document: Option<Document>) -> Self {
-        document.map(|document| Self(Fields(document.fields), document.update_time)).unwrap_or_default()
+        document
+            .map(|document| Self(Fields(document.fields), document.update_time))
+            .unwrap_or_default()
     }
 }
 
@@ -58,17 +65,24 @@ pub(crate) struct Collection {
 
 impl Collection {
     fn name(&self, kind: &str, pipeline: &PipelineId, lane: u16) -> String {
-        let pipeline: String = url::form_urlencoded::byte_serialize(pipeline.as_str().as_bytes()).collect();
+        let pipeline: String =
+            url::form_urlencoded::byte_serialize(pipeline.as_str().as_bytes()).collect();
         self.client.record(&format!("{kind}.{pipeline}.{lane}"))
     }
 
     async fn pipelines(&self) -> Result<Seen> {
-        Ok(self.client.get_one(self.client.record(PIPELINES)).await?.into())
+        Ok(self
+            .client
+            .get_one(self.client.record(PIPELINES))
+            .await?
+            .into())
     }
 
     /// Returns the names of the documents of all lanes.
     fn lanes(&self, pipeline: &PipelineId, record: &PipelineRecord) -> Vec<String> {
-        (0..record.scope.lanes).flat_map(|lane| [LANE, KEEPALIVE].map(|kind| self.name(kind, pipeline, lane))).collect()
+        (0..record.scope.lanes)
+            .flat_map(|lane| [LANE, KEEPALIVE].map(|kind| self.name(kind, pipeline, lane)))
+            .collect()
     }
 
     /// Returns the write that sets or removes a manifest, unless any pipeline was claimed since `seen`.
@@ -78,11 +92,23 @@ impl Collection {
         pipeline: &PipelineId,
         new: Option<(&PipelineRecord, &str)>,
     ) -> Write {
-        let (manifest, claim) =
-            new.map(|(record, claim)| (StringValue(record.manifest()), StringValue(claim.into()))).unzip();
-        let (name, fields) =
-            (self.client.record(PIPELINES), fields.with(&format!("{MANIFEST}{pipeline}"), manifest).with(CLAIM, claim));
-        if_unchanged(if fields.0.is_empty() { delete(name) } else { put(name, fields) }, updated)
+        let (manifest, claim) = new
+            .map(|(record, claim)| (StringValue(record.manifest()), StringValue(claim.into())))
+            .unzip();
+        let (name, fields) = (
+            self.client.record(PIPELINES),
+            fields
+                .with(&format!("{MANIFEST}{pipeline}"), manifest)
+                .with(CLAIM, claim),
+        );
+        if_unchanged(
+            if fields.0.is_empty() {
+                delete(name)
+            } else {
+                put(name, fields)
+            },
+            updated,
+        )
     }
 }
 
@@ -93,7 +119,11 @@ impl Records for Collection {
 
     fn target(&self) -> Target<'_> {
         let options = self.client.options();
-        let layout = if options.is_audit { Layout::Raw } else { Layout::Cluster };
+        let layout = if options.is_audit {
+            Layout::Raw
+        } else {
+            Layout::Cluster
+        };
         Target {
             name: &options.collection,
             noun: "collection",
@@ -118,18 +148,26 @@ impl Records for Collection {
         while let Some(document) = documents.next().await? {
             own.insert(document.name.clone(), Some(document).into());
         }
-        let manifest =
-            own.get(&self.client.record(PIPELINES)).and_then(|all| all.0.text(&format!("{MANIFEST}{pipeline}")));
-        let Some(manifest) = manifest else { return Ok(None) };
+        let manifest = own
+            .get(&self.client.record(PIPELINES))
+            .and_then(|all| all.0.text(&format!("{MANIFEST}{pipeline}")));
+        let Some(manifest) = manifest else {
+            return Ok(None);
+        };
         let mut record = PipelineRecord::from_manifest(manifest.as_bytes())?;
         for (number, found) in (0..).zip(&mut record.lanes) {
-            let [Some(stored), keepalive] = [LANE, KEEPALIVE].map(|kind| own.get(&self.name(kind, pipeline, number)))
+            let [Some(stored), keepalive] =
+                [LANE, KEEPALIVE].map(|kind| own.get(&self.name(kind, pipeline, number)))
             else {
                 continue;
             };
             *found = lane::decode(&stored.0)?;
-            let keepalive = keepalive.filter(|keepalive| keepalive.0.integer(EPOCH) == stored.0.integer(EPOCH));
-            found.keepalive = keepalive.and_then(|keepalive| keepalive.0.integer(NUMBER)).unwrap_or(0).cast_unsigned();
+            let keepalive =
+                keepalive.filter(|keepalive| keepalive.0.integer(EPOCH) == stored.0.integer(EPOCH));
+            found.keepalive = keepalive
+                .and_then(|keepalive| keepalive.0.integer(NUMBER))
+                .unwrap_or(0)
+                .cast_unsigned();
         }
         Ok(Some(StoredPipeline { record, own }))
     }
@@ -137,9 +175,15 @@ impl Records for Collection {
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<Seen>> {
         let (proof, mut pipelines) = (self.pipelines().await?, Vec::new());
         for field in proof.0.0.keys() {
-            if let Some(name) = field.strip_prefix(MANIFEST).filter(|name| *name != pipeline.as_str()) {
+            if let Some(name) = field
+                .strip_prefix(MANIFEST)
+                .filter(|name| *name != pipeline.as_str())
+            {
                 let manifest = proof.0.text(field).ok_or_else(document::damaged)?;
-                pipelines.push((name.to_owned(), PipelineRecord::from_manifest(manifest.as_bytes())?.foreign));
+                pipelines.push((
+                    name.to_owned(),
+                    PipelineRecord::from_manifest(manifest.as_bytes())?.foreign,
+                ));
             }
         }
         Ok(Neighbours { pipelines, proof })
@@ -162,43 +206,85 @@ impl Records for Collection {
             Some(all) => all,
             None => self.pipelines().await?,
         };
-        if stored.is_none() && all.0.text(&format!("{MANIFEST}{}", claim.pipeline)).is_some() {
+        if stored.is_none()
+            && all
+                .0
+                .text(&format!("{MANIFEST}{}", claim.pipeline))
+                .is_some()
+        {
             return Ok(None);
         }
-        let (name, id) = (self.name(LANE, &claim.pipeline, claim.lane), uuid::Uuid::new_v4().to_string());
+        let (name, id) = (
+            self.name(LANE, &claim.pipeline, claim.lane),
+            uuid::Uuid::new_v4().to_string(),
+        );
         // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a commit.
-        let progress = takeover.creates.then(|| lane::progress(takeover.lane.number, &takeover.lane.checkpoint));
-        let owned =
-            progress.unwrap_or_default().with(CLAIM, StringValue(id.clone())).with(EPOCH, counter(takeover.lane.epoch));
+        let progress = takeover
+            .creates
+            .then(|| lane::progress(takeover.lane.number, &takeover.lane.checkpoint));
+        let owned = progress
+            .unwrap_or_default()
+            .with(CLAIM, StringValue(id.clone()))
+            .with(EPOCH, counter(takeover.lane.epoch));
         let mut owned = patch(name.clone(), owned);
         if claim.seen_commit.is_some() {
             owned = if_unchanged(owned, seen(&name).and_then(|lane| lane.1));
         }
-        let mut writes = vec![self.manifest(all, &claim.pipeline, Some((&takeover.record, &id))), owned];
+        let mut writes = vec![
+            self.manifest(all, &claim.pipeline, Some((&takeover.record, &id))),
+            owned,
+        ];
         if let Some(stored) = stored.as_ref().filter(|_| takeover.resets) {
             writes.extend(
-                self.lanes(&claim.pipeline, &stored.record).into_iter().filter(|other| *other != name).map(delete),
+                self.lanes(&claim.pipeline, &stored.record)
+                    .into_iter()
+                    .filter(|other| *other != name)
+                    .map(delete),
             );
         }
         if self.client.commit(writes).await?.is_none() {
             return Ok(None);
         }
         let lane = FirestoreLane::new(&self.client, name, id);
-        Ok(lane.read().await?.ok().map(|record| Claimed { positions: record.checkpoint.clone(), record, lane }))
+        Ok(lane.read().await?.ok().map(|record| Claimed {
+            positions: record.checkpoint.clone(),
+            record,
+            lane,
+        }))
     }
 
-    async fn keepalive(&self, pipeline: &PipelineId, lane: u16, stored: &StoredPipeline<AllRecords>) -> Result<()> {
-        let (name, Some(record)) = (self.name(KEEPALIVE, pipeline, lane), stored.record.lanes.get(usize::from(lane)))
-        else {
+    async fn keepalive(
+        &self,
+        pipeline: &PipelineId,
+        lane: u16,
+        stored: &StoredPipeline<AllRecords>,
+    ) -> Result<()> {
+        let (name, Some(record)) = (
+            self.name(KEEPALIVE, pipeline, lane),
+            stored.record.lanes.get(usize::from(lane)),
+        ) else {
             return Ok(());
         };
-        let fields = Fields::default().with(EPOCH, counter(record.epoch)).with(NUMBER, counter(record.keepalive + 1));
+        let fields = Fields::default()
+            .with(EPOCH, counter(record.epoch))
+            .with(NUMBER, counter(record.keepalive + 1));
         let seen = stored.own.get(&name).and_then(|seen| seen.1);
-        self.client.commit(vec![if_unchanged(put(name, fields), seen)]).await.map(drop)
+        self.client
+            .commit(vec![if_unchanged(put(name, fields), seen)])
+            .await
+            .map(drop)
     }
 
-    async fn forget(&self, pipeline: &PipelineId, stored: &StoredPipeline<AllRecords>) -> Result<bool> {
-        let mut writes = vec![self.manifest(stored.own[&self.client.record(PIPELINES)].clone(), pipeline, None)];
+    async fn forget(
+        &self,
+        pipeline: &PipelineId,
+        stored: &StoredPipeline<AllRecords>,
+    ) -> Result<bool> {
+        let mut writes = vec![self.manifest(
+            stored.own[&self.client.record(PIPELINES)].clone(),
+            pipeline,
+            None,
+        )];
         writes.extend(self.lanes(pipeline, &stored.record).into_iter().map(delete));
         Ok(self.client.commit(writes).await?.is_some())
     }
@@ -216,7 +302,14 @@ impl Client {
     async fn control(&self) -> Result<(Option<String>, Option<Timestamp>)> {
         let Seen(fields, updated) = self.get_one(self.record("control")).await?.into();
         Ok((
-            updated.map(|_| fields.text("record").map(str::to_owned).ok_or_else(document::damaged)).transpose()?,
+            updated
+                .map(|_| {
+                    fields
+                        .text("record")
+                        .map(str::to_owned)
+                        .ok_or_else(document::damaged)
+                })
+                .transpose()?,
             updated,
         ))
     }
@@ -230,8 +323,15 @@ impl ControlStore for Client {
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
         Box::pin(async move {
             let (stored, updated) = self.control().await?;
-            let write = put(self.record("control"), Fields::default().with("record", StringValue(new.to_owned())));
-            Ok(stored.as_deref() == seen && self.commit(vec![if_unchanged(write, updated)]).await?.is_some())
+            let write = put(
+                self.record("control"),
+                Fields::default().with("record", StringValue(new.to_owned())),
+            );
+            Ok(stored.as_deref() == seen
+                && self
+                    .commit(vec![if_unchanged(write, updated)])
+                    .await?
+                    .is_some())
         })
     }
 
@@ -239,7 +339,12 @@ impl ControlStore for Client {
     fn check_writable(&self) -> Fut<'_, ()> {
         Box::pin(async {
             let seen = timestamp(self.now().await?);
-            self.commit(vec![if_unchanged(put(self.absent(), Fields::default()), Some(seen))]).await.map(drop)
+            self.commit(vec![if_unchanged(
+                put(self.absent(), Fields::default()),
+                Some(seen),
+            )])
+            .await
+            .map(drop)
         })
     }
 }

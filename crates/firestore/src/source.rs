@@ -31,7 +31,9 @@ fn position(time: Micros) -> Position {
 
 /// Returns the time up to which a position has everything.
 fn time_of(position: &Position) -> Option<Micros> {
-    let (digits, rest) = str::from_utf8(position.boundary()?).ok()?.split_at_checked(16)?;
+    let (digits, rest) = str::from_utf8(position.boundary()?)
+        .ok()?
+        .split_at_checked(16)?;
     Some(digits.parse::<Micros>().ok()? - Micros::from(rest != "~"))
 }
 
@@ -47,20 +49,36 @@ pub(crate) struct FirestoreSource {
 
 impl FirestoreSource {
     pub(crate) fn new(client: &Client, memory: usize) -> Self {
-        Self { client: client.clone(), memory, running: Mutex::default() }
+        Self {
+            client: client.clone(),
+            memory,
+            running: Mutex::default(),
+        }
     }
 
     fn running(&self) -> Option<(PartitionId, Arc<Series>)> {
-        self.running.lock().clone().filter(|(_, series)| !series.has_ended())
+        self.running
+            .lock()
+            .clone()
+            .filter(|(_, series)| !series.has_ended())
     }
 
     fn start(&self, partition: PartitionId, after: Option<Micros>) -> (PartitionId, Arc<Series>) {
-        self.running.lock().insert((partition, Arc::new(Series::start(&self.client, self.memory, after)))).clone()
+        self.running
+            .lock()
+            .insert((
+                partition,
+                Arc::new(Series::start(&self.client, self.memory, after)),
+            ))
+            .clone()
     }
 
     /// Returns the partition, if the source is audit events.
     fn events(&self) -> Option<PartitionId> {
-        self.client.options().is_audit.then(|| PartitionId::new(self.client.options().identity()))
+        self.client
+            .options()
+            .is_audit
+            .then(|| PartitionId::new(self.client.options().identity()))
     }
 }
 
@@ -69,8 +87,14 @@ impl Source for FirestoreSource {
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let now = self.client.now().await?;
-            let running = self.running().inspect(|(_, series)| series.hurry_to(now)).map(|(partition, _)| partition);
-            Ok(running.or(self.events()).map(|partition| checkpoint(partition, now)).unwrap_or_default())
+            let running = self
+                .running()
+                .inspect(|(_, series)| series.hurry_to(now))
+                .map(|(partition, _)| partition);
+            Ok(running
+                .or(self.events())
+                .map(|partition| checkpoint(partition, now))
+                .unwrap_or_default())
         })
     }
 
@@ -80,8 +104,14 @@ impl Source for FirestoreSource {
             if let Some(partition) = self.events() {
                 return Ok(checkpoint(partition, now));
             }
-            let name = format!("{}/listener-{}", self.client.options().identity(), uuid::Uuid::new_v4().simple());
-            let (partition, series) = self.running().unwrap_or_else(|| self.start(PartitionId::new(name), None));
+            let name = format!(
+                "{}/listener-{}",
+                self.client.options().identity(),
+                uuid::Uuid::new_v4().simple()
+            );
+            let (partition, series) = self
+                .running()
+                .unwrap_or_else(|| self.start(PartitionId::new(name), None));
             series.hurry_to(now);
             Ok(checkpoint(partition, series.reach(now).await?))
         })
@@ -91,21 +121,36 @@ impl Source for FirestoreSource {
         Box::pin(async {
             // A lost source must not look like a gap, or the journal's last changes would not be applied.
             let now = self.client.now().await?;
-            let time = |partition: &PartitionId| time_of(from.get(partition)).filter(|time| *time <= now);
+            let time =
+                |partition: &PartitionId| time_of(from.get(partition)).filter(|time| *time <= now);
             let running = self.running().filter(|(partition, series)| {
-                series.log.borrow().span.is_some_and(|(start, _)| Some(start) <= time(partition))
+                series
+                    .log
+                    .borrow()
+                    .span
+                    .is_some_and(|(start, _)| Some(start) <= time(partition))
             });
-            let resumed =
-                || self.events().and_then(|partition| time(&partition).map(|time| self.start(partition, Some(time))));
-            let found =
-                running.or_else(resumed).and_then(|(partition, series)| Some((time(&partition)?, partition, series)));
+            let resumed = || {
+                self.events().and_then(|partition| {
+                    time(&partition).map(|time| self.start(partition, Some(time)))
+                })
+            };
+            let found = running
+                .or_else(resumed)
+                .and_then(|(partition, series)| Some((time(&partition)?, partition, series)));
             let Some((time, partition, series)) = found else {
                 let why = "Firestore keeps no log, and this process has not listened since the checkpoint";
-                return Err(Error::position_lost(format!("cannot follow {}: {why}", self.client.options().place())));
+                return Err(Error::position_lost(format!(
+                    "cannot follow {}: {why}",
+                    self.client.options().place()
+                )));
             };
             series.hurry_to(now);
             let (client, pool, table) = (self.client.clone(), pool.clone(), Arc::default());
-            let sent = from.get(&partition).boundary().map_or(Position::End, Position::at);
+            let sent = from
+                .get(&partition)
+                .boundary()
+                .map_or(Position::End, Position::at);
             let sender = |out| StepSender {
                 client,
                 series: Arc::clone(&series),
@@ -116,7 +161,11 @@ impl Source for FirestoreSource {
                 sent,
             };
             let batches = TaskTail::start(|out| sender(out).run(time), || ());
-            Ok(Box::new(StepTail { batches, series, partition }) as Box<dyn Tail>)
+            Ok(Box::new(StepTail {
+                batches,
+                series,
+                partition,
+            }) as Box<dyn Tail>)
         })
     }
 }
@@ -134,7 +183,9 @@ impl Tail for StepTail {
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         let released = time_of(upto.get(&self.partition));
-        self.series.log.send_modify(|log| log.trim(|_, oldest| Some(oldest.time) <= released));
+        self.series
+            .log
+            .send_modify(|log| log.trim(|_, oldest| Some(oldest.time) <= released));
         Box::pin(async { Ok(()) })
     }
 }
@@ -188,34 +239,68 @@ impl StepSender {
         if log.span.is_some_and(|(start, _)| start > time) {
             // The next tail finds out whether that is a gap.
             let why = "its changes have waited too long for the destination";
-            return Err(Error::transient(format!("cannot follow {}: {why}", self.client.options().place())));
+            return Err(Error::transient(format!(
+                "cannot follow {}: {why}",
+                self.client.options().place()
+            )));
         }
-        Ok(log.steps.get(log.steps.partition_point(|step| step.1.time <= time)).cloned())
+        Ok(log
+            .steps
+            .get(log.steps.partition_point(|step| step.1.time <= time))
+            .cloned())
     }
 
     /// Appends a step to `batch`, sends each batch that is full, and returns the last one.
     async fn push(&mut self, mut batch: Batch, step: &Step) -> Result<Batch> {
-        let (contents, is_audit) = (self.client.options().contents(), self.client.options().is_audit);
+        let (contents, is_audit) = (
+            self.client.options().contents(),
+            self.client.options().is_audit,
+        );
         for changes in step.changes.chunks(AT_ONCE) {
-            let dropped =
-                changes.iter().filter(|(_, change)| matches!(change, Change::Put { body: Body::Dropped, .. }));
+            let dropped = changes.iter().filter(|(_, change)| {
+                matches!(
+                    change,
+                    Change::Put {
+                        body: Body::Dropped,
+                        ..
+                    }
+                )
+            });
             let names: Vec<_> = dropped.map(|(id, _)| self.client.name(id)).collect();
             let (documents, _) = self.client.get(names, Some(step.time)).await?;
-            let read: HashMap<_, _> = documents.into_iter().filter_map(|document| contents.row(document)).collect();
+            let read: HashMap<_, _> = documents
+                .into_iter()
+                .filter_map(|document| contents.row(document))
+                .collect();
             for (id, change) in changes {
-                let Some(key) = contents.key(id) else { continue };
-                let body =
-                    if let Change::Put { body: Body::Held(body), .. } = change { Some(body) } else { read.get(&key) };
+                let Some(key) = contents.key(id) else {
+                    continue;
+                };
+                let body = if let Change::Put {
+                    body: Body::Held(body),
+                    ..
+                } = change
+                {
+                    Some(body)
+                } else {
+                    read.get(&key)
+                };
                 let at = change.updated().filter(|_| is_audit).unwrap_or(step.time);
                 let own = is_audit.then(|| Position::at(format!("{at:016}/{id}")));
-                if own.as_ref().is_some_and(|own| body.is_none() || own <= batch.upto()) {
+                if own
+                    .as_ref()
+                    .is_some_and(|own| body.is_none() || own <= batch.upto())
+                {
                     continue;
                 }
                 if batch.bytes() >= self.pool.batch_bytes() {
                     self.send(batch).await?;
                     batch = self.batch().await;
                 }
-                let (table, op) = (batch.table(&self.table), if body.is_some() { Op::Put } else { Op::Delete });
+                let (table, op) = (
+                    batch.table(&self.table),
+                    if body.is_some() { Op::Put } else { Op::Delete },
+                );
                 batch.push(op, false, table, &key, body.map_or(&[], Vec::as_slice), at);
                 own.into_iter().for_each(|own| batch.resume_at(own));
             }
@@ -230,7 +315,11 @@ impl StepSender {
     }
 
     async fn send(&mut self, batch: Batch) -> Result<()> {
-        self.sent = if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() };
+        self.sent = if batch.is_open() {
+            batch.position(batch.len() - 1)
+        } else {
+            batch.upto().clone()
+        };
         self.out.send(Ok(batch)).await.map_err(|_| Error::stopped())
     }
 }

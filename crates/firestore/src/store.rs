@@ -13,7 +13,9 @@ use driftless_core::store::{Range, Store, between, bounds};
 use futures_util::future::try_join_all;
 
 use crate::api::structured_query::field_filter::Operator;
-use crate::api::value::ValueType::{self, ArrayValue, BytesValue, IntegerValue, ReferenceValue, StringValue};
+use crate::api::value::ValueType::{
+    self, ArrayValue, BytesValue, IntegerValue, ReferenceValue, StringValue,
+};
 use crate::api::{self, Document, Value};
 use crate::client::{Client, Documents};
 use crate::query::{NAME, Query};
@@ -31,7 +33,10 @@ pub(crate) struct FirestoreStore {
 
 impl FirestoreStore {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { client: client.clone(), table: Arc::default() }
+        Self {
+            client: client.clone(),
+            table: Arc::default(),
+        }
     }
 
     /// Returns queries that find at least the keys from `from` to `to`. An empty bound is none.
@@ -42,36 +47,65 @@ impl FirestoreStore {
                 .map(|key| (Operator::GreaterThanOrEqual, key))
                 .into_iter()
                 .chain(to.map(|key| (Operator::LessThan, key)));
-            bounds.fold(Query::of(&options.collection), |query, (operator, key)| query.filter(field, operator, key))
+            bounds.fold(Query::of(&options.collection), |query, (operator, key)| {
+                query.filter(field, operator, key)
+            })
         };
         let to = Some(to).filter(|to| !to.is_empty());
         let from_text = from.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         let to_text = to.and_then(|to| str::from_utf8(to).ok());
         if options.is_audit {
-            let name = |id: &str| (!id.is_empty() && !id.contains('/')).then(|| ReferenceValue(self.client.name(id)));
-            return vec![within(NAME, name(from_text), to_text.and_then(name)).page(&[NAME], limit)];
+            let name = |id: &str| {
+                (!id.is_empty() && !id.contains('/')).then(|| ReferenceValue(self.client.name(id)))
+            };
+            return vec![
+                within(NAME, name(from_text), to_text.and_then(name)).page(&[NAME], limit),
+            ];
         }
         let array = |key: &[u8]| {
-            let values = key.iter().map(|byte| Value { value_type: Some(IntegerValue((*byte).into())) }).collect();
+            let values = key
+                .iter()
+                .map(|byte| Value {
+                    value_type: Some(IntegerValue((*byte).into())),
+                })
+                .collect();
             ArrayValue(api::ArrayValue { values })
         };
         let types = [
             (BytesValue(from.into()), to.map(|to| BytesValue(to.into()))),
-            (StringValue(from_text.into()), to_text.map(|to| StringValue(to.into()))),
+            (
+                StringValue(from_text.into()),
+                to_text.map(|to| StringValue(to.into())),
+            ),
             (array(from), to.map(array)),
         ];
-        types.map(|(from, to)| within(body::KEY, Some(from), to).page(&[body::KEY, NAME], limit)).into()
+        types
+            .map(|(from, to)| within(body::KEY, Some(from), to).page(&[body::KEY, NAME], limit))
+            .into()
     }
 
-    async fn fill(&self, range: &Range, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
-        let ((from, to), after) = bounds(&range.name).zip(after.boundary()).ok_or_else(unknown_range)?;
+    async fn fill(
+        &self,
+        range: &Range,
+        after: &Position,
+        mut batch: Batch,
+        fill_bytes: usize,
+    ) -> Result<Batch> {
+        let ((from, to), after) = bounds(&range.name)
+            .zip(after.boundary())
+            .ok_or_else(unknown_range)?;
         let limit = (fill_bytes >> 10).clamp(PAGE.0, PAGE.1) as i32;
         let queries = self.queries(after.max(&from), &to, limit).into_iter();
         let mut scans = try_join_all(queries.map(|query| Scan::begin(&self.client, query))).await?;
         let (table, mut last) = (batch.table(&range.table), after.to_vec());
-        while let Some(scan) =
-            scans.iter_mut().filter(|scan| scan.row.is_some()).min_by(|one, other| one.row.cmp(&other.row))
-            && let Some((key, body)) = scan.row.take().filter(|(key, _)| to.is_empty() || *key < to)
+        while let Some(scan) = scans
+            .iter_mut()
+            .filter(|scan| scan.row.is_some())
+            .min_by(|one, other| one.row.cmp(&other.row))
+            && let Some((key, body)) = scan
+                .row
+                .take()
+                .filter(|(key, _)| to.is_empty() || *key < to)
         {
             if key > last && key >= from {
                 batch.push(Op::Put, false, table, &key, &body, 0);
@@ -103,7 +137,14 @@ struct Scan<'a> {
 impl<'a> Scan<'a> {
     async fn begin(client: &'a Client, query: Query) -> Result<Self> {
         let documents = client.query(query.clone(), None).await?;
-        let mut scan = Self { client, query, documents, taken: 0, cursor: Vec::new(), row: None };
+        let mut scan = Self {
+            client,
+            query,
+            documents,
+            taken: 0,
+            cursor: Vec::new(),
+            row: None,
+        };
         scan.advance().await?;
         Ok(scan)
     }
@@ -115,16 +156,27 @@ impl<'a> Scan<'a> {
     async fn advance(&mut self) -> Result<()> {
         while self.row.is_none() {
             if self.is_at_limit() {
-                self.documents = self.client.query(self.query.clone().after(self.cursor.clone()), None).await?;
+                self.documents = self
+                    .client
+                    .query(self.query.clone().after(self.cursor.clone()), None)
+                    .await?;
                 self.taken = 0;
             }
-            let Some(document) = self.documents.next().await? else { break };
+            let Some(document) = self.documents.next().await? else {
+                break;
+            };
             self.taken += 1;
             if self.is_at_limit() {
-                let key = document.fields.get(body::KEY).filter(|_| !self.client.options().is_audit).cloned();
+                let key = document
+                    .fields
+                    .get(body::KEY)
+                    .filter(|_| !self.client.options().is_audit)
+                    .cloned();
                 self.cursor = key
                     .into_iter()
-                    .chain([Value { value_type: Some(ReferenceValue(document.name.clone())) }])
+                    .chain([Value {
+                        value_type: Some(ReferenceValue(document.name.clone())),
+                    }])
                     .collect();
             }
             self.row = row(self.client, document, self.documents.read_time)?;
@@ -135,7 +187,11 @@ impl<'a> Scan<'a> {
 
 /// Converts a document that was read `at` this time, and tells the listeners that it may be copied.
 fn row(client: &Client, document: Document, at: Option<Micros>) -> Result<Option<KeyAndBody>> {
-    series::note_read(client.options(), &document, at.ok_or_else(|| client.incomplete())?);
+    series::note_read(
+        client.options(),
+        &document,
+        at.ok_or_else(|| client.incomplete())?,
+    );
     Ok(client.options().contents().row(document))
 }
 
@@ -146,14 +202,28 @@ fn unknown_range() -> Error {
 impl Store for FirestoreStore {
     /// An empty collection is the same as none. So this only asks whether the database answers.
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
-        Box::pin(async { self.client.now().await.map(|_| vec![Arc::clone(&self.table)]) })
+        Box::pin(async {
+            self.client
+                .now()
+                .await
+                .map(|_| vec![Arc::clone(&self.table)])
+        })
     }
 
     /// The ids of events are random UUIDs, so their first digit divides them evenly. State is small.
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
-        let count = if self.client.options().is_audit { count.clamp(1, 16) } else { 1 };
-        let cut =
-            |part: usize| if part.is_multiple_of(count) { String::new() } else { format!("{:x}", part * 16 / count) };
+        let count = if self.client.options().is_audit {
+            count.clamp(1, 16)
+        } else {
+            1
+        };
+        let cut = |part: usize| {
+            if part.is_multiple_of(count) {
+                String::new()
+            } else {
+                format!("{:x}", part * 16 / count)
+            }
+        };
         let range = |part| Range {
             name: between(cut(part).as_bytes(), cut(part + 1).as_bytes()),
             table: Arc::clone(&self.table),
@@ -162,16 +232,33 @@ impl Store for FirestoreStore {
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        let range = bounds(name).map(|_| Range { name: name.to_owned(), table: Arc::clone(&self.table) });
+        let range = bounds(name).map(|_| Range {
+            name: name.to_owned(),
+            table: Arc::clone(&self.table),
+        });
         Box::pin(async { range.ok_or_else(unknown_range) })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
-        let ids: BTreeSet<String> = keys.iter().filter_map(|key| self.client.options().contents().id(key)).collect();
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
+        let ids: BTreeSet<String> = keys
+            .iter()
+            .filter_map(|key| self.client.options().contents().id(key))
+            .collect();
         let names: Vec<String> = ids.iter().map(|id| self.client.name(id)).collect();
         Box::pin(async move {
             let table = batch.table(table);

@@ -23,12 +23,19 @@ mod emulator {
             memory: 16 << 20,
             parallel: 1,
             max_retained: 0,
-            manage: Manage { slot: false, publication: false, stream: false },
+            manage: Manage {
+                slot: false,
+                publication: false,
+                stream: false,
+            },
             readers: 1,
             journaled: false,
             heartbeat_prefix: b"",
         };
-        let (source, sink) = (src.open_source(&options).unwrap(), dst.open_sink(&options).unwrap());
+        let (source, sink) = (
+            src.open_source(&options).unwrap(),
+            dst.open_sink(&options).unwrap(),
+        );
         // Keys take turns in the three forms that releases of Teleport have written.
         let document = |(key, value): &Write| {
             let forms = [bytes(key), json!(String::from_utf8_lossy(key)), json!(key)];

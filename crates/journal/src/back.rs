@@ -25,7 +25,11 @@ enum WriteFailure {
 
 impl From<io::Error> for WriteFailure {
     fn from(error: io::Error) -> Self {
-        if is_full(error.kind()) { Self::Full(error) } else { Self::Broken(error) }
+        if is_full(error.kind()) {
+            Self::Full(error)
+        } else {
+            Self::Broken(error)
+        }
     }
 }
 
@@ -60,7 +64,17 @@ impl Back {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(crate) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
         let (spare, durable_offset) = (Group::default(), DurableOffsetFile::default());
-        Self { disk, active: None, group: None, done: 0, begun: 0, spare, keep, durable_offset, dead: None }
+        Self {
+            disk,
+            active: None,
+            group: None,
+            done: 0,
+            begun: 0,
+            spare,
+            keep,
+            durable_offset,
+            dead: None,
+        }
     }
 
     /// Makes the current group durable. Returns the sequence of its last frame, or `None` if there is no group.
@@ -75,27 +89,45 @@ impl Back {
                 "cannot write to the journal: its disk failed earlier; check the disk, then restart driftless",
             ));
         }
-        let Some(mut group) = self.group.take() else { return Ok(None) };
+        let Some(mut group) = self.group.take() else {
+            return Ok(None);
+        };
         if let Err(failure) = self.write_segments(&group) {
             let left = group.bytes.len() - self.done;
             self.group = Some(group);
             return Err(match failure {
-                WriteFailure::Full(error) => {
-                    Error::transient(format!("cannot write to the journal: its disk has no room for {left} more bytes"))
-                        .because(error)
-                }
+                WriteFailure::Full(error) => Error::transient(format!(
+                    "cannot write to the journal: its disk has no room for {left} more bytes"
+                ))
+                .because(error),
                 WriteFailure::Broken(error) => {
                     let may_pass = is_shortage(&error) || error.kind() == io::ErrorKind::NotFound;
-                    let fault = *self.dead.insert(if may_pass { Fault::NeedsRestart } else { Fault::Config });
-                    let advice =
-                        if may_pass { "" } else { ": its disk failed; check the disk, then restart driftless" };
+                    let fault = *self.dead.insert(if may_pass {
+                        Fault::NeedsRestart
+                    } else {
+                        Fault::Config
+                    });
+                    let advice = if may_pass {
+                        ""
+                    } else {
+                        ": its disk failed; check the disk, then restart driftless"
+                    };
                     Error::new(fault, format!("cannot write to the journal{advice}")).because(error)
                 }
             });
         }
-        let active = self.active.as_ref().expect("a segment must be open after a write");
-        self.durable_offset
-            .write(&*self.disk, DurableOffset { sequence: group.last, segment: active.first, end: active.at });
+        let active = self
+            .active
+            .as_ref()
+            .expect("a segment must be open after a write");
+        self.durable_offset.write(
+            &*self.disk,
+            DurableOffset {
+                sequence: group.last,
+                segment: active.first,
+                end: active.at,
+            },
+        );
         (self.done, self.begun) = (0, 0);
         let last = group.last;
         group.bytes.clear();
@@ -113,13 +145,27 @@ impl Back {
     /// Writes the rest of the group, segment by segment.
     fn write_segments(&mut self, group: &Group) -> Result<(), WriteFailure> {
         while self.done < group.bytes.len() {
-            if let Some(begin) = group.begins.get(self.begun).filter(|begin| begin.at == self.done) {
+            if let Some(begin) = group
+                .begins
+                .get(self.begun)
+                .filter(|begin| begin.at == self.done)
+            {
                 let file = create(&*self.disk, &segment_name(begin.first), &begin.head)?;
-                self.active = Some(Active { file, first: begin.first, at: begin.head.len() as u64 });
+                self.active = Some(Active {
+                    file,
+                    first: begin.first,
+                    at: begin.head.len() as u64,
+                });
                 self.begun += 1;
             }
-            let end = group.begins.get(self.begun).map_or(group.bytes.len(), |begin| begin.at);
-            let active = self.active.as_mut().expect("a segment must be open before frames are written");
+            let end = group
+                .begins
+                .get(self.begun)
+                .map_or(group.bytes.len(), |begin| begin.at);
+            let active = self
+                .active
+                .as_mut()
+                .expect("a segment must be open before frames are written");
             append(active, &group.bytes[self.done..end])?;
             self.done = end;
         }
@@ -133,7 +179,13 @@ fn append(active: &mut Active, bytes: &[u8]) -> Result<(), WriteFailure> {
         if matches!(failure, WriteFailure::Full(_)) {
             // If truncation fails, the next attempt overwrites the partial write. Until then, readers see a torn tail.
             let cut = active.file.cut(active.at);
-            cut.or_else(|error| if is_full(error.kind()) { Ok(()) } else { Err(WriteFailure::Broken(error)) })?;
+            cut.or_else(|error| {
+                if is_full(error.kind()) {
+                    Ok(())
+                } else {
+                    Err(WriteFailure::Broken(error))
+                }
+            })?;
         }
         return Err(failure);
     }

@@ -31,14 +31,27 @@ pub struct Expected {
 
 /// Returns all problems of the journal in `folder`, which need not exist yet.
 pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
-    let existing = folder.ancestors().find(|path| symlink_metadata(path).is_ok()).unwrap_or(Path::new("."));
-    if access(existing, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).is_err() || !existing.is_dir() {
+    let existing = folder
+        .ancestors()
+        .find(|path| symlink_metadata(path).is_ok())
+        .unwrap_or(Path::new("."));
+    if access(
+        existing,
+        Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK,
+    )
+    .is_err()
+        || !existing.is_dir()
+    {
         let what = format!(
             "driftless cannot keep the journal in {}: {} is not a folder that it can write to",
             folder.display(),
             existing.display()
         );
-        return vec![Finding::new(Level::Error, what, "let this user write there, or choose another `state_dir`")];
+        return vec![Finding::new(
+            Level::Error,
+            what,
+            "let this user write there, or choose another `state_dir`",
+        )];
     }
     let (mut found, mut used) = (Vec::new(), 0);
     if existing == folder {
@@ -57,7 +70,11 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
                  full, driftless pauses reading the source",
                 existing.display()
             );
-            found.push(Finding::new(Level::Warning, what, "make room, or set a smaller `max_bytes`"));
+            found.push(Finding::new(
+                Level::Warning,
+                what,
+                "make room, or set a smaller `max_bytes`",
+            ));
         }
     }
     found
@@ -66,16 +83,26 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
 /// Reports a folder or files that other users may access. Returns the total size of the files.
 fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
     let mut bytes = 0;
-    let inside = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| (entry.path(), "chmod 600"));
+    let inside = std::fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| (entry.path(), "chmod 600"));
     for (path, chmod) in std::iter::once((folder.to_owned(), "chmod 700")).chain(inside) {
         // A file that is gone by now is no problem.
-        let Ok(metadata) = symlink_metadata(&path) else { continue };
+        let Ok(metadata) = symlink_metadata(&path) else {
+            continue;
+        };
         if metadata.permissions().mode() & 0o077 != 0 {
             let what = format!(
                 "other users can access {}, and the journal holds the private keys of a cluster",
                 path.display()
             );
-            found.push(Finding::new(Level::Error, what, format!("run {chmod} {}", path.display())));
+            found.push(Finding::new(
+                Level::Error,
+                what,
+                format!("run {chmod} {}", path.display()),
+            ));
         }
         if metadata.is_file() {
             bytes += metadata.len();
@@ -106,8 +133,15 @@ fn check_contents(disk: &Arc<dyn Disk>, keys: &Keys) -> Vec<Finding> {
 
 /// Reports the segments that recovery has set aside. Only the operator removes them.
 fn check_aside(disk: &dyn Disk, folder: &Path) -> Option<Finding> {
-    let count = disk.names().ok()?.iter().filter(|name| name.ends_with(ASIDE)).count();
-    let what = format!("driftless has set aside damaged or unencrypted segments of the journal (files: {count})");
+    let count = disk
+        .names()
+        .ok()?
+        .iter()
+        .filter(|name| name.ends_with(ASIDE))
+        .count();
+    let what = format!(
+        "driftless has set aside damaged or unencrypted segments of the journal (files: {count})"
+    );
     let remedy = format!(
         "they may hold private keys; once `driftless verify` passes and you do not need their history, run rm \
          '{}'/*{ASIDE}",
@@ -122,7 +156,8 @@ fn check_snapshot(disk: &Arc<dyn Disk>, keys: &Keys, expected: Expected) -> Opti
     let ended = snapshots(disk, keys).ok()?.last()?.ended_at;
     let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
     let remedy = "start `run`; if it is running, its log says why it takes no snapshot";
-    (expected.now.saturating_sub(ended) > every.saturating_mul(2)).then(|| Finding::new(Level::Warning, what, remedy))
+    (expected.now.saturating_sub(ended) > every.saturating_mul(2))
+        .then(|| Finding::new(Level::Warning, what, remedy))
 }
 
 #[cfg(test)]
@@ -133,27 +168,41 @@ mod tests {
     use super::super::{Keys, Writer};
     use super::*;
 
-    const EXPECTED: Expected = Expected { max_bytes: 1 << 20, snapshot_every: Some(100), now: 1000 };
+    const EXPECTED: Expected = Expected {
+        max_bytes: 1 << 20,
+        snapshot_every: Some(100),
+        now: 1000,
+    };
 
     /// Creates a folder with a journal whose newest snapshot ended at the time 800.
     fn journal(current: Option<u8>) -> tempfile::TempDir {
         let site = tempfile::tempdir().unwrap();
         let folder = Folder::own(&site.path().join("journal")).unwrap();
-        let writer = Writer::open(Arc::new(folder), options(1 << 20, current)).unwrap().0;
+        let writer = Writer::open(Arc::new(folder), options(1 << 20, current))
+            .unwrap()
+            .0;
         writer.append(&one(0), 1).unwrap();
         let snapshot = writer.begin_snapshot(&writer.reached(), 700).unwrap();
-        writer.end_snapshot(snapshot, &writer.reached(), true, 800).unwrap();
+        writer
+            .end_snapshot(snapshot, &writer.reached(), true, 800)
+            .unwrap();
         writer.commit().unwrap();
         site
     }
 
     fn said(site: &tempfile::TempDir, expected: Expected) -> Vec<(Level, String)> {
         let found = check(&site.path().join("journal"), &Keys::default(), expected);
-        found.into_iter().map(|finding| (finding.level, finding.what)).collect()
+        found
+            .into_iter()
+            .map(|finding| (finding.level, finding.what))
+            .collect()
     }
 
     fn only(found: &[(Level, String)], level: Level, what: &str) {
-        assert!(found.len() == 1 && found[0].0 == level && found[0].1.contains(what), "{found:?}");
+        assert!(
+            found.len() == 1 && found[0].0 == level && found[0].1.contains(what),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -167,12 +216,49 @@ mod tests {
     #[test]
     fn each_problem_is_reported() {
         let site = journal(None);
-        only(&said(&site, Expected { now: 1001, ..EXPECTED }), Level::Warning, "older than two");
-        assert_eq!(said(&site, Expected { now: 1001, snapshot_every: None, ..EXPECTED }), []);
-        only(&said(&site, Expected { max_bytes: u64::MAX, ..EXPECTED }), Level::Warning, "pauses reading the source");
-        let segment = site.path().join("journal").join(crate::format::segment_name(1));
+        only(
+            &said(
+                &site,
+                Expected {
+                    now: 1001,
+                    ..EXPECTED
+                },
+            ),
+            Level::Warning,
+            "older than two",
+        );
+        assert_eq!(
+            said(
+                &site,
+                Expected {
+                    now: 1001,
+                    snapshot_every: None,
+                    ..EXPECTED
+                }
+            ),
+            []
+        );
+        only(
+            &said(
+                &site,
+                Expected {
+                    max_bytes: u64::MAX,
+                    ..EXPECTED
+                },
+            ),
+            Level::Warning,
+            "pauses reading the source",
+        );
+        let segment = site
+            .path()
+            .join("journal")
+            .join(crate::format::segment_name(1));
         set_permissions(&segment, Permissions::from_mode(0o640)).unwrap();
-        only(&said(&site, EXPECTED), Level::Error, "other users can access");
+        only(
+            &said(&site, EXPECTED),
+            Level::Error,
+            "other users can access",
+        );
         set_permissions(&segment, Permissions::from_mode(0o600)).unwrap();
         let whole = std::fs::read(&segment).unwrap();
         let mut bytes = whole.clone();
@@ -180,10 +266,25 @@ mod tests {
         bytes[middle] ^= 1;
         std::fs::write(&segment, bytes).unwrap();
         only(&said(&site, EXPECTED), Level::Warning, "damaged at its end");
-        only(&said(&journal(Some(7)), EXPECTED), Level::Error, "encrypted with key");
-        assert_eq!(check(&journal(Some(7)).path().join("journal"), &Keys::new(key(7)), EXPECTED), []);
+        only(
+            &said(&journal(Some(7)), EXPECTED),
+            Level::Error,
+            "encrypted with key",
+        );
+        assert_eq!(
+            check(
+                &journal(Some(7)).path().join("journal"),
+                &Keys::new(key(7)),
+                EXPECTED
+            ),
+            []
+        );
         let file = tempfile::tempdir().unwrap();
         std::fs::write(file.path().join("journal"), "").unwrap();
-        only(&said(&file, EXPECTED), Level::Error, "is not a folder that it can write to");
+        only(
+            &said(&file, EXPECTED),
+            Level::Error,
+            "is not a folder that it can write to",
+        );
     }
 }

@@ -104,16 +104,31 @@ pub(crate) struct StoredPosition<'a> {
 impl<'a> StoredPosition<'a> {
     pub(crate) fn of(position: &'a Position) -> Self {
         match position {
-            Position::Start => Self { form: 0, at: &[], ordinal: 0 },
-            Position::At { at, ordinal } => Self { form: 1, at, ordinal: *ordinal },
-            Position::End => Self { form: 2, at: &[], ordinal: 0 },
+            Position::Start => Self {
+                form: 0,
+                at: &[],
+                ordinal: 0,
+            },
+            Position::At { at, ordinal } => Self {
+                form: 1,
+                at,
+                ordinal: *ordinal,
+            },
+            Position::End => Self {
+                form: 2,
+                at: &[],
+                ordinal: 0,
+            },
         }
     }
 
     pub(crate) fn position(&self) -> Result<Position> {
         match (self.form, self.ordinal) {
             (0, 0) if self.at.is_empty() => Ok(Position::Start),
-            (1, 0..ORDINAL_MAX) => Ok(Position::At { at: self.at.into(), ordinal: self.ordinal }),
+            (1, 0..ORDINAL_MAX) => Ok(Position::At {
+                at: self.at.into(),
+                ordinal: self.ordinal,
+            }),
             (2, 0) if self.at.is_empty() => Ok(Position::End),
             _ => Err(Error::corrupt("a position has an unknown type")),
         }
@@ -138,7 +153,8 @@ pub struct Snapshot {
 
 /// Writes the encoded `value` to `out`, which must have room for it.
 pub(crate) fn put(out: &mut impl std::io::Write, value: impl Encode) {
-    bincode::encode_into_std_write(value, out, CONFIG).expect("the buffer must have room for the encoded value");
+    bincode::encode_into_std_write(value, out, CONFIG)
+        .expect("the buffer must have room for the encoded value");
 }
 
 /// Decodes the value at the beginning of `bytes`, and moves `bytes` past it.
@@ -146,7 +162,9 @@ pub(crate) fn take<'a, T: BorrowDecode<'a, ()>>(bytes: &mut &'a [u8]) -> Result<
     // Drop the library's own error: it could quote the data.
     let (value, used) = bincode::borrow_decode_from_slice(bytes, CONFIG)
         .map_err(|_| Error::corrupt("a record is incomplete or invalid"))?;
-    *bytes = bytes.get(used..).ok_or_else(|| Error::corrupt("a record is incomplete"))?;
+    *bytes = bytes
+        .get(used..)
+        .ok_or_else(|| Error::corrupt("a record is incomplete"))?;
     Ok(value)
 }
 
@@ -156,7 +174,9 @@ pub(crate) fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
 }
 
 pub(crate) fn take_texts(bytes: &mut &[u8]) -> Result<Vec<String>> {
-    (0..take::<u32>(bytes)?).map(|_| take::<&str>(bytes).map(str::to_owned)).collect()
+    (0..take::<u32>(bytes)?)
+        .map(|_| take::<&str>(bytes).map(str::to_owned))
+        .collect()
 }
 
 pub(crate) fn put_checkpoint(out: &mut Vec<u8>, positions: &Checkpoint) {

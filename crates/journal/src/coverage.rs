@@ -53,15 +53,47 @@ impl RecordedStamp {
 impl Coverage {
     /// Describes a snapshot of `tables` that follows the one described by `before`.
     pub(crate) fn new(tables: Vec<(String, Stamp)>, left_out: Vec<String>, before: &Self) -> Self {
-        let is_known = |name, stamp| before.tables.get(name).is_some_and(|known| known.describes(stamp));
-        let altered = tables.iter().filter(|(name, stamp)| !is_known(name, stamp)).map(|(name, _)| name);
-        let newly_left_out = left_out.iter().filter(|name| !before.differences.left_out.contains(name));
+        let is_known = |name, stamp| {
+            before
+                .tables
+                .get(name)
+                .is_some_and(|known| known.describes(stamp))
+        };
+        let altered = tables
+            .iter()
+            .filter(|(name, stamp)| !is_known(name, stamp))
+            .map(|(name, _)| name);
+        let newly_left_out = left_out
+            .iter()
+            .filter(|name| !before.differences.left_out.contains(name));
         let altered = altered.chain(newly_left_out).cloned().collect();
-        let recorded = |Stamp { id, fingerprint, definition, .. }| RecordedStamp { id, fingerprint, definition };
-        let tables: BTreeMap<_, _> = tables.into_iter().map(|(name, stamp)| (name, recorded(stamp))).collect();
-        let dropped = before.tables.keys().filter(|name| !tables.contains_key(*name) && !left_out.contains(name));
+        let recorded = |Stamp {
+                            id,
+                            fingerprint,
+                            definition,
+                            ..
+                        }| RecordedStamp {
+            id,
+            fingerprint,
+            definition,
+        };
+        let tables: BTreeMap<_, _> = tables
+            .into_iter()
+            .map(|(name, stamp)| (name, recorded(stamp)))
+            .collect();
+        let dropped = before
+            .tables
+            .keys()
+            .filter(|name| !tables.contains_key(*name) && !left_out.contains(name));
         let dropped = dropped.cloned().collect();
-        Self { tables, differences: TableDifferences { left_out, altered, dropped } }
+        Self {
+            tables,
+            differences: TableDifferences {
+                left_out,
+                altered,
+                dropped,
+            },
+        }
     }
 
     /// Reads the coverage of `snapshot`, which comes before its first page.
@@ -85,10 +117,24 @@ impl Coverage {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, (kind::COVERS, self.tables.len() as u32));
         for (name, stamp) in &self.tables {
-            put(out, (&**name, &*stamp.id, &*stamp.fingerprint, stamp.definition.as_deref()));
+            put(
+                out,
+                (
+                    &**name,
+                    &*stamp.id,
+                    &*stamp.fingerprint,
+                    stamp.definition.as_deref(),
+                ),
+            );
         }
-        let TableDifferences { left_out, altered, dropped } = &self.differences;
-        [left_out, altered, dropped].into_iter().for_each(|names| put_texts(out, names));
+        let TableDifferences {
+            left_out,
+            altered,
+            dropped,
+        } = &self.differences;
+        [left_out, altered, dropped]
+            .into_iter()
+            .for_each(|names| put_texts(out, names));
     }
 
     /// Decodes what follows the record's kind.
@@ -96,11 +142,27 @@ impl Coverage {
         let mut tables = BTreeMap::new();
         for _ in 0..take::<u32>(rest)? {
             let (name, id, fingerprint, definition): (&str, &str, &str, Option<&str>) = take(rest)?;
-            let (id, fingerprint, definition) = (id.into(), fingerprint.into(), definition.map(str::to_owned));
-            tables.insert(name.to_owned(), RecordedStamp { id, fingerprint, definition });
+            let (id, fingerprint, definition) =
+                (id.into(), fingerprint.into(), definition.map(str::to_owned));
+            tables.insert(
+                name.to_owned(),
+                RecordedStamp {
+                    id,
+                    fingerprint,
+                    definition,
+                },
+            );
         }
-        let (left_out, altered, dropped) = (take_texts(rest)?, take_texts(rest)?, take_texts(rest)?);
-        Ok(Self { tables, differences: TableDifferences { left_out, altered, dropped } })
+        let (left_out, altered, dropped) =
+            (take_texts(rest)?, take_texts(rest)?, take_texts(rest)?);
+        Ok(Self {
+            tables,
+            differences: TableDifferences {
+                left_out,
+                altered,
+                dropped,
+            },
+        })
     }
 }
 
@@ -109,24 +171,57 @@ pub(crate) mod tests {
     use super::*;
 
     fn table(id: &str, fingerprint: &str, definition: Option<&str>) -> Vec<(String, Stamp)> {
-        let (id, fingerprint, definition) = (id.into(), fingerprint.into(), definition.map(str::to_owned));
-        vec![("t".into(), Stamp { id, fingerprint, definition, is_continuous: |before, now| now.starts_with(before) })]
+        let (id, fingerprint, definition) =
+            (id.into(), fingerprint.into(), definition.map(str::to_owned));
+        vec![(
+            "t".into(),
+            Stamp {
+                id,
+                fingerprint,
+                definition,
+                is_continuous: |before, now| now.starts_with(before),
+            },
+        )]
     }
 
     pub(crate) fn example() -> Coverage {
-        Coverage::new(table("1", "a", Some("x")), vec!["keyless".into()], &Coverage::default())
+        Coverage::new(
+            table("1", "a", Some("x")),
+            vec!["keyless".into()],
+            &Coverage::default(),
+        )
     }
 
     #[test]
     fn only_what_a_restore_would_lack_counts_as_altered() {
         for (what, tables, without, altered) in [
             ("nothing", table("1", "a", Some("x")), "keyless", &[][..]),
-            ("a change that the stream has", table("1", "ab", Some("x")), "keyless", &[]),
-            ("the definition is no longer known", table("1", "a", None), "keyless", &[]),
+            (
+                "a change that the stream has",
+                table("1", "ab", Some("x")),
+                "keyless",
+                &[],
+            ),
+            (
+                "the definition is no longer known",
+                table("1", "a", None),
+                "keyless",
+                &[],
+            ),
             ("dropped", Vec::new(), "keyless", &[]),
-            ("created again", table("2", "a", Some("x")), "keyless", &["t"]),
+            (
+                "created again",
+                table("2", "a", Some("x")),
+                "keyless",
+                &["t"],
+            ),
             ("rewritten", table("1", "b", Some("x")), "keyless", &["t"]),
-            ("another definition", table("1", "a", Some("y")), "keyless", &["t"]),
+            (
+                "another definition",
+                table("1", "a", Some("y")),
+                "keyless",
+                &["t"],
+            ),
             ("left out", Vec::new(), "t", &["t"]),
         ] {
             let found = Coverage::new(tables, vec![without.into()], &example()).differences;

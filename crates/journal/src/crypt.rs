@@ -52,9 +52,14 @@ impl Key {
     pub fn new(bytes: &[u8; KEY]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless journal 1").extract(bytes);
         let mut id = [0; 8];
-        let drawn = extracted.expand(&[b"id"], IdBytes).and_then(|okm| okm.fill(&mut id));
+        let drawn = extracted
+            .expand(&[b"id"], IdBytes)
+            .and_then(|okm| okm.fill(&mut id));
         drawn.expect("HKDF must be able to give 8 bytes");
-        Self { id: u64::from_le_bytes(id), extracted }
+        Self {
+            id: u64::from_le_bytes(id),
+            extracted,
+        }
     }
 
     /// Reads a key from text: 64 hexadecimal digits, or 32 bytes in standard or URL-safe base64. Ignores space around
@@ -63,8 +68,15 @@ impl Key {
     /// # Errors
     /// Config, when `text` is neither.
     pub fn parse(text: &str) -> Result<Self> {
-        let wrong = || Error::config(format!("cannot read a key of the journal: it must be {}", key::FORM));
-        key::decode(text).map(|bytes| Self::new(&bytes)).ok_or_else(wrong)
+        let wrong = || {
+            Error::config(format!(
+                "cannot read a key of the journal: it must be {}",
+                key::FORM
+            ))
+        };
+        key::decode(text)
+            .map(|bytes| Self::new(&bytes))
+            .ok_or_else(wrong)
     }
 
     /// Returns the id by which segments name the key.
@@ -76,7 +88,10 @@ impl Key {
     pub(crate) fn of_segment(&self, head: &[u8]) -> SegmentKey {
         let hash = digest(&SHA256, head);
         let info = [b"segment", hash.as_ref()];
-        let okm = self.extracted.expand(&info, &AES_256_GCM).expect("HKDF must be able to give 32 bytes");
+        let okm = self
+            .extracted
+            .expand(&info, &AES_256_GCM)
+            .expect("HKDF must be able to give 32 bytes");
         SegmentKey(LessSafeKey::new(UnboundKey::from(okm)))
     }
 }
@@ -98,7 +113,10 @@ impl Keys {
     /// Creates a set of keys in which `current` encrypts new segments, and plain ones count as damage.
     /// `Keys::default()` leaves them unencrypted.
     pub fn new(current: Key) -> Self {
-        Self { current: Some(current), old: BTreeMap::new() }
+        Self {
+            current: Some(current),
+            old: BTreeMap::new(),
+        }
     }
 
     /// Adds a key that encrypted older segments, so that these can be read.
@@ -140,15 +158,26 @@ impl SegmentKey {
     /// Encrypts the `payload` of the frame `sequence` in place, and returns its tag. Authenticates the frame's `head`
     /// too.
     pub(crate) fn seal(&self, sequence: u64, head: &[u8], payload: &mut [u8]) -> [u8; TAG] {
-        let sealed = self.0.seal_in_place_separate_tag(Self::nonce(sequence), Aad::from(head), payload);
+        let sealed =
+            self.0
+                .seal_in_place_separate_tag(Self::nonce(sequence), Aad::from(head), payload);
         let tag = sealed.expect("a frame must be smaller than the limit of AES-GCM");
-        tag.as_ref().try_into().expect("a tag of AES-GCM must have 16 bytes")
+        tag.as_ref()
+            .try_into()
+            .expect("a tag of AES-GCM must have 16 bytes")
     }
 
     /// Decrypts the `payload` of the frame `sequence` in place. Returns `None` if the payload, the frame's head or the
     /// segment's head was changed.
-    pub(crate) fn open<'a>(&self, sequence: u64, head: &[u8], payload: &'a mut [u8]) -> Option<&'a mut [u8]> {
-        self.0.open_in_place(Self::nonce(sequence), Aad::from(head), payload).ok()
+    pub(crate) fn open<'a>(
+        &self,
+        sequence: u64,
+        head: &[u8],
+        payload: &'a mut [u8],
+    ) -> Option<&'a mut [u8]> {
+        self.0
+            .open_in_place(Self::nonce(sequence), Aad::from(head), payload)
+            .ok()
     }
 }
 
@@ -165,13 +194,24 @@ mod tests {
         assert_eq!(sealed.len(), 8 + TAG);
         assert!(!sealed.windows(6).any(|w| w == b"secret"));
         let open = |segment: &[u8], sequence, head: &[u8], key: &Key| {
-            key.of_segment(segment).open(sequence, head, &mut sealed.clone()).map(|plain| plain.to_vec())
+            key.of_segment(segment)
+                .open(sequence, head, &mut sealed.clone())
+                .map(|plain| plain.to_vec())
         };
         assert_eq!(open(b"one", 5, b"head", &key).unwrap(), b"a secret");
-        assert!(open(b"two", 5, b"head", &key).is_none(), "the name of another segment");
-        assert!(open(b"one", 6, b"head", &key).is_none(), "the number of another frame");
+        assert!(
+            open(b"two", 5, b"head", &key).is_none(),
+            "the name of another segment"
+        );
+        assert!(
+            open(b"one", 6, b"head", &key).is_none(),
+            "the number of another frame"
+        );
         assert!(open(b"one", 5, b"Head", &key).is_none(), "another head");
-        assert!(open(b"one", 5, b"head", &Key::new(&[8; KEY])).is_none(), "another key");
+        assert!(
+            open(b"one", 5, b"head", &Key::new(&[8; KEY])).is_none(),
+            "another key"
+        );
     }
 
     #[test]
@@ -179,11 +219,19 @@ mod tests {
         let (new, old) = (Key::new(&[0x41; KEY]), Key::new(&[0x42; KEY]));
         let keys = Keys::new(new.clone()).with_old(old.clone());
         let shown = format!("{keys:?}");
-        assert!(!shown.contains("AAAA") && !shown.contains("41414141") && !shown.contains("65, 65"), "{shown}");
+        assert!(
+            !shown.contains("AAAA") && !shown.contains("41414141") && !shown.contains("65, 65"),
+            "{shown}"
+        );
         assert_eq!(keys.find(new.id()).unwrap().id(), new.id());
         assert_eq!(keys.find(old.id()).unwrap().id(), old.id());
         let other = Key::new(&[1; KEY]).id();
-        assert!(keys.find(other).unwrap_err().to_string().contains(&format!("{other:016x}")));
+        assert!(
+            keys.find(other)
+                .unwrap_err()
+                .to_string()
+                .contains(&format!("{other:016x}"))
+        );
     }
 
     #[test]
@@ -194,7 +242,14 @@ mod tests {
         let base64 = "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBE=";
         let id = Key::new(&bytes).id();
         let urlsafe = base64.replace('+', "-").replace('/', "_");
-        for text in [&hex, &hex.to_uppercase(), base64, base64.trim_end_matches('='), &urlsafe, &format!(" {hex}\n")] {
+        for text in [
+            &hex,
+            &hex.to_uppercase(),
+            base64,
+            base64.trim_end_matches('='),
+            &urlsafe,
+            &format!(" {hex}\n"),
+        ] {
             assert_eq!(Key::parse(text).unwrap().id(), id, "{text}");
         }
         for text in [
@@ -206,7 +261,10 @@ mod tests {
             "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBF=",
         ] {
             let error = Key::parse(text).unwrap_err().to_string();
-            assert!(!error.contains("planted") && error.contains("hexadecimal"), "{error}");
+            assert!(
+                !error.contains("planted") && error.contains("hexadecimal"),
+                "{error}"
+            );
         }
     }
 }

@@ -51,7 +51,13 @@ impl Cursor {
     /// Creates a cursor for the reader `name`, which needs the frames from `sequence` on. `moved` is when the reader
     /// last advanced.
     pub fn new(name: impl Into<String>, sequence: u64, moved: Micros) -> Self {
-        Self { name: name.into(), sequence, moved, outrun: false, invalidated: false }
+        Self {
+            name: name.into(),
+            sequence,
+            moved,
+            outrun: false,
+            invalidated: false,
+        }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -70,7 +76,11 @@ impl Cursor {
         let known = rest.is_empty() && magic == *MAGIC && version == VERSION;
         let sound = known && check == sum(name, &bytes[..LENGTH - 4]);
         let (outrun, invalidated) = (flags & 1 != 0, flags & 2 != 0);
-        sound.then(|| Self { outrun, invalidated, ..Self::new(name, sequence, moved) })
+        sound.then(|| Self {
+            outrun,
+            invalidated,
+            ..Self::new(name, sequence, moved)
+        })
     }
 
     /// Returns the name of the reader's file. Without this file, the reader is not registered.
@@ -92,13 +102,21 @@ impl Cursor {
         let written = replace(disk, &file, &bytes).or_else(|error| match is_full(error.kind()) {
             // Save the position even on a full disk, in place: retention can free space only when readers advance. A
             // power loss may tear this write. Then the reader counts as needing everything until the next write.
-            true => disk.open(&file).map_err(|_| error).and_then(|mut existing| {
-                existing.write(0, &bytes)?;
-                existing.sync()
-            }),
+            true => disk
+                .open(&file)
+                .map_err(|_| error)
+                .and_then(|mut existing| {
+                    existing.write(0, &bytes)?;
+                    existing.sync()
+                }),
             false => Err(error),
         });
-        written.map_err(|error| failed(format!("save the position of journal reader {}", self.name), error))
+        written.map_err(|error| {
+            failed(
+                format!("save the position of journal reader {}", self.name),
+                error,
+            )
+        })
     }
 
     /// Unregisters the reader `name`, so that retention no longer keeps its frames. An unknown name is no error.
@@ -106,7 +124,10 @@ impl Cursor {
     /// # Errors
     /// Config, when the disk fails.
     pub fn remove(disk: &dyn Disk, name: &str) -> Result<()> {
-        match disk.remove(&file_name(name)?).and_then(|()| disk.sync_names()) {
+        match disk
+            .remove(&file_name(name)?)
+            .and_then(|()| disk.sync_names())
+        {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(failed(format!("unregister journal reader {name}"), error))
             }
@@ -120,7 +141,9 @@ impl Cursor {
     /// # Errors
     /// Config, when the folder cannot be read.
     pub fn all(disk: &dyn Disk) -> Result<Vec<Self>> {
-        let mut files = disk.names().map_err(|error| failed("list the journal's readers", error))?;
+        let mut files = disk
+            .names()
+            .map_err(|error| failed("list the journal's readers", error))?;
         files.sort_unstable();
         let mut found = Vec::new();
         for file in &files {
@@ -129,7 +152,12 @@ impl Cursor {
             match disk.open(file).and_then(|file| file.read(0, &mut bytes)) {
                 // The file was removed after it was listed.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed(format!("read the position of journal reader {name}"), error)),
+                Err(error) => {
+                    return Err(failed(
+                        format!("read the position of journal reader {name}"),
+                        error,
+                    ));
+                }
                 Ok(length) => {
                     let lost = || Self::new(name.as_str(), 0, 0);
                     found.push(Self::decode(&name, &bytes[..length]).unwrap_or_else(lost));
@@ -144,7 +172,9 @@ impl Cursor {
     /// # Errors
     /// Config, when the folder cannot be read.
     pub fn of(disk: &dyn Disk, name: &str) -> Result<Option<Self>> {
-        Ok(Self::all(disk)?.into_iter().find(|cursor| cursor.name == name))
+        Ok(Self::all(disk)?
+            .into_iter()
+            .find(|cursor| cursor.name == name))
     }
 }
 
@@ -155,7 +185,9 @@ fn sum(name: &str, bytes: &[u8]) -> u32 {
 fn file_name(name: &str) -> Result<String> {
     let out = utf8_percent_encode(name, ESCAPED).to_string();
     if name.is_empty() || out.len() > NAME_MAX {
-        return Err(Error::config(format!("cannot register journal reader {name:?}: its name is empty or too long")));
+        return Err(Error::config(format!(
+            "cannot register journal reader {name:?}: its name is empty or too long"
+        )));
     }
     Ok(out + ENDING)
 }
@@ -191,12 +223,31 @@ mod tests {
         for name in ["cluster-state", "a/b c%ä", "."] {
             cursor(name).write(&disk).unwrap();
         }
-        Cursor { sequence: 9, outrun: true, ..cursor("cluster-state") }.write(&disk).unwrap();
+        Cursor {
+            sequence: 9,
+            outrun: true,
+            ..cursor("cluster-state")
+        }
+        .write(&disk)
+        .unwrap();
         disk.power_loss(|_| 0);
-        let names: Vec<_> = Cursor::all(&disk).unwrap().into_iter().map(|cursor| cursor.name).collect();
+        let names: Vec<_> = Cursor::all(&disk)
+            .unwrap()
+            .into_iter()
+            .map(|cursor| cursor.name)
+            .collect();
         assert_eq!(names, [".", "a/b c%ä", "cluster-state"]);
-        assert_eq!(Cursor::of(&disk, "a/b c%ä").unwrap().unwrap(), cursor("a/b c%ä"));
-        assert_eq!(Cursor::of(&disk, "cluster-state").unwrap().unwrap().sequence, 9);
+        assert_eq!(
+            Cursor::of(&disk, "a/b c%ä").unwrap().unwrap(),
+            cursor("a/b c%ä")
+        );
+        assert_eq!(
+            Cursor::of(&disk, "cluster-state")
+                .unwrap()
+                .unwrap()
+                .sequence,
+            9
+        );
         Cursor::remove(&disk, ".").unwrap();
         Cursor::remove(&disk, ".").unwrap();
         assert_eq!(Cursor::of(&disk, ".").unwrap(), None);
@@ -211,10 +262,18 @@ mod tests {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             disk.put("r.reader", flipped);
-            assert_eq!(Cursor::of(&disk, "r").unwrap().unwrap().sequence, 0, "bit {bit}");
+            assert_eq!(
+                Cursor::of(&disk, "r").unwrap().unwrap().sequence,
+                0,
+                "bit {bit}"
+            );
         }
         disk.put("other.reader", whole);
-        assert_eq!(Cursor::of(&disk, "other").unwrap().unwrap().sequence, 0, "the file belongs to another reader");
+        assert_eq!(
+            Cursor::of(&disk, "other").unwrap().unwrap().sequence,
+            0,
+            "the file belongs to another reader"
+        );
     }
 
     #[test]
@@ -222,9 +281,17 @@ mod tests {
         let disk = Faulty::default();
         cursor("r").write(&disk).unwrap();
         disk.room(Some(0));
-        Cursor { sequence: 9, ..cursor("r") }.write(&disk).unwrap();
+        Cursor {
+            sequence: 9,
+            ..cursor("r")
+        }
+        .write(&disk)
+        .unwrap();
         assert_eq!(Cursor::of(&disk, "r").unwrap().unwrap().sequence, 9);
-        assert_eq!(cursor("other").write(&disk).unwrap_err().fault(), Fault::Transient);
+        assert_eq!(
+            cursor("other").write(&disk).unwrap_err().fault(),
+            Fault::Transient
+        );
         assert_eq!(Cursor::all(&disk).unwrap().len(), 1);
     }
 
@@ -232,7 +299,10 @@ mod tests {
     fn invalid_reader_name_is_refused() {
         let disk = Faulty::default();
         for name in [String::new(), "x".repeat(241), "/".repeat(81)] {
-            assert_eq!(cursor(&name).write(&disk).unwrap_err().fault(), Fault::Config);
+            assert_eq!(
+                cursor(&name).write(&disk).unwrap_err().fault(),
+                Fault::Config
+            );
         }
     }
 }

@@ -25,8 +25,13 @@ fn cut_in_durable_data_is_damage_while_the_mark_exists() {
             let (read, end) = all(&faulty);
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let error = end.unwrap_err();
-            assert!(error.fault() == Fault::Corrupt && error.to_string().contains(&name), "cut at {length}: {error}");
-            let refused = Writer::open(disk(&faulty), options(1 << 20, current)).err().unwrap();
+            assert!(
+                error.fault() == Fault::Corrupt && error.to_string().contains(&name),
+                "cut at {length}: {error}"
+            );
+            let refused = Writer::open(disk(&faulty), options(1 << 20, current))
+                .err()
+                .unwrap();
             assert_eq!(refused.fault(), Fault::Corrupt, "cut at {length}");
         }
     }
@@ -48,7 +53,10 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let torn = match end.unwrap() {
                 Fetched::Torn(cut) => {
-                    assert_eq!((cut.segment.as_str(), cut.at + cut.bytes), (name.as_str(), length as u64));
+                    assert_eq!(
+                        (cut.segment.as_str(), cut.at + cut.bytes),
+                        (name.as_str(), length as u64)
+                    );
                     Some(cut)
                 }
                 other => {
@@ -65,7 +73,11 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let (again, end) = all(&faulty);
             assert_eq!(again, [&read[..], &more[..]].concat(), "cut at {length}");
             assert_eq!(end.unwrap(), Fetched::End);
-            for newer in segments(&faulty).unwrap().iter().filter(|first| **first > 1) {
+            for newer in segments(&faulty)
+                .unwrap()
+                .iter()
+                .filter(|first| **first > 1)
+            {
                 faulty.remove(&segment_name(*newer)).unwrap();
             }
         }
@@ -90,7 +102,10 @@ fn each_flipped_bit_is_detected() {
                 let (read, end) = all(&faulty);
                 assert_eq!(read, wrote[..read.len()], "bit {bit} of {name}");
                 let error = end.unwrap_err();
-                assert!(error.to_string().contains(&name), "bit {bit} of {name}: {error}");
+                assert!(
+                    error.to_string().contains(&name),
+                    "bit {bit} of {name}: {error}"
+                );
             }
             faulty.put(&name, whole);
         }
@@ -107,7 +122,9 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
     durable_offset::DurableOffset::remove(&faulty).unwrap();
     let name = segment_name(1);
     let whole = faulty.bytes(&name);
-    let frames: Vec<usize> = (0..whole.len()).filter(|at| whole[*at..].starts_with(b"dlf1")).collect();
+    let frames: Vec<usize> = (0..whole.len())
+        .filter(|at| whole[*at..].starts_with(b"dlf1"))
+        .collect();
     assert_eq!(frames.len(), 6);
     for at in frames[0]..whole.len() {
         let mut flipped = whole.clone();
@@ -116,36 +133,70 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
         let (read, end) = all(&faulty);
         assert_eq!(read, wrote[..read.len()], "byte {at}");
         match end {
-            Err(error) => assert!(at < frames[5] && error.fault() == Fault::Corrupt, "byte {at}: {error}"),
-            Ok(end) => assert!(at >= frames[5] && matches!(end, Fetched::Torn(_)), "byte {at}: {end:?}"),
+            Err(error) => assert!(
+                at < frames[5] && error.fault() == Fault::Corrupt,
+                "byte {at}: {error}"
+            ),
+            Ok(end) => assert!(
+                at >= frames[5] && matches!(end, Fetched::Torn(_)),
+                "byte {at}: {end:?}"
+            ),
         }
     }
 }
 
 /// Creates a segment that our writer never makes. `frames` holds the records of each frame.
 fn crafted(faulty: &Faulty, first: u64, previous: format::Salt, frames: &[Vec<u8>]) {
-    let head =
-        format::SegmentHead { lineage: LINEAGE.into(), first, made: 0, key: None, salt: [first as u8; 16], previous };
+    let head = format::SegmentHead {
+        lineage: LINEAGE.into(),
+        first,
+        made: 0,
+        key: None,
+        salt: [first as u8; 16],
+        previous,
+    };
     let mut bytes = head.encode().unwrap();
     let mut sealer = frame::Sealer::new(&head, &bytes, &keys(None)).unwrap();
     for (number, records) in (0..).zip(frames) {
-        let head = format::FrameHead { sequence: first + number, ..format::FrameHead::default() };
+        let head = format::FrameHead {
+            sequence: first + number,
+            ..format::FrameHead::default()
+        };
         sealer.seal(records, head, false, &mut bytes);
     }
     faulty.put(&segment_name(first), bytes);
 }
 
-fn state_record(reached: &[(driftless_core::model::PartitionId, driftless_core::model::Position)]) -> Vec<u8> {
+fn state_record(
+    reached: &[(
+        driftless_core::model::PartitionId,
+        driftless_core::model::Position,
+    )],
+) -> Vec<u8> {
     let reached = reached.iter().cloned().collect();
     let mut out = Vec::new();
-    records::encode_state(&mut out, &records::JournalState { reached, ..records::JournalState::default() });
+    records::encode_state(
+        &mut out,
+        &records::JournalState {
+            reached,
+            ..records::JournalState::default()
+        },
+    );
     out
 }
 
 fn run(batch: &driftless_core::model::Batch) -> Vec<u8> {
     let (mut out, mut tables) = (Vec::new(), records::Tables::default());
     let piece = pieces::Piece::whole(batch);
-    records::encode_run(&mut out, &mut tables, &mut records::Span::default(), None, batch, &piece).unwrap();
+    records::encode_run(
+        &mut out,
+        &mut tables,
+        &mut records::Span::default(),
+        None,
+        batch,
+        &piece,
+    )
+    .unwrap();
     out
 }
 
@@ -154,19 +205,67 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
     let both = |a: Vec<u8>, b: Vec<u8>| [a, b].concat();
     let end = |faulty: &Faulty| all(faulty).1.unwrap_err().to_string();
     let faulty = Faulty::default();
-    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0))), run(&one(5))]);
-    assert!(end(&faulty).contains("no gap is recorded") && end(&faulty).contains("frame 2"), "{}", end(&faulty));
+    crafted(
+        &faulty,
+        1,
+        [0; 16],
+        &[both(state_record(&[]), run(&one(0))), run(&one(5))],
+    );
+    assert!(
+        end(&faulty).contains("no gap is recorded") && end(&faulty).contains("frame 2"),
+        "{}",
+        end(&faulty)
+    );
     let faulty = Faulty::default();
-    crafted(&faulty, 1, [0; 16], &[both(state_record(&[]), run(&one(0)))]);
-    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(2))]), run(&one(2)))]);
-    assert!(end(&faulty).contains("does not begin at the positions where the previous one ended"), "{}", end(&faulty));
-    crafted(&faulty, 2, [1; 16], &[both(state_record(&[(partition(), place(1))]), run(&one(1)))]);
-    assert_eq!(all(&faulty).1.unwrap(), Fetched::End, "with the right positions, the segment is accepted");
+    crafted(
+        &faulty,
+        1,
+        [0; 16],
+        &[both(state_record(&[]), run(&one(0)))],
+    );
+    crafted(
+        &faulty,
+        2,
+        [1; 16],
+        &[both(state_record(&[(partition(), place(2))]), run(&one(2)))],
+    );
+    assert!(
+        end(&faulty).contains("does not begin at the positions where the previous one ended"),
+        "{}",
+        end(&faulty)
+    );
+    crafted(
+        &faulty,
+        2,
+        [1; 16],
+        &[both(state_record(&[(partition(), place(1))]), run(&one(1)))],
+    );
+    assert_eq!(
+        all(&faulty).1.unwrap(),
+        Fetched::End,
+        "with the right positions, the segment is accepted"
+    );
     // First a segment lacks its `state` record, then it has two.
     crafted(&faulty, 2, [1; 16], &[run(&one(1))]);
-    assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
-    crafted(&faulty, 2, [1; 16], &[state_record(&[(partition(), place(1))]), state_record(&[(partition(), place(1))])]);
-    assert!(end(&faulty).contains("of this type is not allowed here"), "{}", end(&faulty));
+    assert!(
+        end(&faulty).contains("of this type is not allowed here"),
+        "{}",
+        end(&faulty)
+    );
+    crafted(
+        &faulty,
+        2,
+        [1; 16],
+        &[
+            state_record(&[(partition(), place(1))]),
+            state_record(&[(partition(), place(1))]),
+        ],
+    );
+    assert!(
+        end(&faulty).contains("of this type is not allowed here"),
+        "{}",
+        end(&faulty)
+    );
     assert_eq!(verify(&faulty, u64::MAX).damage.len(), 1);
 }
 
@@ -176,14 +275,26 @@ fn damage_report_names_segment_offset_and_frame() {
     simple(&faulty, 6, options(1 << 20, None));
     let name = segment_name(1);
     let mut bytes = faulty.bytes(&name);
-    let second = bytes.windows(5).position(|window| window == b"key 1").unwrap();
+    let second = bytes
+        .windows(5)
+        .position(|window| window == b"key 1")
+        .unwrap();
     bytes[second] ^= 1;
     faulty.put(&name, bytes);
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
-    let mut next = || reader.next(&mut driftless_core::model::Batch::unpooled(), usize::MAX, u64::MAX);
+    let mut next = || {
+        reader.next(
+            &mut driftless_core::model::Batch::unpooled(),
+            usize::MAX,
+            u64::MAX,
+        )
+    };
     assert_eq!(next().unwrap(), Fetched::Run);
     let text = next().unwrap_err().to_string();
-    assert!(text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"), "{text}");
+    assert!(
+        text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"),
+        "{text}"
+    );
     assert!(!text.contains("planted"), "{text}");
     assert_eq!(next().unwrap_err().to_string(), text);
 }
@@ -198,11 +309,20 @@ fn missing_or_shortened_middle_segment_is_detected() {
     let whole = faulty.bytes(&name);
     for length in 0..whole.len() {
         faulty.put(&name, whole[..length].to_vec());
-        assert_eq!(all(&faulty).1.unwrap_err().fault(), Fault::Corrupt, "cut at {length}");
+        assert_eq!(
+            all(&faulty).1.unwrap_err().fault(),
+            Fault::Corrupt,
+            "cut at {length}"
+        );
     }
     faulty.remove(&name).unwrap();
     let error = all(&faulty).1.unwrap_err();
-    assert!(error.to_string().contains(&format!("frames {} to {}", firsts[1], firsts[2] - 1)), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("frames {} to {}", firsts[1], firsts[2] - 1)),
+        "{error}"
+    );
     let verified = verify(&faulty, u64::MAX);
     assert_eq!(verified.damage.len(), 1, "{:?}", verified.damage);
     assert_eq!(
@@ -221,9 +341,17 @@ fn verify_reads_past_an_old_mark() {
     let (handle, name) = (disk(&faulty), segment_name(1));
     assert_eq!(verify(&faulty, 2).frames, 2);
     let all = verify_beside(&handle, &keys(None)).unwrap();
-    assert_eq!((all.frames, all.changes, all.torn, all.damage.len()), (6, 6, false, 0), "{:?}", all.damage);
+    assert_eq!(
+        (all.frames, all.changes, all.torn, all.damage.len()),
+        (6, 6, false, 0),
+        "{:?}",
+        all.damage
+    );
     let mut bytes = faulty.bytes(&name);
-    let third = bytes.windows(5).position(|window| window == b"key 3").unwrap();
+    let third = bytes
+        .windows(5)
+        .position(|window| window == b"key 3")
+        .unwrap();
     bytes[third] ^= 1;
     faulty.put(&name, bytes);
     assert_eq!(verify_beside(&handle, &keys(None)).unwrap().damage.len(), 1);
@@ -239,14 +367,19 @@ fn missing_newest_segments_are_detected() {
     while let Some(first) = firsts.pop() {
         faulty.remove(&segment_name(first)).unwrap();
         assert_eq!(all(&faulty).1.unwrap_err().fault(), Fault::Corrupt);
-        let refused = Writer::open(disk(&faulty), options(500, None)).err().unwrap();
+        let refused = Writer::open(disk(&faulty), options(500, None))
+            .err()
+            .unwrap();
         assert!(refused.to_string().contains("12"), "{refused}");
     }
 }
 
 #[test]
 fn segment_from_another_history_is_detected() {
-    let options = || Options { salt: Options::new("").salt, ..options(500, None) };
+    let options = || Options {
+        salt: Options::new("").salt,
+        ..options(500, None)
+    };
     let faulty = Faulty::default();
     simple(&faulty, 4, options());
     let before = faulty.copy();
@@ -258,7 +391,12 @@ fn segment_from_another_history_is_detected() {
     let other = segment_name(firsts[firsts.len() - 2]);
     faulty.put(&other, before.bytes(&other));
     let error = all(&faulty).1.unwrap_err();
-    assert!(error.to_string().contains("not the segment that was written"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("not the segment that was written"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -273,8 +411,18 @@ fn damaged_end_is_cut_off_only_on_request() {
         flipped[at] ^= 4;
         let copy = faulty.copy();
         copy.put(&name, flipped.clone());
-        assert_eq!(Writer::open(disk(&copy), options(500, None)).err().unwrap().fault(), Fault::Corrupt, "byte {at}");
-        let cut = || Options { on_damage: OnDamage::Cut, ..options(500, None) };
+        assert_eq!(
+            Writer::open(disk(&copy), options(500, None))
+                .err()
+                .unwrap()
+                .fault(),
+            Fault::Corrupt,
+            "byte {at}"
+        );
+        let cut = || Options {
+            on_damage: OnDamage::Cut,
+            ..options(500, None)
+        };
         let (_, found) = Writer::open(disk(&copy), cut()).unwrap();
         let damage = found.damage.unwrap();
         assert!(damage.contains(&name), "{damage}");
@@ -284,7 +432,11 @@ fn damaged_end_is_cut_off_only_on_request() {
         // The source sends the lost changes again.
         let again = simple(&copy, 12 - found.last as u32, cut());
         let (read, end) = all(&copy);
-        assert_eq!((read, end.unwrap()), (wrote.clone(), Fetched::End), "byte {at}");
+        assert_eq!(
+            (read, end.unwrap()),
+            (wrote.clone(), Fetched::End),
+            "byte {at}"
+        );
         assert_eq!(again, wrote[found.last as usize..]);
     }
 }
@@ -310,7 +462,10 @@ fn full_disk_pauses_writing_without_loss() {
             if let Err(error) = writer.commit() {
                 assert_eq!(error.fault(), Fault::Transient, "{error}");
                 assert!(error.to_string().contains("no room"), "{error}");
-                assert!(writer.back().group.is_some() && writer.durable() < sequence, "the group waits for room");
+                assert!(
+                    writer.back().group.is_some() && writer.durable() < sequence,
+                    "the group waits for room"
+                );
                 // What is on the disk now is sound, and the writer accepts more.
                 assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
             }
@@ -344,7 +499,11 @@ fn full_disk_within_a_group_writes_nothing_twice() {
         faulty.room(None);
         writer.commit().unwrap();
         let (read, end) = all(&faulty);
-        assert_eq!((read, end.unwrap()), (wrote, Fetched::End), "room {room}, {first:?}");
+        assert_eq!(
+            (read, end.unwrap()),
+            (wrote, Fetched::End),
+            "room {room}, {first:?}"
+        );
         assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());
     }
 }
@@ -368,8 +527,15 @@ fn failed_fsync_or_write_ends_the_writer() {
         let syncs = faulty.syncs();
         assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
         let error = writer.append(&one(2), 0).unwrap_err();
-        assert!(error.fault() == Fault::Config && error.to_string().contains("restart driftless"), "{error}");
-        assert_eq!((faulty.syncs(), writer.durable()), (syncs, 1), "the writer does not try again");
+        assert!(
+            error.fault() == Fault::Config && error.to_string().contains("restart driftless"),
+            "{error}"
+        );
+        assert_eq!(
+            (faulty.syncs(), writer.durable()),
+            (syncs, 1),
+            "the writer does not try again"
+        );
         assert_eq!(Reader::settled(&faulty), 1);
     }
 }
@@ -393,7 +559,11 @@ fn segment_is_renamed_only_after_its_head_is_durable() {
         "sync names".to_owned(),
         format!("sync {second}.new"),
     ];
-    assert_eq!(faulty.log(), expected, "the list uses the name under which a file was created");
+    assert_eq!(
+        faulty.log(),
+        expected,
+        "the list uses the name under which a file was created"
+    );
 }
 
 proptest! {
@@ -475,7 +645,11 @@ struct Meanwhile {
 
 impl Meanwhile {
     fn happens<T>(&self, at: &str, result: T) -> T {
-        let act = if at == self.at { self.act.lock().unwrap().take() } else { None };
+        let act = if at == self.at {
+            self.act.lock().unwrap().take()
+        } else {
+            None
+        };
         if let Some(act) = act {
             act();
         }
@@ -519,8 +693,13 @@ fn segment_that_begins_during_a_read_is_no_damage() {
             writer.commit().unwrap();
         };
         write(0);
-        let meanwhile = Arc::new(Meanwhile { disk: faulty, at, act: std::sync::Mutex::default() });
-        let mut reader = Reader::at_beginning(Arc::clone(&meanwhile) as Arc<dyn Disk>, keys(None)).unwrap();
+        let meanwhile = Arc::new(Meanwhile {
+            disk: faulty,
+            at,
+            act: std::sync::Mutex::default(),
+        });
+        let mut reader =
+            Reader::at_beginning(Arc::clone(&meanwhile) as Arc<dyn Disk>, keys(None)).unwrap();
         let mut next = || {
             let mut batch = driftless_core::model::Batch::unpooled();
             reader.next(&mut batch, usize::MAX, u64::MAX).unwrap()
@@ -530,7 +709,10 @@ fn segment_that_begins_during_a_read_is_no_damage() {
         if next() == Fetched::End {
             assert_eq!(next(), Fetched::Run, "{at}");
         }
-        assert!(meanwhile.act.lock().unwrap().is_none(), "{at}: the write must happen during the read");
+        assert!(
+            meanwhile.act.lock().unwrap().is_none(),
+            "{at}: the write must happen during the read"
+        );
         assert_eq!(next(), Fetched::End, "{at}");
     }
 }

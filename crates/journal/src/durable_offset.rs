@@ -44,15 +44,24 @@ impl DurableOffset {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
-        let (magic, sequence, segment, end, sum): ([u8; 8], u64, u64, u64, u32) = take(&mut rest).ok()?;
-        let sound = rest.is_empty() && magic == *MAGIC && sum == crc32c::crc32c(&bytes[..LENGTH - 4]);
-        sound.then_some(Self { sequence, segment, end })
+        let (magic, sequence, segment, end, sum): ([u8; 8], u64, u64, u64, u32) =
+            take(&mut rest).ok()?;
+        let sound =
+            rest.is_empty() && magic == *MAGIC && sum == crc32c::crc32c(&bytes[..LENGTH - 4]);
+        sound.then_some(Self {
+            sequence,
+            segment,
+            end,
+        })
     }
 
     /// Reads the durable offset file on `disk`. Returns `None` if there is none, or if it is damaged.
     pub(crate) fn read(disk: &dyn Disk) -> Option<Self> {
         let mut bytes = [0; LENGTH + 1];
-        let length = disk.open(NAME).and_then(|file| file.read(0, &mut bytes)).ok()?;
+        let length = disk
+            .open(NAME)
+            .and_then(|file| file.read(0, &mut bytes))
+            .ok()?;
         Self::decode(&bytes[..length])
     }
 
@@ -99,7 +108,14 @@ mod tests {
 
     #[test]
     fn damaged_mark_is_ignored() {
-        let (disk, durable_offset) = (Faulty::default(), DurableOffset { sequence: 7, segment: 3, end: 999 });
+        let (disk, durable_offset) = (
+            Faulty::default(),
+            DurableOffset {
+                sequence: 7,
+                segment: 3,
+                end: 999,
+            },
+        );
         assert_eq!(DurableOffset::read(&disk), None);
         DurableOffsetFile::default().write(&disk, durable_offset);
         assert_eq!(DurableOffset::read(&disk), Some(durable_offset));
@@ -123,7 +139,13 @@ mod tests {
         file.write(&disk, DurableOffset::default());
         assert_eq!(DurableOffset::read(&disk), None);
         disk.room(None);
-        file.write(&disk, DurableOffset { sequence: 1, ..DurableOffset::default() });
+        file.write(
+            &disk,
+            DurableOffset {
+                sequence: 1,
+                ..DurableOffset::default()
+            },
+        );
         assert_eq!(DurableOffset::read(&disk).unwrap().sequence, 1);
     }
 }

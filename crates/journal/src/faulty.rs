@@ -19,7 +19,11 @@ struct Content {
 
 impl Content {
     fn new(bytes: Vec<u8>) -> Self {
-        Self { now: bytes.clone(), durable: bytes, dirty: 0..0 }
+        Self {
+            now: bytes.clone(),
+            durable: bytes,
+            dirty: 0..0,
+        }
     }
 }
 
@@ -67,7 +71,10 @@ struct Open {
 
 impl Faulty {
     fn state(&self) -> MutexGuard<'_, DiskState> {
-        self.0.0.lock().expect("no thread may panic under this lock")
+        self.0
+            .0
+            .lock()
+            .expect("no thread may panic under this lock")
     }
 
     /// Sets how many more bytes fit; `None` for any number.
@@ -109,7 +116,12 @@ impl Faulty {
     /// Waits until an fsync is blocked.
     pub(crate) fn wait_for_sync(&self) {
         let state = self.state();
-        drop(self.0.1.wait_while(state, |state| state.waiting == 0).expect("no thread may panic under this lock"));
+        drop(
+            self.0
+                .1
+                .wait_while(state, |state| state.waiting == 0)
+                .expect("no thread may panic under this lock"),
+        );
     }
 
     pub(crate) fn syncs(&self) -> usize {
@@ -150,7 +162,12 @@ impl Faulty {
     pub(crate) fn power_loss(&self, mut dice: impl FnMut(usize) -> usize) {
         let mut state = self.state();
         let state = &mut *state;
-        let all: Vec<String> = state.names.keys().chain(state.durable_names.keys()).cloned().collect();
+        let all: Vec<String> = state
+            .names
+            .keys()
+            .chain(state.durable_names.keys())
+            .cloned()
+            .collect();
         for name in all {
             if dice(2) == 0 {
                 match state.durable_names.get(&name) {
@@ -160,7 +177,10 @@ impl Faulty {
             }
         }
         for file in &mut state.files {
-            let (short, long) = (file.now.len().min(file.durable.len()), file.now.len().max(file.durable.len()));
+            let (short, long) = (
+                file.now.len().min(file.durable.len()),
+                file.now.len().max(file.durable.len()),
+            );
             let mut left = file.durable.clone();
             left.resize(short + dice(long - short + 1), 0);
             for at in (0..left.len()).step_by(16) {
@@ -191,12 +211,25 @@ impl Disk for Faulty {
         state.files.push(Content::default());
         let file = state.files.len() - 1;
         state.names.insert(name.to_owned(), file);
-        Ok(Box::new(Open { disk: self.clone(), name: name.to_owned(), file }))
+        Ok(Box::new(Open {
+            disk: self.clone(),
+            name: name.to_owned(),
+            file,
+        }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let file = self.state().names.get(name).copied().ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Open { disk: self.clone(), name: name.to_owned(), file }))
+        let file = self
+            .state()
+            .names
+            .get(name)
+            .copied()
+            .ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(Open {
+            disk: self.clone(),
+            name: name.to_owned(),
+            file,
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -257,15 +290,25 @@ impl DiskFile for Open {
             now.resize(at + fits, 0);
         }
         now[at..at + fits].copy_from_slice(&bytes[..fits]);
-        *dirty = if dirty.start == dirty.end { at..at + fits } else { dirty.start.min(at)..dirty.end.max(at + fits) };
-        if fits < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        *dirty = if dirty.start == dirty.end {
+            at..at + fits
+        } else {
+            dirty.start.min(at)..dirty.end.max(at + fits)
+        };
+        if fits < bytes.len() {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn cut(&mut self, length: u64) -> io::Result<()> {
         let mut state = self.disk.state();
         let state = &mut *state;
         let now = &mut state.files[self.file].now;
-        state.room = state.room.map(|room| room + now.len().saturating_sub(length as usize));
+        state.room = state
+            .room
+            .map(|room| room + now.len().saturating_sub(length as usize));
         now.truncate(length as usize);
         Ok(())
     }
@@ -275,13 +318,21 @@ impl DiskFile for Open {
         state.syncs += 1;
         state.waiting += 1;
         self.disk.0.1.notify_all();
-        let mut state =
-            self.disk.0.1.wait_while(state, |state| state.held).expect("no thread may panic under this lock");
+        let mut state = self
+            .disk
+            .0
+            .1
+            .wait_while(state, |state| state.held)
+            .expect("no thread may panic under this lock");
         state.waiting -= 1;
         state.log.push(format!("sync {}", self.name));
         let fails = state.failing == Some(0);
         state.failing = state.failing.map(|left| left.saturating_sub(1));
-        let Content { now, durable, dirty } = &mut state.files[self.file];
+        let Content {
+            now,
+            durable,
+            dirty,
+        } = &mut state.files[self.file];
         let dirty = std::mem::take(dirty);
         if fails {
             return Err(io::Error::other("the disk does not answer"));

@@ -64,7 +64,11 @@ pub struct Folder {
 impl Folder {
     /// Returns the folder at `path`, for reading only.
     pub fn at(path: &Path) -> Self {
-        Self { path: path.to_owned(), lock: None, is_durable: true }
+        Self {
+            path: path.to_owned(),
+            lock: None,
+            is_durable: true,
+        }
     }
 
     /// Opens the folder at `path` for writing, and creates it if it does not exist. As long as the returned value
@@ -84,24 +88,41 @@ impl Folder {
         if open(std::fs::metadata(path)).map_err(refused)? {
             return refuse("other users can access that folder; run `chmod 700` on it");
         }
-        let lock = no_follow().write(true).create(true).truncate(false).open(path.join("lock")).map_err(refused)?;
+        let lock = no_follow()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path.join("lock"))
+            .map_err(refused)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return refuse("another process writes there; stop it, or set another `name` or `state_dir`");
+                return refuse(
+                    "another process writes there; stop it, or set another `name` or `state_dir`",
+                );
             }
             Err(TryLockError::Error(error)) => return Err(refused(error)),
         }
-        let folder = Self { path: path.to_owned(), lock: Some(Arc::new(lock)), is_durable: true };
+        let folder = Self {
+            path: path.to_owned(),
+            lock: Some(Arc::new(lock)),
+            is_durable: true,
+        };
         for name in folder.names().map_err(refused)? {
             if path.join(&name).is_symlink() {
-                return refuse(&format!("its file {name} is a symbolic link; remove the link"));
+                return refuse(&format!(
+                    "its file {name} is a symbolic link; remove the link"
+                ));
             }
             let found = open(std::fs::symlink_metadata(path.join(&name)));
             // Another process may be replacing the file of a registered reader right now.
-            let gone = found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+            let gone = found
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
             if !gone && found.map_err(refused)? {
-                return refuse(&format!("other users can access its file {name}; run `chmod 600` on it"));
+                return refuse(&format!(
+                    "other users can access its file {name}; run `chmod 600` on it"
+                ));
             }
         }
         Ok(folder)
@@ -109,27 +130,42 @@ impl Folder {
 
     /// The same for a journal that no process reads after a crash. Its files are never synced.
     pub(crate) fn temporary(path: &Path) -> Result<Self> {
-        Ok(Self { is_durable: false, ..Self::own(path)? })
+        Ok(Self {
+            is_durable: false,
+            ..Self::own(path)?
+        })
     }
 
     fn file(&self, options: &OpenOptions, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(FolderFile { file: options.open(self.path.join(name))?, is_durable: self.is_durable }))
+        Ok(Box::new(FolderFile {
+            file: options.open(self.path.join(name))?,
+            is_durable: self.is_durable,
+        }))
     }
 }
 
 /// Returns options that open a file for reading, unless it is a symbolic link. A new file gets the mode 0600.
 fn no_follow() -> OpenOptions {
     let mut options = OpenOptions::new();
-    options.read(true).mode(0o600).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
+        .read(true)
+        .mode(0o600)
+        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
     options
 }
 
 /// Creates the folder `path` and its missing parents, and makes them durable.
 fn make(path: &Path) -> io::Result<()> {
-    let missing: Vec<_> = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).collect();
+    let missing: Vec<_> = path
+        .ancestors()
+        .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
+        .collect();
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     for made in missing {
-        let above = made.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let above = made
+            .parent()
+            .filter(|path| !path.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         File::open(above)?.sync_all()?;
     }
     Ok(())
@@ -143,7 +179,11 @@ pub(crate) fn free(path: &Path) -> Option<u64> {
 
 /// Converts the I/O error of `attempt`. If the folder was removed, the next process creates it again.
 pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
-    let fault = if error.kind() == io::ErrorKind::NotFound { Fault::NeedsRestart } else { Fault::Config };
+    let fault = if error.kind() == io::ErrorKind::NotFound {
+        Fault::NeedsRestart
+    } else {
+        Fault::Config
+    };
     Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 
@@ -221,7 +261,13 @@ impl DiskFile for FolderFile {
             if self.is_durable && piece.len() == STEP {
                 // Lets the disk start on this piece while the rest is copied, which shortens the fsync. An error does
                 // no harm.
-                fadvise(&self.file, offset, NonZero::new(STEP as u64), Advice::DontNeed).unwrap_or_default();
+                fadvise(
+                    &self.file,
+                    offset,
+                    NonZero::new(STEP as u64),
+                    Advice::DontNeed,
+                )
+                .unwrap_or_default();
             }
             offset += piece.len() as u64;
         }
@@ -233,6 +279,10 @@ impl DiskFile for FolderFile {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        if self.is_durable { self.file.sync_data() } else { Ok(()) }
+        if self.is_durable {
+            self.file.sync_data()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -109,7 +109,20 @@ impl SegmentHead {
         let mut out = Vec::with_capacity(FIXED + self.lineage.len() + 4);
         let flags = if self.key.is_some() { ENCRYPTED } else { 0 };
         let (length, key) = (self.lineage.len() as u32, self.key.unwrap_or(0));
-        put(&mut out, (MAGIC, VERSION, flags, length, self.first, self.made, key, self.salt, self.previous));
+        put(
+            &mut out,
+            (
+                MAGIC,
+                VERSION,
+                flags,
+                length,
+                self.first,
+                self.made,
+                key,
+                self.salt,
+                self.previous,
+            ),
+        );
         let sum = crc32c::crc32c(&out);
         put(&mut out, sum);
         out.extend_from_slice(self.lineage.as_bytes());
@@ -143,9 +156,21 @@ impl SegmentHead {
         if sum != salted(&salt, lineage).to_le_bytes() {
             return Err(BadHead::Damaged);
         }
-        let lineage = std::str::from_utf8(lineage).map_err(|_| BadHead::Damaged)?.to_owned();
+        let lineage = std::str::from_utf8(lineage)
+            .map_err(|_| BadHead::Damaged)?
+            .to_owned();
         let key = (flags & ENCRYPTED != 0).then_some(key);
-        Ok((Self { lineage, first, made, key, salt, previous }, end))
+        Ok((
+            Self {
+                lineage,
+                first,
+                made,
+                key,
+                salt,
+                previous,
+            },
+            end,
+        ))
     }
 }
 
@@ -175,8 +200,21 @@ impl FrameHead {
     pub(crate) fn sealed_part(&self) -> [u8; FRAME - 8] {
         let mut out = [0; FRAME - 8];
         let flags = u32::from(self.packed) * PACKED;
-        let Self { length, records, sequence, settled, earliest, latest, .. } = *self;
-        put(&mut out.as_mut_slice(), (MARK, length, records, flags, sequence, settled, earliest, latest));
+        let Self {
+            length,
+            records,
+            sequence,
+            settled,
+            earliest,
+            latest,
+            ..
+        } = *self;
+        put(
+            &mut out.as_mut_slice(),
+            (
+                MARK, length, records, flags, sequence, settled, earliest, latest,
+            ),
+        );
         out
     }
 
@@ -195,15 +233,28 @@ impl FrameHead {
     pub(crate) fn decode(bytes: &[u8], salt: &Salt) -> Option<Self> {
         let bytes = bytes.get(..FRAME)?;
         // Compare the first four bytes before the checksum: that keeps a byte-by-byte search for frames cheap.
-        if !bytes.starts_with(MARK) || bytes[FRAME - 4..] != salted(salt, &bytes[..FRAME - 4]).to_le_bytes() {
+        if !bytes.starts_with(MARK)
+            || bytes[FRAME - 4..] != salted(salt, &bytes[..FRAME - 4]).to_le_bytes()
+        {
             return None;
         }
         let (length, records, flags, sequence, settled, earliest, latest, sum) =
             take::<(u32, u32, u32, u64, u64, Micros, Micros, u32)>(&mut &bytes[4..]).ok()?;
-        let sane =
-            flags <= PACKED && length as usize <= PAYLOAD_MAX && records as usize <= RECORDS_MAX && sequence > settled;
+        let sane = flags <= PACKED
+            && length as usize <= PAYLOAD_MAX
+            && records as usize <= RECORDS_MAX
+            && sequence > settled;
         let packed = flags & PACKED != 0;
-        sane.then_some(Self { length, records, packed, sequence, settled, earliest, latest, sum })
+        sane.then_some(Self {
+            length,
+            records,
+            packed,
+            sequence,
+            settled,
+            earliest,
+            latest,
+            sum,
+        })
     }
 }
 
@@ -260,7 +311,11 @@ mod tests {
         assert_eq!(SegmentHead::decode(&bytes).unwrap(), (head(), bytes.len()));
         let bytes = frame().encode(&[9; 16]);
         assert_eq!(FrameHead::decode(&bytes, &[9; 16]), Some(frame()));
-        assert_eq!(FrameHead::decode(&bytes, &[8; 16]), None, "a frame of another segment is not accepted");
+        assert_eq!(
+            FrameHead::decode(&bytes, &[8; 16]),
+            None,
+            "a frame of another segment is not accepted"
+        );
     }
 
     #[test]
@@ -291,7 +346,12 @@ mod tests {
     fn segment_names_sort_by_sequence() {
         assert_eq!(segment_first(&segment_name(12)), Some(12));
         assert!(segment_name(9) < segment_name(10));
-        for name in ["12.segment", "0000000000000000001x.segment", "00000000000000000012.new", "readers"] {
+        for name in [
+            "12.segment",
+            "0000000000000000001x.segment",
+            "00000000000000000012.new",
+            "readers",
+        ] {
             assert_eq!(segment_first(name), None);
         }
     }

@@ -30,15 +30,33 @@ impl Sealer {
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
     pub(crate) fn new(head: &SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
-        let key = head.key.map(|id| keys.find(id)).transpose()?.map(|key| key.of_segment(bytes));
+        let key = head
+            .key
+            .map(|id| keys.find(id))
+            .transpose()?
+            .map(|key| key.of_segment(bytes));
         let packer = Compressor::new(LEVEL).map_err(|e| failed("pack", e))?;
-        Ok(Self { salt: head.salt, key, packer, pause: 0 })
+        Ok(Self {
+            salt: head.salt,
+            key,
+            packer,
+            pause: 0,
+        })
     }
 
     /// Appends a frame with `records` to `out`. Packs the records if `pack` is set and that saves enough space. The
     /// caller has set the sequence, `settled` and the times in `head`.
-    pub(crate) fn seal(&mut self, records: &[u8], mut head: FrameHead, pack: bool, out: &mut Vec<u8>) {
-        assert!(records.len() <= RECORDS_MAX, "the records of a frame must not be larger than `RECORDS_MAX`");
+    pub(crate) fn seal(
+        &mut self,
+        records: &[u8],
+        mut head: FrameHead,
+        pack: bool,
+        out: &mut Vec<u8>,
+    ) {
+        assert!(
+            records.len() <= RECORDS_MAX,
+            "the records of a frame must not be larger than `RECORDS_MAX`"
+        );
         let begin = out.len();
         let payload = begin + FRAME;
         out.resize(payload, 0);
@@ -85,9 +103,17 @@ impl Opener {
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
     pub(crate) fn new(head: SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
-        let key = head.key.map(|id| keys.find(id)).transpose()?.map(|key| key.of_segment(bytes));
+        let key = head
+            .key
+            .map(|id| keys.find(id))
+            .transpose()?
+            .map(|key| key.of_segment(bytes));
         let unpacker = Decompressor::new().map_err(|e| failed("unpack", e))?;
-        Ok(Self { head, key, unpacker })
+        Ok(Self {
+            head,
+            key,
+            unpacker,
+        })
     }
 
     pub(crate) fn head(&self) -> &SegmentHead {
@@ -112,12 +138,17 @@ impl Opener {
             return out.len() == length;
         }
         out.reserve(length);
-        self.unpacker.decompress_to_buffer(plain, out).is_ok_and(|unpacked| unpacked == length)
+        self.unpacker
+            .decompress_to_buffer(plain, out)
+            .is_ok_and(|unpacked| unpacked == length)
     }
 }
 
 fn failed(verb: &str, error: std::io::Error) -> Error {
-    Error::bug(format!("cannot {verb} a frame of the journal: zstd failed to initialize")).because(error)
+    Error::bug(format!(
+        "cannot {verb} a frame of the journal: zstd failed to initialize"
+    ))
+    .because(error)
 }
 
 #[cfg(test)]
@@ -132,11 +163,27 @@ mod tests {
         let key = key.then(|| Key::new(&[7; KEY]));
         let id = key.as_ref().map(Key::id);
         let keys = key.map_or_else(Keys::default, Keys::new);
-        let head = SegmentHead { lineage: "l".into(), first: 1, made: 0, key: id, salt: [3; 16], previous: [0; 16] };
+        let head = SegmentHead {
+            lineage: "l".into(),
+            first: 1,
+            made: 0,
+            key: id,
+            salt: [3; 16],
+            previous: [0; 16],
+        };
         let bytes = head.encode().unwrap();
         let mut out = Vec::new();
         let mut sealer = Sealer::new(&head, &bytes, &keys).unwrap();
-        sealer.seal(records, FrameHead { sequence: 5, settled: 4, ..FrameHead::default() }, pack, &mut out);
+        sealer.seal(
+            records,
+            FrameHead {
+                sequence: 5,
+                settled: 4,
+                ..FrameHead::default()
+            },
+            pack,
+            &mut out,
+        );
         let frame = FrameHead::decode(&out, &head.salt).unwrap();
         let mut opener = Opener::new(head, &bytes, &keys).unwrap();
         let mut back = Vec::new();
@@ -144,7 +191,10 @@ mod tests {
         for at in 0..out.len() - FRAME {
             let mut changed = out[FRAME..].to_vec();
             changed[at] ^= 0x10;
-            assert!(!opener.open(&frame, &mut changed, &mut Vec::new()), "byte {at}");
+            assert!(
+                !opener.open(&frame, &mut changed, &mut Vec::new()),
+                "byte {at}"
+            );
         }
         (out, frame, back)
     }
@@ -154,14 +204,22 @@ mod tests {
         let mut state = 7u64;
         let random: Vec<u8> = (0..2000)
             .map(|_| {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1);
                 (state >> 56) as u8
             })
             .collect();
         assert!(!through(&random, false, true).1.packed);
         assert!(through(&[b'a'; 2000], false, true).1.packed);
-        assert!(!through(&[b'a'; 2000], false, false).1.packed, "packing is off");
-        assert!(!through(&[b'a'; 100], false, true).1.packed, "the frame is too small to pack");
+        assert!(
+            !through(&[b'a'; 2000], false, false).1.packed,
+            "packing is off"
+        );
+        assert!(
+            !through(&[b'a'; 100], false, true).1.packed,
+            "the frame is too small to pack"
+        );
     }
 
     proptest! {

@@ -85,7 +85,11 @@ impl Front {
 
     /// Returns the sequence of the last frame that holds a record.
     pub(crate) fn last(&self) -> u64 {
-        if self.records.is_empty() { self.next - 1 } else { self.next }
+        if self.records.is_empty() {
+            self.next - 1
+        } else {
+            self.next
+        }
     }
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
@@ -103,7 +107,12 @@ impl Front {
 
     /// Fails if an earlier error has stopped this writer: see [`Front::die`].
     pub(crate) fn require_alive(&self) -> Result<()> {
-        self.dead.map_or(Ok(()), |(fault, why)| Err(Error::new(fault, format!("cannot write to the journal: {why}"))))
+        self.dead.map_or(Ok(()), |(fault, why)| {
+            Err(Error::new(
+                fault,
+                format!("cannot write to the journal: {why}"),
+            ))
+        })
     }
 
     /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
@@ -116,7 +125,9 @@ impl Front {
             true => Piece::after(batch, reached.get(&batch.partition))?,
             false => Some(Piece::whole(batch)),
         };
-        let Some(piece) = piece else { return Ok(self.last()) };
+        let Some(piece) = piece else {
+            return Ok(self.last());
+        };
         let end = piece.end(batch);
         let sequence = self.pieces(batch, piece, None, now)?;
         self.state.reached.advance(&batch.partition, &end);
@@ -188,28 +199,57 @@ impl Front {
 
     fn require_room(&self) -> Result<()> {
         self.require_alive()?;
-        if self.under_way + self.waiting.bytes.len() + self.records.len() < self.options.waiting_bytes {
+        if self.under_way + self.waiting.bytes.len() + self.records.len()
+            < self.options.waiting_bytes
+        {
             return Ok(());
         }
-        Err(Error::transient("cannot write to the journal: its disk is too slow, and the buffer in memory is full"))
+        Err(Error::transient(
+            "cannot write to the journal: its disk is too slow, and the buffer in memory is full",
+        ))
     }
 
-    fn pieces(&mut self, batch: &Batch, mut piece: Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
+    fn pieces(
+        &mut self,
+        batch: &Batch,
+        mut piece: Piece,
+        snapshot: Option<u64>,
+        now: Micros,
+    ) -> Result<u64> {
         self.roll_if_due(batch.tables().len(), now)?;
         let taken = self.take_pieces(batch, &mut piece, snapshot, now);
         // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
         taken.inspect_err(|_| {
-            self.die(Fault::Config, "an internal error left the last batch incomplete; restart driftless")
+            self.die(
+                Fault::Config,
+                "an internal error left the last batch incomplete; restart driftless",
+            )
         })
     }
 
-    fn take_pieces(&mut self, batch: &Batch, rest: &mut Piece, snapshot: Option<u64>, now: Micros) -> Result<u64> {
+    fn take_pieces(
+        &mut self,
+        batch: &Batch,
+        rest: &mut Piece,
+        snapshot: Option<u64>,
+        now: Micros,
+    ) -> Result<u64> {
         loop {
             self.begin(now)?;
             let room = self.options.frame_bytes.saturating_sub(self.records.len());
             let piece = rest.split_off(batch, room);
-            let open = self.open.as_mut().expect("a segment must be open after `begin`");
-            records::encode_run(&mut self.records, &mut open.tables, &mut self.span, snapshot, batch, &piece)?;
+            let open = self
+                .open
+                .as_mut()
+                .expect("a segment must be open after `begin`");
+            records::encode_run(
+                &mut self.records,
+                &mut open.tables,
+                &mut self.span,
+                snapshot,
+                batch,
+                &piece,
+            )?;
             self.state.latest = self.state.latest.max(self.span.latest);
             let sequence = self.next;
             if self.records.len() >= self.options.frame_bytes {
@@ -223,9 +263,12 @@ impl Front {
 
     /// Ends the current segment if it is too large or too old, or has no room for `tables` more table definitions.
     fn roll_if_due(&mut self, tables: usize, now: Micros) -> Result<()> {
-        let Some(open) = &self.open else { return Ok(()) };
+        let Some(open) = &self.open else {
+            return Ok(());
+        };
         let size = open.size + self.records.len() as u64;
-        let full = open.tables.all().len() + tables > TABLES_MAX || size >= self.options.segment_bytes;
+        let full =
+            open.tables.all().len() + tables > TABLES_MAX || size >= self.options.segment_bytes;
         // The clock may have been set back.
         let old = now.abs_diff(open.made) >= self.options.segment_age.unsigned_abs();
         if full || old { self.roll() } else { Ok(()) }
@@ -256,9 +299,18 @@ impl Front {
         };
         let bytes = head.encode()?;
         let sealer = Sealer::new(&head, &bytes, &options.keys)?;
-        self.open = Some(OpenSegment { sealer, tables: Tables::default(), made: now, size: bytes.len() as u64 });
+        self.open = Some(OpenSegment {
+            sealer,
+            tables: Tables::default(),
+            made: now,
+            size: bytes.len() as u64,
+        });
         self.salt = salt;
-        self.waiting.begins.push(SegmentStart { at: self.waiting.bytes.len(), first: self.next, head: bytes });
+        self.waiting.begins.push(SegmentStart {
+            at: self.waiting.bytes.len(),
+            first: self.next,
+            head: bytes,
+        });
         records::encode_state(&mut self.records, &self.state);
         Ok(())
     }
@@ -268,7 +320,10 @@ impl Front {
         if self.records.is_empty() {
             return;
         }
-        let open = self.open.as_mut().expect("a record must belong to an open segment");
+        let open = self
+            .open
+            .as_mut()
+            .expect("a record must belong to an open segment");
         let head = FrameHead {
             sequence: self.next,
             settled: self.durable,
@@ -282,12 +337,14 @@ impl Front {
             Pack::Never => false,
             Pack::Always => true,
             Pack::WherePays => {
-                let backlog = self.under_way > 0 && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
+                let backlog = self.under_way > 0
+                    && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
                 (backlog && !self.quick) || self.records.len() < self.options.frame_bytes
             }
         };
         let before = self.waiting.bytes.len();
-        open.sealer.seal(&self.records, head, pack, &mut self.waiting.bytes);
+        open.sealer
+            .seal(&self.records, head, pack, &mut self.waiting.bytes);
         open.size += (self.waiting.bytes.len() - before) as u64;
         self.records.clear();
         self.records.shrink_to(2 * self.options.frame_bytes);
@@ -300,14 +357,20 @@ impl Front {
 fn fits(batch: &Batch) -> Result<()> {
     let partition = &batch.partition;
     if batch.is_open() && *batch.upto() == Position::End {
-        return Err(Error::bug(format!("cannot write to the journal: {partition} has a change after its end")));
+        return Err(Error::bug(format!(
+            "cannot write to the journal: {partition} has a change after its end"
+        )));
     }
     let most = RECORDS_MAX / 2;
     if batch.bytes() <= most
-        || batch.rows().all(|row| row.key.len() + row.body.len() + row.from.map_or(0, <[u8]>::len) <= most)
+        || batch
+            .rows()
+            .all(|row| row.key.len() + row.body.len() + row.from.map_or(0, <[u8]>::len) <= most)
     {
         return Ok(());
     }
     let mib = most >> 20;
-    Err(Error::rejected(format!("cannot write to the journal: a change of {partition} is larger than {mib} MiB")))
+    Err(Error::rejected(format!(
+        "cannot write to the journal: a change of {partition} is larger than {mib} MiB"
+    )))
 }

@@ -39,11 +39,20 @@ fn lines(out: &mut Vec<String>, given: &Fetched, batch: &Batch) {
         Fetched::End | Fetched::Torn(_) => {}
         Fetched::Run | Fetched::Page(_) => {
             for index in 0..=batch.len() {
-                for point in batch.resume_points().iter().filter(|point| point.changes == index) {
+                for point in batch
+                    .resume_points()
+                    .iter()
+                    .filter(|point| point.changes == index)
+                {
                     out.push(format!("{given:?} {} mark {}", batch.partition, point.upto));
                 }
                 if index < batch.len() {
-                    out.push(format!("{given:?} {} {} {:?}", batch.partition, batch.position(index), batch.row(index)));
+                    out.push(format!(
+                        "{given:?} {} {} {:?}",
+                        batch.partition,
+                        batch.position(index),
+                        batch.row(index)
+                    ));
                 }
             }
         }
@@ -64,17 +73,28 @@ struct History {
 fn options(segment_bytes: u64, key: Option<u8>, salts: u64) -> Options {
     let mut dice = Dice(salts);
     let salt = move || std::array::from_fn(|_| dice.roll(256) as u8);
-    Options { segment_bytes, keys: keys(key), salt: Box::new(salt), ..Options::new(LINEAGE) }
+    Options {
+        segment_bytes,
+        keys: keys(key),
+        salt: Box::new(salt),
+        ..Options::new(LINEAGE)
+    }
 }
 
 /// Returns a batch with random changes and marks, which continues the partition `number` from the position `at`.
 fn batch(dice: &mut Dice, number: usize, at: Position) -> Batch {
     let mut batch = Batch::unpooled();
-    let mut boundary: usize = std::str::from_utf8(at.boundary().unwrap()).unwrap().parse().unwrap_or(0);
+    let mut boundary: usize = std::str::from_utf8(at.boundary().unwrap())
+        .unwrap()
+        .parse()
+        .unwrap_or(0);
     batch.begin(&PartitionId::new(format!("p{number}")), at, Steps::Ordinal);
     for _ in 0..dice.roll(6) {
         let name = format!("t{}", dice.roll(3));
-        let table = batch.table(&Arc::new(Table { name, shape: vec![7; dice.roll(3)] }));
+        let table = batch.table(&Arc::new(Table {
+            name,
+            shape: vec![7; dice.roll(3)],
+        }));
         let op = [Op::Put, Op::Patch, Op::Delete, Op::Clear][dice.roll(4)];
         let body: Vec<u8> = vec![dice.roll(256) as u8; dice.roll(60)];
         let time = dice.roll(1000) as i64;
@@ -106,7 +126,11 @@ fn write(dice: &mut Dice) -> History {
     let frame_bytes = 1 + dice.roll(500);
     let pack = [Pack::Never, Pack::Always, Pack::WherePays][dice.roll(3)];
     let salts = dice.roll(usize::MAX) as u64;
-    let opens = |n: u64| Options { frame_bytes, pack, ..options(segment_bytes, key, salts.wrapping_add(n)) };
+    let opens = |n: u64| Options {
+        frame_bytes,
+        pack,
+        ..options(segment_bytes, key, salts.wrapping_add(n))
+    };
     let mut writer = Writer::open(Arc::new(disk.clone()), opens(0)).unwrap().0;
     let (mut wrote, mut settled, mut snapshot) = (Vec::new(), 0, None);
     let until = 10 + dice.roll(40);
@@ -123,7 +147,15 @@ fn write(dice: &mut Dice) -> History {
                 let head = writer.reached();
                 let id = writer.begin_snapshot(&head, 5).unwrap();
                 snapshot = Some(id);
-                lines(&mut wrote, &Fetched::Note(Note::Began { snapshot: id, at: 5, head }), &Batch::unpooled());
+                lines(
+                    &mut wrote,
+                    &Fetched::Note(Note::Began {
+                        snapshot: id,
+                        at: 5,
+                        head,
+                    }),
+                    &Batch::unpooled(),
+                );
             }
             11 | 12 if snapshot.is_some() => {
                 let id = snapshot.unwrap();
@@ -135,20 +167,33 @@ fn write(dice: &mut Dice) -> History {
             13 if snapshot.is_some() => {
                 let (id, head) = (snapshot.take().unwrap(), writer.reached());
                 writer.end_snapshot(id, &head, true, 6).unwrap();
-                let note = Note::Ended { snapshot: id, at: 6, whole: true, head };
+                let note = Note::Ended {
+                    snapshot: id,
+                    at: 6,
+                    whole: true,
+                    head,
+                };
                 lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
             }
             14 => {
-                let lost = [(partition.clone(), writer.reached().get(&partition).clone())].into_iter().collect();
+                let lost = [(partition.clone(), writer.reached().get(&partition).clone())]
+                    .into_iter()
+                    .collect();
                 writer.gap(&[partition], "by chance", 7).unwrap();
                 snapshot = None;
-                let note = Note::Gap { at: 7, why: "by chance".into(), lost };
+                let note = Note::Gap {
+                    at: 7,
+                    why: "by chance".into(),
+                    lost,
+                };
                 lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
             }
             15 => {
                 writer.commit().unwrap();
                 drop(writer);
-                writer = Writer::open(Arc::new(disk.clone()), opens(step + 1)).unwrap().0;
+                writer = Writer::open(Arc::new(disk.clone()), opens(step + 1))
+                    .unwrap()
+                    .0;
                 snapshot = None;
                 older = disk.copy();
                 settled = wrote.len();
@@ -168,7 +213,14 @@ fn write(dice: &mut Dice) -> History {
         drop(writer.commit());
         disk.fail(false);
     }
-    History { disk, older, wrote, settled, segment_bytes, key }
+    History {
+        disk,
+        older,
+        wrote,
+        settled,
+        segment_bytes,
+        key,
+    }
 }
 
 /// Returns everything that `reader` still returns, as lines, and how it ended.
@@ -177,7 +229,9 @@ fn read(mut reader: Reader, dice: &mut Dice) -> (Vec<String>, Result<Fetched, Er
     loop {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, dice.roll(200), u64::MAX) {
-            Ok(given) if !matches!(given, Fetched::End | Fetched::Torn(_)) => lines(&mut out, &given, &batch),
+            Ok(given) if !matches!(given, Fetched::End | Fetched::Torn(_)) => {
+                lines(&mut out, &given, &batch)
+            }
             end => return (out, end),
         }
     }
@@ -209,13 +263,20 @@ fn starts(history: &History) -> BTreeMap<u64, usize> {
 
 /// Returns the offsets at which frames begin in a segment with these `bytes`.
 fn borders(bytes: &[u8]) -> Vec<usize> {
-    bytes.windows(4).enumerate().filter(|(_, window)| *window == b"dlf1").map(|(at, _)| at).collect()
+    bytes
+        .windows(4)
+        .enumerate()
+        .filter(|(_, window)| *window == b"dlf1")
+        .map(|(at, _)| at)
+        .collect()
 }
 
 /// Damages the files in one random way; returns what it did.
 fn damage(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
     let firsts = segments(disk).unwrap();
-    let Some(first) = dice.pick(&firsts) else { return "nothing is left".into() };
+    let Some(first) = dice.pick(&firsts) else {
+        return "nothing is left".into();
+    };
     let name = segment_name(*first);
     let mut bytes = disk.bytes(&name);
     if bytes.is_empty() {
@@ -232,7 +293,9 @@ fn damage(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
         3 => bytes[at..to].fill(dice.roll(2) as u8),
         4 => move_frame(&mut bytes, &frames, dice),
         5 => {
-            let garbage: Vec<u8> = (0..1 + dice.roll(3 * FRAME)).map(|_| dice.roll(256) as u8).collect();
+            let garbage: Vec<u8> = (0..1 + dice.roll(3 * FRAME))
+                .map(|_| dice.roll(256) as u8)
+                .collect();
             bytes.extend(garbage);
         }
         6 => {
@@ -250,7 +313,10 @@ fn damage(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
             disk.remove(&name).unwrap();
             return format!("{what} {name}");
         }
-        9 => match dice.pick(&segments(older).unwrap()).map(|first| segment_name(*first)) {
+        9 => match dice
+            .pick(&segments(older).unwrap())
+            .map(|first| segment_name(*first))
+        {
             Some(old) => {
                 disk.put(&old, older.bytes(&old));
                 return format!("{what} {old}");
@@ -271,7 +337,9 @@ fn damage(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
 /// Removes a frame, or doubles it.
 fn move_frame(bytes: &mut Vec<u8>, frames: &[usize], dice: &mut Dice) {
     let index = dice.roll(frames.len());
-    let Some(begin) = frames.get(index).copied() else { return };
+    let Some(begin) = frames.get(index).copied() else {
+        return;
+    };
     let end = frames.get(index + 1).copied().unwrap_or(bytes.len());
     let frame: Vec<u8> = bytes.drain(begin..end).collect();
     if dice.roll(2) == 0 {
@@ -297,12 +365,21 @@ fn damage_mark(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
 }
 
 /// Checks what must hold for a damaged journal. `marked` is set if the mark file is unchanged.
-fn judge(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, marked: bool, dice: &mut Dice) {
+fn judge(
+    history: &History,
+    disk: &Faulty,
+    starts: &BTreeMap<u64, usize>,
+    marked: bool,
+    dice: &mut Dice,
+) {
     let wrote = &history.wrote;
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let oldest = segments(disk).unwrap().first().copied().unwrap_or(1);
     let start = starts.get(&oldest).copied();
-    let (given, end) = read(Reader::at_beginning(Arc::clone(&handle), keys(None)).unwrap(), dice);
+    let (given, end) = read(
+        Reader::at_beginning(Arc::clone(&handle), keys(None)).unwrap(),
+        dice,
+    );
     let expected = start.map_or(&[][..], |start| &wrote[start..]);
     assert!(
         given.len() <= expected.len() && given == expected[..given.len()],
@@ -310,10 +387,19 @@ fn judge(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, marked
     );
     if let Ok(end) = &end {
         let reached = start.map_or(0, |start| start + given.len());
-        assert!(reached >= history.settled || !marked, "{reached} of {} were read, then {end:?}", history.settled);
+        assert!(
+            reached >= history.settled || !marked,
+            "{reached} of {} were read, then {end:?}",
+            history.settled
+        );
     }
     let verified = verify(disk, u64::MAX);
-    assert_eq!(verified.damage.is_empty(), end.is_ok(), "{:?}, {end:?}", verified.damage);
+    assert_eq!(
+        verified.damage.is_empty(),
+        end.is_ok(),
+        "{:?}, {end:?}",
+        verified.damage
+    );
     let from = 1 + dice.roll(starts.len()) as u64;
     if let Ok(reader) = Reader::at_sequence(Arc::clone(&handle), keys(None), from) {
         let (given, _) = read(reader, dice);
@@ -331,7 +417,10 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
     if let Err(error) = Writer::open(Arc::clone(&handle), options()) {
         assert_eq!(error.fault(), Fault::Corrupt, "{error}");
     }
-    let cut = Options { on_damage: OnDamage::Cut, ..options() };
+    let cut = Options {
+        on_damage: OnDamage::Cut,
+        ..options()
+    };
     let (writer, found) = Writer::open(Arc::clone(&handle), cut).unwrap();
     let mut more = Batch::unpooled();
     more.begin(&PartitionId::new("p77"), Position::Start, Steps::Ordinal);
@@ -350,7 +439,11 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
         Ok(end) => {
             let last = starts.get(&(found.last + 1)).copied().unwrap_or(start);
             assert_eq!(end, Fetched::End);
-            assert!(given == [&history.wrote[start..last.max(start)], &added[..]].concat(), "up to {}", found.last);
+            assert!(
+                given == [&history.wrote[start..last.max(start)], &added[..]].concat(),
+                "up to {}",
+                found.last
+            );
         }
         Err(error) => {
             assert_eq!(error.fault(), Fault::Corrupt, "{error}");
@@ -370,19 +463,25 @@ fn random_damage_never_yields_wrong_data_or_silent_loss() {
     const HISTORIES: u64 = 150;
     const DAMAGES: u64 = 25;
     let first = number("DRIFTLESS_JOURNAL_SEED").unwrap_or(1);
-    let histories = number("DRIFTLESS_JOURNAL_CASES").map_or(HISTORIES, |cases| cases.div_ceil(DAMAGES));
+    let histories =
+        number("DRIFTLESS_JOURNAL_CASES").map_or(HISTORIES, |cases| cases.div_ceil(DAMAGES));
     for seed in first..first + histories {
         let mut dice = Dice(seed);
         let history = write(&mut dice);
         let starts = starts(&history);
         for case in 0..DAMAGES {
             let disk = history.disk.copy();
-            let done: Vec<String> = (0..1 + dice.roll(3)).map(|_| damage(&disk, &history.older, &mut dice)).collect();
+            let done: Vec<String> = (0..1 + dice.roll(3))
+                .map(|_| damage(&disk, &history.older, &mut dice))
+                .collect();
             let marked = !done.iter().any(|what| what == "mark");
             let judged = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 judge(&history, &disk, &starts, marked, &mut dice);
             }));
-            assert!(judged.is_ok(), "DRIFTLESS_JOURNAL_SEED={seed} case {case}: {done:?}");
+            assert!(
+                judged.is_ok(),
+                "DRIFTLESS_JOURNAL_SEED={seed} case {case}: {done:?}"
+            );
         }
     }
 }

@@ -14,7 +14,13 @@ const PACKED: &str = include_str!("../golden/journal-v1-packed.txt");
 
 /// Writes a journal with a record of each kind, over three segments.
 fn sample(faulty: &Faulty, options: Options) {
-    let writer = open(faulty, Options { segment_age: i64::MAX, ..options });
+    let writer = open(
+        faulty,
+        Options {
+            segment_age: i64::MAX,
+            ..options
+        },
+    );
     for (number, batch) in (0..).zip(tail()) {
         writer.append(&batch, 1_700_000_000_000_000).unwrap();
         if number % 3 == 1 {
@@ -29,8 +35,15 @@ fn sample(faulty: &Faulty, options: Options) {
     writer.commit().unwrap();
     writer.end_snapshot(snapshot, &head, true, 13).unwrap();
     writer.released(&head, 14).unwrap();
-    writer.forget(&[driftless_core::model::PartitionId::new("arn:x/shard-1")], 15).unwrap();
-    writer.gap(&[partition()], "the slot was dropped", 16).unwrap();
+    writer
+        .forget(
+            &[driftless_core::model::PartitionId::new("arn:x/shard-1")],
+            15,
+        )
+        .unwrap();
+    writer
+        .gap(&[partition()], "the slot was dropped", 16)
+        .unwrap();
     writer.append(&one(90), 17).unwrap();
     writer.begin_snapshot(&Checkpoint::default(), 18).unwrap();
     writer.use_keys(keys(None)).unwrap();
@@ -61,7 +74,9 @@ fn files(text: &str) -> Faulty {
         match line.strip_prefix("  ") {
             Some(digits) => {
                 bytes.extend(
-                    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()),
+                    (0..digits.len())
+                        .step_by(2)
+                        .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()),
                 );
             }
             None => {
@@ -81,7 +96,10 @@ fn judge(golden: &str, made: &Faulty) {
     assert_eq!(end.unwrap(), Fetched::End);
     let (read, end) = all(&old);
     assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
-    assert_eq!(verify(&old, Reader::settled(&old)).damage, Vec::<String>::new());
+    assert_eq!(
+        verify(&old, Reader::settled(&old)).damage,
+        Vec::<String>::new()
+    );
     assert_eq!(Cursor::all(&old).unwrap(), Cursor::all(made).unwrap());
     // A writer can continue the old journal, whose last segment is plain.
     let more = simple(&old, 1, options(1 << 20, None));
@@ -92,7 +110,13 @@ fn judge(golden: &str, made: &Faulty) {
 fn journal_format_is_stable() {
     for (golden, current) in [(PLAIN, None), (ENCRYPTED, Some(7))] {
         let faulty = Faulty::default();
-        sample(&faulty, Options { pack: Pack::Never, ..options(1 << 20, current) });
+        sample(
+            &faulty,
+            Options {
+                pack: Pack::Never,
+                ..options(1 << 20, current)
+            },
+        );
         let made = text(&faulty);
         assert!(made == golden, "this release writes\n{made}");
         judge(golden, &faulty);
@@ -103,7 +127,13 @@ fn journal_format_is_stable() {
 #[test]
 fn old_packed_journal_is_still_readable() {
     let faulty = Faulty::default();
-    sample(&faulty, Options { pack: Pack::Always, ..options(1 << 20, Some(8)) });
+    sample(
+        &faulty,
+        Options {
+            pack: Pack::Always,
+            ..options(1 << 20, Some(8))
+        },
+    );
     assert!(PACKED.len() < ENCRYPTED.len());
     judge(PACKED, &faulty);
 }

@@ -66,12 +66,21 @@ pub struct Verified {
 /// Config, when the folder cannot be read.
 pub fn list(disk: &Arc<dyn Disk>) -> Result<Vec<SegmentInfo>> {
     let disk = &**disk;
-    segments(disk)?.into_iter().map(|first| info(disk, first)).collect()
+    segments(disk)?
+        .into_iter()
+        .map(|first| info(disk, first))
+        .collect()
 }
 
 fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
     let (name, bytes) = (segment_name(first), segment_size(disk, first)?);
-    let mut info = SegmentInfo { name, first, last: first - 1, bytes, ..SegmentInfo::default() };
+    let mut info = SegmentInfo {
+        name,
+        first,
+        last: first - 1,
+        bytes,
+        ..SegmentInfo::default()
+    };
     info.damage = skim(disk, &mut info).err().map(|error| error.to_string());
     Ok(info)
 }
@@ -81,11 +90,17 @@ fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
         return Err(Error::corrupt("the segment's header is incomplete"));
     };
     (info.lineage, info.made, info.key) = (head.lineage, commit_time(head.made), head.key);
-    let Some(mut segment) = Segment::open(disk, info.first, None)? else { return Ok(()) };
+    let Some(mut segment) = Segment::open(disk, info.first, None)? else {
+        return Ok(());
+    };
     while let Found::Frame(frame) = segment.skim(disk)? {
         info.last = frame.sequence;
         info.unpacked += u64::from(frame.records);
-        info.earliest = info.earliest.into_iter().chain(commit_time(frame.earliest)).min();
+        info.earliest = info
+            .earliest
+            .into_iter()
+            .chain(commit_time(frame.earliest))
+            .min();
         info.latest = info.latest.max(commit_time(frame.latest));
     }
     Ok(())
@@ -102,7 +117,12 @@ pub fn verify_beside(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Verified> {
 
 /// Reads a journal up to the frame `through`, and reports everything that is wrong with it. If `read_beyond` is set and
 /// no writer is active, also reads the later frames.
-pub(crate) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, read_beyond: bool) -> Result<Verified> {
+pub(crate) fn verify_through(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    through: u64,
+    read_beyond: bool,
+) -> Result<Verified> {
     let mut found = Verified::default();
     let mut at = segments(&**disk)?.first().copied().unwrap_or(1);
     loop {
@@ -112,7 +132,11 @@ pub(crate) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, re
         let is_idle = || Reader::settled(&**disk) == through;
         if read_beyond && matches!(end, Ok(Fetched::End)) && is_idle() {
             let more = read(&mut reader, &mut found, u64::MAX);
-            end = if more.is_err() && !is_idle() { Ok(Fetched::End) } else { more };
+            end = if more.is_err() && !is_idle() {
+                Ok(Fetched::End)
+            } else {
+                more
+            };
         }
         found.frames += (reader.sequence() + 1).saturating_sub(at);
         match end {
@@ -127,7 +151,10 @@ pub(crate) fn verify_through(disk: &Arc<dyn Disk>, keys: &Keys, through: u64, re
                 }
                 // Continue with the next segment that exists.
                 let stopped = reader.stopped_at().0;
-                if let Some(next) = all.into_iter().find(|first| *first > stopped || (removed && *first == stopped)) {
+                if let Some(next) = all
+                    .into_iter()
+                    .find(|first| *first > stopped || (removed && *first == stopped))
+                {
                     at = next;
                     continue;
                 }

@@ -19,7 +19,9 @@ fn cursor(name: &str, sequence: u64) -> Cursor {
 fn hourly(faulty: &Faulty, count: u32) -> Writer {
     let writer = open(faulty, options(1, None));
     for number in 0..count {
-        writer.append(&one(number), i64::from(number) * HOUR).unwrap();
+        writer
+            .append(&one(number), i64::from(number) * HOUR)
+            .unwrap();
         writer.commit().unwrap();
     }
     assert_eq!(segments(faulty).unwrap().len(), count as usize);
@@ -27,24 +29,45 @@ fn hourly(faulty: &Faulty, count: u32) -> Writer {
 }
 
 fn bytes(faulty: &Faulty) -> u64 {
-    list(&disk(faulty)).unwrap().iter().map(|segment| segment.bytes).sum()
+    list(&disk(faulty))
+        .unwrap()
+        .iter()
+        .map(|segment| segment.bytes)
+        .sum()
 }
 
-const ALL: Retention = Retention { bytes: u64::MAX, age: i64::MAX, outrun: Eviction::Nothing };
+const ALL: Retention = Retention {
+    bytes: u64::MAX,
+    age: i64::MAX,
+    outrun: Eviction::Nothing,
+};
 
 #[test]
 fn segments_beyond_the_age_limit_are_removed() {
     let faulty = Faulty::default();
     let writer = hourly(&faulty, 10);
     assert_eq!(writer.retain(&ALL, 100 * HOUR).unwrap().removed, 0);
-    let done = writer.retain(&Retention { age: 4 * HOUR, ..ALL }, 10 * HOUR).unwrap();
+    let done = writer
+        .retain(
+            &Retention {
+                age: 4 * HOUR,
+                ..ALL
+            },
+            10 * HOUR,
+        )
+        .unwrap();
     // The segment of hour 5 stays: it ended at hour 6, when the next one began.
     assert_eq!((done.removed, done.oldest, done.held.len()), (5, 6, 0));
     assert_eq!((done.bytes, all(&faulty).0.len()), (bytes(&faulty), 5));
     assert!(done.freed > 0);
     // The newest segment stays, however old it is: it holds the position of each partition.
-    let done = writer.retain(&Retention { age: 1, ..ALL }, 1000 * HOUR).unwrap();
-    assert_eq!((done.removed, done.oldest, all(&faulty).0.len()), (4, 10, 1));
+    let done = writer
+        .retain(&Retention { age: 1, ..ALL }, 1000 * HOUR)
+        .unwrap();
+    assert_eq!(
+        (done.removed, done.oldest, all(&faulty).0.len()),
+        (4, 10, 1)
+    );
     writer.append(&one(10), 1000 * HOUR).unwrap();
     writer.commit().unwrap();
     assert_eq!(all(&faulty).0.len(), 2);
@@ -58,13 +81,30 @@ fn oldest_segments_beyond_the_size_limit_are_removed() {
     let writer = hourly(&faulty, 10);
     let whole = bytes(&faulty);
     faulty.log();
-    let done = writer.retain(&Retention { bytes: whole / 2, ..ALL }, 0).unwrap();
-    assert!(done.bytes <= whole / 2 && done.bytes > whole / 4, "{done:?}");
+    let done = writer
+        .retain(
+            &Retention {
+                bytes: whole / 2,
+                ..ALL
+            },
+            0,
+        )
+        .unwrap();
+    assert!(
+        done.bytes <= whole / 2 && done.bytes > whole / 4,
+        "{done:?}"
+    );
     assert_eq!(done.freed + done.bytes, whole);
     let log = faulty.log();
     let removed: Vec<_> = log.iter().step_by(2).collect();
-    assert!(removed.is_sorted() && removed.len() == done.removed, "{log:?}");
-    assert!(log.iter().skip(1).step_by(2).all(|act| act == "sync names"), "one segment at a time: {log:?}");
+    assert!(
+        removed.is_sorted() && removed.len() == done.removed,
+        "{log:?}"
+    );
+    assert!(
+        log.iter().skip(1).step_by(2).all(|act| act == "sync names"),
+        "one segment at a time: {log:?}"
+    );
 }
 
 #[test]
@@ -84,7 +124,9 @@ fn segment_removed_before_it_is_opened_is_a_lost_position() {
     let _writer = hourly(&faulty, 3);
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     faulty.vanish(segment_name(1));
-    let error = reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap_err();
+    let error = reader
+        .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
 }
 
@@ -94,11 +136,26 @@ fn registered_reader_holds_back_retention() {
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
     cursor("ahead", 9).write(&faulty).unwrap();
-    let limits = Retention { bytes: 0, age: HOUR, outrun: Eviction::Nothing };
+    let limits = Retention {
+        bytes: 0,
+        age: HOUR,
+        outrun: Eviction::Nothing,
+    };
     let done = writer.retain(&limits, 100 * HOUR).unwrap();
     assert_eq!((done.removed, done.oldest), (3, 4));
-    assert_eq!(done.held, [Held { by: Holder::Reader("behind".into()), sequence: 4 }]);
-    assert_eq!(rest(Reader::at_sequence(disk(&faulty), keys(None), 4).unwrap()).0.len(), 7);
+    assert_eq!(
+        done.held,
+        [Held {
+            by: Holder::Reader("behind".into()),
+            sequence: 4
+        }]
+    );
+    assert_eq!(
+        rest(Reader::at_sequence(disk(&faulty), keys(None), 4).unwrap())
+            .0
+            .len(),
+        7
+    );
     // The registration survives restarts, and holds everything if its file is damaged. Retention continues when the
     // reader advances.
     drop(writer);
@@ -120,27 +177,61 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
     let faulty = Faulty::default();
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
-    let limits = Retention { bytes: 0, age: i64::MAX, outrun: Eviction::All };
+    let limits = Retention {
+        bytes: 0,
+        age: i64::MAX,
+        outrun: Eviction::All,
+    };
     faulty.log();
     let done = writer.retain(&limits, 0).unwrap();
     assert_eq!(done.oldest, 10);
-    assert_eq!(done.outrun, [Held { by: Holder::Reader("behind".into()), sequence: 4 }]);
+    assert_eq!(
+        done.outrun,
+        [Held {
+            by: Holder::Reader("behind".into()),
+            sequence: 4
+        }]
+    );
     assert!(Cursor::of(&faulty, "behind").unwrap().unwrap().outrun);
     let log = faulty.log();
-    let written = log.iter().position(|act| act == "rename behind.reader").unwrap();
-    let gone = log.iter().position(|act| act.contains("remove 00000000000000000004")).unwrap();
+    let written = log
+        .iter()
+        .position(|act| act == "rename behind.reader")
+        .unwrap();
+    let gone = log
+        .iter()
+        .position(|act| act.contains("remove 00000000000000000004"))
+        .unwrap();
     assert!(written < gone, "{log:?}");
-    assert_eq!(Reader::at_sequence(disk(&faulty), keys(None), 4).err().unwrap().fault(), Fault::PositionLost);
+    assert_eq!(
+        Reader::at_sequence(disk(&faulty), keys(None), 4)
+            .err()
+            .unwrap()
+            .fault(),
+        Fault::PositionLost
+    );
     // A reader that was outrun no longer keeps segments from being removed, and is not reported again.
     writer.append(&one(10), 0).unwrap();
     writer.commit().unwrap();
     let done = writer.retain(&limits, 0).unwrap();
-    assert_eq!((done.oldest, done.outrun.len(), done.held.len()), (11, 0, 0));
+    assert_eq!(
+        (done.oldest, done.outrun.len(), done.held.len()),
+        (11, 0, 0)
+    );
     // Age alone outruns no reader, because the disk has room.
     cursor("late", 11).write(&faulty).unwrap();
     writer.append(&one(11), 0).unwrap();
     writer.commit().unwrap();
-    let done = writer.retain(&Retention { age: 1, bytes: u64::MAX, outrun: Eviction::All }, 100 * HOUR).unwrap();
+    let done = writer
+        .retain(
+            &Retention {
+                age: 1,
+                bytes: u64::MAX,
+                outrun: Eviction::All,
+            },
+            100 * HOUR,
+        )
+        .unwrap();
     assert_eq!((done.oldest, done.held.len()), (11, 1));
 }
 
@@ -149,11 +240,20 @@ fn active_reader_gets_an_error_when_it_is_outrun() {
     let faulty = Faulty::default();
     let writer = hourly(&faulty, 5);
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
-    let mut next = || reader.next(&mut driftless_core::model::Batch::unpooled(), usize::MAX, u64::MAX);
+    let mut next = || {
+        reader.next(
+            &mut driftless_core::model::Batch::unpooled(),
+            usize::MAX,
+            u64::MAX,
+        )
+    };
     assert_eq!(next().unwrap(), Fetched::Run);
     writer.retain(&Retention { bytes: 0, ..ALL }, 0).unwrap();
     let error = next().unwrap_err();
-    assert!(error.fault() == Fault::PositionLost && error.to_string().contains("retention"), "{error}");
+    assert!(
+        error.fault() == Fault::PositionLost && error.to_string().contains("retention"),
+        "{error}"
+    );
     assert_eq!(next().unwrap_err().fault(), Fault::PositionLost);
 }
 
@@ -167,28 +267,52 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
         writer.append(&one(number), now).unwrap();
         // Take a snapshot every five hours, each over two segments.
         match number % 5 {
-            1 => took.push((writer.begin_snapshot(&writer.reached(), now).unwrap(), number)),
-            2 => drop(writer.end_snapshot(took.last().unwrap().0, &writer.reached(), true, now).unwrap()),
+            1 => took.push((
+                writer.begin_snapshot(&writer.reached(), now).unwrap(),
+                number,
+            )),
+            2 => drop(
+                writer
+                    .end_snapshot(took.last().unwrap().0, &writer.reached(), true, now)
+                    .unwrap(),
+            ),
             _ => {}
         }
         writer.commit().unwrap();
     }
     let whole = snapshots(&disk(&faulty), &keys(None)).unwrap();
-    let times: Vec<_> = whole.iter().map(|snapshot| snapshot.ended_at / HOUR).collect();
+    let times: Vec<_> = whole
+        .iter()
+        .map(|snapshot| snapshot.ended_at / HOUR)
+        .collect();
     assert_eq!(times, [2, 7, 12, 17]);
     // At hour 20, the snapshot of hour 7 serves the state of 10 hours ago.
-    let done = writer.retain(&Retention { age: 10 * HOUR, ..ALL }, 20 * HOUR).unwrap();
+    let done = writer
+        .retain(
+            &Retention {
+                age: 10 * HOUR,
+                ..ALL
+            },
+            20 * HOUR,
+        )
+        .unwrap();
     // `age` requires this snapshot, so there is no alarm.
     assert_eq!(done.held, []);
     assert!(done.oldest <= whole[1].began && done.removed > 0);
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
     // A held destination also keeps the snapshot before its position, however old that is.
-    Cursor::new("held", whole[2].began - 1, 0).write(&*disk(&faulty)).unwrap();
-    writer.retain(&Retention { age: HOUR, ..ALL }, 20 * HOUR).unwrap();
+    Cursor::new("held", whole[2].began - 1, 0)
+        .write(&*disk(&faulty))
+        .unwrap();
+    writer
+        .retain(&Retention { age: HOUR, ..ALL }, 20 * HOUR)
+        .unwrap();
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
     Cursor::remove(&*disk(&faulty), "held").unwrap();
     // The size limit takes all but the newest snapshot.
-    let done = writer.retain(&Retention { bytes: 0, ..ALL }, 20 * HOUR).unwrap();
+    let done = writer
+        .retain(&Retention { bytes: 0, ..ALL }, 20 * HOUR)
+        .unwrap();
     assert_eq!(done.held.len(), 1);
     // Retention reports snapshots that the age requires and the size limit removes.
     assert_eq!(
@@ -196,7 +320,16 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
         [&Holder::Snapshot(2), &Holder::Snapshot(3)]
     );
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[3..]);
-    let done = writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Eviction::All }, 20 * HOUR).unwrap();
+    let done = writer
+        .retain(
+            &Retention {
+                bytes: 0,
+                age: i64::MAX,
+                outrun: Eviction::All,
+            },
+            20 * HOUR,
+        )
+        .unwrap();
     assert_eq!(done.outrun.len(), 1);
     assert!(snapshots(&disk(&faulty), &keys(None)).unwrap().is_empty());
 }
@@ -206,18 +339,30 @@ fn segment_list_needs_no_key() {
     let faulty = Faulty::default();
     simple(&faulty, 6, options(500, Some(7)));
     let all = list(&disk(&faulty)).unwrap();
-    assert_eq!(all.first().map(|segment| (segment.first, segment.earliest)), Some((1, commit_time(1000))));
-    assert_eq!(all.last().map(|segment| (segment.last, segment.latest)), Some((6, commit_time(1005))));
+    assert_eq!(
+        all.first().map(|segment| (segment.first, segment.earliest)),
+        Some((1, commit_time(1000)))
+    );
+    assert_eq!(
+        all.last().map(|segment| (segment.last, segment.latest)),
+        Some((6, commit_time(1005)))
+    );
     assert!(all.windows(2).all(|pair| pair[0].last + 1 == pair[1].first));
     for segment in &all {
-        assert_eq!((segment.lineage.as_str(), segment.key, &segment.damage), (LINEAGE, Some(key(7).id()), &None));
+        assert_eq!(
+            (segment.lineage.as_str(), segment.key, &segment.damage),
+            (LINEAGE, Some(key(7).id()), &None)
+        );
         assert!(segment.bytes > 0 && segment.unpacked > 0);
     }
     let mut bytes = faulty.bytes(&all[0].name);
     bytes[120] ^= 1;
     faulty.put(&all[0].name, bytes);
     let damaged = list(&disk(&faulty)).unwrap();
-    assert!(damaged[0].damage.is_some() && damaged[1].damage.is_none(), "{damaged:?}");
+    assert!(
+        damaged[0].damage.is_some() && damaged[1].damage.is_none(),
+        "{damaged:?}"
+    );
 }
 
 #[test]
@@ -229,6 +374,10 @@ fn segment_from_the_future_stops_neither_rolling_nor_retention() {
         writer.append(&one(number), hour * HOUR).unwrap();
         writer.commit().unwrap();
     }
-    let retention = Retention { bytes: u64::MAX, age: HOUR, outrun: Eviction::Nothing };
+    let retention = Retention {
+        bytes: u64::MAX,
+        age: HOUR,
+        outrun: Eviction::Nothing,
+    };
     assert_eq!(writer.retain(&retention, 4 * HOUR).unwrap().oldest, 3);
 }

@@ -20,7 +20,11 @@ pub(crate) struct Piece {
 
 impl Piece {
     pub(crate) fn whole(batch: &Batch) -> Self {
-        Self { rows: 0..batch.len(), points: 0..batch.resume_points().len(), base: batch.base().clone() }
+        Self {
+            rows: 0..batch.len(),
+            points: 0..batch.resume_points().len(),
+            base: batch.base().clone(),
+        }
     }
 
     /// Returns the part of `batch` after the position `reached`, or `None` if the batch holds nothing after it.
@@ -40,7 +44,9 @@ impl Piece {
         let last = passed.checked_sub(1).map(|index| &points[index]);
         let (boundary, begin) = last.map_or((base, 0), |point| (&point.upto, point.changes));
         // The end of the first source transaction of which the journal may lack changes.
-        let end = points.get(passed).map_or(batch.len(), |point| point.changes);
+        let end = points
+            .get(passed)
+            .map_or(batch.len(), |point| point.changes);
         let from = if boundary == reached {
             begin
         } else if *reached == Position::End {
@@ -61,7 +67,11 @@ impl Piece {
                 batch.partition
             )));
         };
-        let piece = Self { rows: from..batch.len(), points: passed..points.len(), base: reached.clone() };
+        let piece = Self {
+            rows: from..batch.len(),
+            points: passed..points.len(),
+            base: reached.clone(),
+        };
         Ok((!piece.is_empty()).then_some(piece))
     }
 
@@ -76,7 +86,11 @@ impl Piece {
         }
         let points = &batch.resume_points()[self.points.clone()];
         let middle = self.points.start + points.partition_point(|point| point.changes <= end);
-        let front = Self { rows: self.rows.start..end, points: self.points.start..middle, base: self.base.clone() };
+        let front = Self {
+            rows: self.rows.start..end,
+            points: self.points.start..middle,
+            base: self.base.clone(),
+        };
         self.base = front.end(batch);
         self.rows.start = end;
         self.points.start = middle;
@@ -91,7 +105,9 @@ impl Piece {
     /// resume point.
     pub(crate) fn end(&self, batch: &Batch) -> Position {
         let point = batch.resume_points()[self.points.clone()].last();
-        let (at, changes) = point.map_or((&self.base, self.rows.start), |point| (&point.upto, point.changes));
+        let (at, changes) = point.map_or((&self.base, self.rows.start), |point| {
+            (&point.upto, point.changes)
+        });
         let more = self.rows.end.saturating_sub(changes);
         match batch.steps {
             _ if more == 0 => at.clone(),
@@ -106,7 +122,11 @@ fn partition_point(range: Range<usize>, passed: impl Fn(usize) -> bool) -> usize
     let (mut low, mut high) = (range.start, range.end);
     while low < high {
         let middle = low + (high - low) / 2;
-        if passed(middle) { low = middle + 1 } else { high = middle }
+        if passed(middle) {
+            low = middle + 1
+        } else {
+            high = middle
+        }
     }
     low - range.start
 }
@@ -128,7 +148,9 @@ mod tests {
         for word in plan.split_whitespace() {
             match word {
                 "end" => batch.resume_at(Position::End),
-                _ if word.starts_with(|c: char| c.is_ascii_digit()) => batch.resume_at(Position::at(word)),
+                _ if word.starts_with(|c: char| c.is_ascii_digit()) => {
+                    batch.resume_at(Position::at(word))
+                }
                 _ => batch.push(Op::Put, false, table, word.as_bytes(), b"", 0),
             }
         }
@@ -144,8 +166,9 @@ mod tests {
             Ok(Some(piece)) => {
                 let mut out = vec![piece.base.to_string()];
                 for index in piece.rows.start..=piece.rows.end {
-                    let points =
-                        batch.resume_points()[piece.points.clone()].iter().filter(|point| point.changes == index);
+                    let points = batch.resume_points()[piece.points.clone()]
+                        .iter()
+                        .filter(|point| point.changes == index);
                     out.extend(points.map(|point| point.upto.to_string()));
                     if index < piece.rows.end {
                         out.push(String::from_utf8_lossy(batch.row(index).key).into_owned());
@@ -180,10 +203,22 @@ mod tests {
         ] {
             assert_eq!(new(&read, reached.clone()), expected, "{reached}");
         }
-        assert_eq!(new(&batch(at("10"), Steps::Ordinal, ""), at("10")), "nothing");
-        assert_eq!(new(&batch(at("10"), Steps::Ordinal, "20"), at("15")), "@15 @20");
-        assert_eq!(new(&batch(at("10"), Steps::Ordinal, "20"), at("35")), "nothing");
-        assert_eq!(new(&batch(at("10"), Steps::Ordinal, "20 a 30"), at("15")), "@15 @20 a @30");
+        assert_eq!(
+            new(&batch(at("10"), Steps::Ordinal, ""), at("10")),
+            "nothing"
+        );
+        assert_eq!(
+            new(&batch(at("10"), Steps::Ordinal, "20"), at("15")),
+            "@15 @20"
+        );
+        assert_eq!(
+            new(&batch(at("10"), Steps::Ordinal, "20"), at("35")),
+            "nothing"
+        );
+        assert_eq!(
+            new(&batch(at("10"), Steps::Ordinal, "20 a 30"), at("15")),
+            "@15 @20 a @30"
+        );
         // This batch begins within a transaction, after its first two changes.
         let within = batch(at("10").plus(2), Steps::Ordinal, "c d 20");
         assert_eq!(new(&within, at("10").plus(3)), "@10#3 d @20");
@@ -197,7 +232,11 @@ mod tests {
     #[test]
     fn pieces_join_without_losing_changes() {
         let read = batch(Position::at("10"), Steps::Ordinal, "a b 20 c 30 d e");
-        for reached in [Position::at("10"), Position::at("10").plus(1), Position::at("20")] {
+        for reached in [
+            Position::at("10"),
+            Position::at("10").plus(1),
+            Position::at("20"),
+        ] {
             let whole = Piece::after(&read, &reached).unwrap().unwrap();
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
@@ -210,7 +249,10 @@ mod tests {
                     rows.extend(front.rows);
                     points.extend(front.points);
                 }
-                assert_eq!((rows, points), (whole.rows.clone().collect(), whole.points.clone().collect()));
+                assert_eq!(
+                    (rows, points),
+                    (whole.rows.clone().collect(), whole.points.clone().collect())
+                );
                 assert_eq!(at, Position::at("30").plus(2));
             }
         }
@@ -220,8 +262,17 @@ mod tests {
 
     #[test]
     fn gap_error_names_both_positions() {
-        let error = Piece::after(&batch(Position::at("8"), Steps::Ordinal, ""), &Position::at("5")).unwrap_err();
+        let error = Piece::after(
+            &batch(Position::at("8"), Steps::Ordinal, ""),
+            &Position::at("5"),
+        )
+        .unwrap_err();
         assert_eq!(error.fault(), Fault::PositionLost);
-        assert!(error.to_string().contains("the changes of p between @5 and @8 are missing"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("the changes of p between @5 and @8 are missing"),
+            "{error}"
+        );
     }
 }

@@ -131,8 +131,10 @@ impl Reader {
     /// Returns the state of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
     /// frames.
     pub(crate) fn resume_point(&self) -> Option<ResumePoint> {
-        let segment =
-            self.segment.as_ref().filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
+        let segment = self
+            .segment
+            .as_ref()
+            .filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
         Some(ResumePoint {
             first: segment.head().first,
             at: segment.at(),
@@ -153,9 +155,19 @@ impl Reader {
             return Err(damaged(&name, 0, "its header is incomplete"));
         };
         segment.go_to(point.at, point.next);
-        let (link, tables, state) = (point.link.clone(), point.tables.clone(), point.state.clone());
+        let (link, tables, state) = (
+            point.link.clone(),
+            point.tables.clone(),
+            point.state.clone(),
+        );
         let reader = Self::at_segment(disk, keys, point.next);
-        Ok(Self { segment: Some(segment), link, tables, state, ..reader })
+        Ok(Self {
+            segment: Some(segment),
+            link,
+            tables,
+            state,
+            ..reader
+        })
     }
 
     /// Returns, for each partition, the position after the last returned change. If no change of a partition was
@@ -178,7 +190,11 @@ impl Reader {
     /// Returns the sequence of the first frame that still has unread records. A [`super::Cursor`] saves this sequence,
     /// so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
-        if self.is_idle() { self.next } else { self.next - 1 }
+        if self.is_idle() {
+            self.next
+        } else {
+            self.next - 1
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -226,7 +242,10 @@ impl Reader {
         loop {
             if let Some(mut run) = self.run.take() {
                 let done = run.fill(&self.records, &mut self.used, &self.tables, batch, fill);
-                let (done, snapshot) = (done.map_err(|error| self.with_location(error))?, run.snapshot);
+                let (done, snapshot) = (
+                    done.map_err(|error| self.with_location(error))?,
+                    run.snapshot,
+                );
                 if snapshot.is_none() {
                     self.state.reached.advance(&run.partition, &run.base);
                 }
@@ -277,7 +296,9 @@ impl Reader {
     pub(crate) fn stopped_at(&self) -> (u64, u64, u64) {
         match &self.segment {
             None => (self.next, 0, self.next - 1),
-            Some(segment) if self.sticky_error.is_some() => (segment.head().first, self.frame, self.next - 2),
+            Some(segment) if self.sticky_error.is_some() => {
+                (segment.head().first, self.frame, self.next - 2)
+            }
             Some(segment) => (segment.head().first, segment.at(), self.next - 1),
         }
     }
@@ -285,30 +306,41 @@ impl Reader {
     /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
     pub(crate) fn salt(&self) -> Salt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
-        let own = self.segment.as_ref().map(Segment::head).filter(|head| head.first < self.next);
+        let own = self
+            .segment
+            .as_ref()
+            .map(Segment::head)
+            .filter(|head| head.first < self.next);
         own.map(|head| head.salt).or(before).unwrap_or_default()
     }
 
     fn decode(&mut self) -> Result<Record> {
-        records::decode(&self.records, &mut self.used, &mut self.tables).map_err(|error| self.with_location(error))
+        records::decode(&self.records, &mut self.used, &mut self.tables)
+            .map_err(|error| self.with_location(error))
     }
 
     fn take(&mut self) -> Result<Option<Note>> {
         match (self.decode()?, std::mem::take(&mut self.begins)) {
             (Record::State(state), true) => {
                 if self.link.is_some() && state.reached != self.state.reached {
-                    return Err(self.damage("the segment does not begin at the positions where the previous one ended"));
+                    return Err(self.damage(
+                        "the segment does not begin at the positions where the previous one ended",
+                    ));
                 }
                 // `advance` has already counted the commit times of this frame. Keep the later time.
                 let latest = state.latest.max(self.state.latest);
                 self.state = JournalState { latest, ..state };
                 Ok(None)
             }
-            (Record::State(_), false) | (_, true) => Err(self.damage("a record of this type is not allowed here")),
+            (Record::State(_), false) | (_, true) => {
+                Err(self.damage("a record of this type is not allowed here"))
+            }
             (Record::Run(run), false) => {
                 self.check_continuity(&run)?;
                 let known = &self.state.reached;
-                let at = known.names(&run.partition).then(|| known.get(&run.partition).clone());
+                let at = known
+                    .names(&run.partition)
+                    .then(|| known.get(&run.partition).clone());
                 self.before = run.snapshot.is_none().then(|| (run.partition.clone(), at));
                 self.run = Some(run);
                 Ok(None)
@@ -316,7 +348,9 @@ impl Reader {
             (Record::Note(note), false) => {
                 self.before = None;
                 self.state.apply(&note, self.next - 1);
-                let (Note::Gap { lost, .. }, Some(from)) = (&note, &self.from) else { return Ok(Some(note)) };
+                let (Note::Gap { lost, .. }, Some(from)) = (&note, &self.from) else {
+                    return Ok(Some(note));
+                };
                 if lost.iter().all(|(partition, at)| from.get(partition) > at) {
                     // The consumer is past the gap already.
                     return Ok(None);
@@ -338,7 +372,9 @@ impl Reader {
             if base <= at {
                 return Ok(());
             }
-            let text = format!("changes of {partition} between {at} and {base} are missing, and no gap is recorded");
+            let text = format!(
+                "changes of {partition} between {at} and {base} are missing, and no gap is recorded"
+            );
             return Err(self.damage(&text));
         }
         match &self.from {
@@ -356,7 +392,11 @@ impl Reader {
     /// Adds the segment, offset and sequence of the current frame to an error.
     fn with_location(&self, error: Error) -> Error {
         let name = self.segment.as_ref().map_or("", Segment::name);
-        error.during(format!("read journal segment {name} at byte {}, frame {}", self.frame, self.sequence()))
+        error.during(format!(
+            "read journal segment {name} at byte {}, frame {}",
+            self.frame,
+            self.sequence()
+        ))
     }
 
     fn damage(&self, what: &str) -> Error {
@@ -385,7 +425,11 @@ impl Reader {
                 }
                 Ok(Found::Torn(bytes)) => {
                     self.records.clear();
-                    return Ok(Some(Fetched::Torn(TornTail { segment: segment.name().to_owned(), at, bytes })));
+                    return Ok(Some(Fetched::Torn(TornTail {
+                        segment: segment.name().to_owned(),
+                        at,
+                        bytes,
+                    })));
                 }
                 Ok(Found::End) => return Ok(Some(Fetched::End)),
                 Ok(Found::Next) => {
@@ -405,7 +449,8 @@ impl Reader {
     fn enter(&mut self) -> Result<Option<Fetched>> {
         // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
         // names.
-        let settled = DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
+        let settled =
+            DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
         let (next, all) = (self.next, segments(&*self.disk)?);
         if !all.contains(&next) {
             return match all.iter().find(|first| **first > next) {
@@ -419,17 +464,26 @@ impl Reader {
         self.begins = true;
         let name = segment_name(next);
         let Some(segment) = Segment::open(&*self.disk, next, Some(&self.keys))? else {
-            let settled = DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
+            let settled = DurableOffset::read(&*self.disk)
+                .map_or(0, |durable_offset| durable_offset.sequence);
             if settled >= next || segments(&*self.disk)?.last() != Some(&next) {
                 return Err(damaged(&name, 0, "its header is incomplete"));
             }
             let bytes = segment_size(&*self.disk, next)?;
-            return Ok(Some(Fetched::Torn(TornTail { segment: name, at: 0, bytes })));
+            return Ok(Some(Fetched::Torn(TornTail {
+                segment: name,
+                at: 0,
+                bytes,
+            })));
         };
         if let Some((salt, lineage)) = &self.link
             && (segment.head().previous != *salt || segment.head().lineage != *lineage)
         {
-            return Err(damaged(&name, 0, "it is not the segment that was written after the previous one"));
+            return Err(damaged(
+                &name,
+                0,
+                "it is not the segment that was written after the previous one",
+            ));
         }
         self.segment = Some(segment);
         Ok(None)

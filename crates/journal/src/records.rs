@@ -9,8 +9,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 
 use crate::codec::{
-    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put, put_checkpoint, put_texts,
-    take, take_checkpoint, take_texts,
+    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put,
+    put_checkpoint, put_texts, take, take_checkpoint, take_texts,
 };
 use crate::coverage::Coverage;
 use crate::pieces::Piece;
@@ -97,13 +97,28 @@ impl JournalState {
                 self.last_snapshot = *snapshot;
                 let excess = (self.snapshots.len() + 1).saturating_sub(SNAPSHOTS_MAX);
                 self.snapshots.drain(..excess);
-                let begun = Snapshot { id: *snapshot, began: sequence, began_at: *at, ended: 0, ended_at: 0 };
+                let begun = Snapshot {
+                    id: *snapshot,
+                    began: sequence,
+                    began_at: *at,
+                    ended: 0,
+                    ended_at: 0,
+                };
                 self.snapshots.push(begun);
             }
-            Note::Ended { snapshot, at, whole, .. } => {
+            Note::Ended {
+                snapshot,
+                at,
+                whole,
+                ..
+            } => {
                 if !whole {
                     self.give_up();
-                } else if let Some(open) = self.snapshots.last_mut().filter(|s| s.id == *snapshot && s.ended == 0) {
+                } else if let Some(open) = self
+                    .snapshots
+                    .last_mut()
+                    .filter(|s| s.id == *snapshot && s.ended == 0)
+                {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
@@ -113,7 +128,10 @@ impl JournalState {
 
     /// Returns the number of the snapshot that is being written, if there is one.
     pub(crate) fn open_snapshot(&self) -> Option<u64> {
-        self.snapshots.last().filter(|snapshot| snapshot.ended == 0).map(|snapshot| snapshot.id)
+        self.snapshots
+            .last()
+            .filter(|snapshot| snapshot.ended == 0)
+            .map(|snapshot| snapshot.id)
     }
 
     /// Forgets the snapshot that is being written, if there is one.
@@ -137,8 +155,16 @@ pub(crate) struct Span {
 impl Span {
     fn include(&mut self, at: Micros) {
         if at != 0 {
-            self.earliest = if self.earliest == 0 { at } else { self.earliest.min(at) };
-            self.latest = if self.latest == 0 { at } else { self.latest.max(at) };
+            self.earliest = if self.earliest == 0 {
+                at
+            } else {
+                self.earliest.min(at)
+            };
+            self.latest = if self.latest == 0 {
+                at
+            } else {
+                self.latest.max(at)
+            };
         }
     }
 }
@@ -168,12 +194,19 @@ impl Tables {
     fn define(&mut self, definition: &Definition<'_>) -> Result<()> {
         let number = definition.number as usize;
         match self.0.get(number) {
-            Some(known) if known.name == definition.name && known.shape == definition.shape => Ok(()),
-            None if number == self.0.len() && number < TABLES_MAX => {
-                self.0.push(Arc::new(Table { name: definition.name.to_owned(), shape: definition.shape.to_owned() }));
+            Some(known) if known.name == definition.name && known.shape == definition.shape => {
                 Ok(())
             }
-            _ => Err(Error::corrupt("a table is defined twice or in the wrong order")),
+            None if number == self.0.len() && number < TABLES_MAX => {
+                self.0.push(Arc::new(Table {
+                    name: definition.name.to_owned(),
+                    shape: definition.shape.to_owned(),
+                }));
+                Ok(())
+            }
+            _ => Err(Error::corrupt(
+                "a table is defined twice or in the wrong order",
+            )),
         }
     }
 }
@@ -217,17 +250,32 @@ pub(crate) fn encode_run(
         },
     );
     for (number, table) in fresh {
-        put(out, Definition { number, name: &table.name, shape: &table.shape });
+        put(
+            out,
+            Definition {
+                number,
+                name: &table.name,
+                shape: &table.shape,
+            },
+        );
     }
     for point in points {
         let changes = (point.changes - piece.rows.start) as u32;
-        put(out, StoredResumePoint { changes, upto: StoredPosition::of(&point.upto) });
+        put(
+            out,
+            StoredResumePoint {
+                changes,
+                upto: StoredPosition::of(&point.upto),
+            },
+        );
     }
     let mut last = 0;
     for index in piece.rows.clone() {
         let row = batch.row(index);
         if !Arc::ptr_eq(numbers[last].0, row.table) {
-            let found = numbers.iter().position(|(table, _)| Arc::ptr_eq(table, row.table));
+            let found = numbers
+                .iter()
+                .position(|(table, _)| Arc::ptr_eq(table, row.table));
             last = found.expect("a batch must list the tables of all its rows");
         }
         span.include(row.at);
@@ -245,7 +293,9 @@ pub(crate) fn encode_run(
             continue;
         }
         if row.op != Op::Put || row.fresh || row.from.is_some() || row.at != 0 {
-            return Err(Error::bug("cannot write to the journal: a scan by cursor returned a change instead of a row"));
+            return Err(Error::bug(
+                "cannot write to the journal: a scan by cursor returned a change instead of a row",
+            ));
         }
         let cursor = batch.position(index);
         stored.extra = cursor.boundary();
@@ -275,7 +325,14 @@ fn op_number(op: Op) -> u8 {
 pub(crate) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
     put(out, kind::STATE);
     put_checkpoint(out, &state.reached);
-    put(out, (state.latest, state.last_snapshot, state.snapshots.len() as u32));
+    put(
+        out,
+        (
+            state.latest,
+            state.last_snapshot,
+            state.snapshots.len() as u32,
+        ),
+    );
     for snapshot in &state.snapshots {
         put(out, *snapshot);
     }
@@ -301,7 +358,12 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put(out, (kind::BEGAN, *snapshot, *at));
             put_checkpoint(out, head);
         }
-        Note::Ended { snapshot, at, whole, head } => {
+        Note::Ended {
+            snapshot,
+            at,
+            whole,
+            head,
+        } => {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
             put_checkpoint(out, head);
         }
@@ -339,7 +401,12 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
         kind::STATE => {
             let reached = take_checkpoint(rest)?;
             let (latest, last_snapshot, count): (Micros, u64, u32) = take(rest)?;
-            let mut state = JournalState { reached, latest, last_snapshot, snapshots: Vec::new() };
+            let mut state = JournalState {
+                reached,
+                latest,
+                last_snapshot,
+                snapshots: Vec::new(),
+            };
             for _ in 0..count {
                 state.snapshots.push(take(rest)?);
             }
@@ -347,18 +414,34 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
         }
         kind::GAP => {
             let (at, why): (Micros, &str) = take(rest)?;
-            Record::Note(Note::Gap { at, why: why.to_owned(), lost: take_checkpoint(rest)? })
+            Record::Note(Note::Gap {
+                at,
+                why: why.to_owned(),
+                lost: take_checkpoint(rest)?,
+            })
         }
-        kind::CONTINUED => Record::Note(Note::Continued { without: take_texts(rest)?, at: take_checkpoint(rest)? }),
+        kind::CONTINUED => Record::Note(Note::Continued {
+            without: take_texts(rest)?,
+            at: take_checkpoint(rest)?,
+        }),
         kind::COVERS => Record::Note(Note::Covers(Coverage::decode(rest)?)),
         kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;
-            Record::Note(Note::Began { snapshot, at, head: take_checkpoint(rest)? })
+            Record::Note(Note::Began {
+                snapshot,
+                at,
+                head: take_checkpoint(rest)?,
+            })
         }
         kind::ENDED => {
             let (snapshot, at, whole) = take(rest)?;
-            Record::Note(Note::Ended { snapshot, at, whole, head: take_checkpoint(rest)? })
+            Record::Note(Note::Ended {
+                snapshot,
+                at,
+                whole,
+                head: take_checkpoint(rest)?,
+            })
         }
         kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
         _ => return Err(Error::corrupt("a record has an unknown type")),
@@ -387,7 +470,12 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    fn decode(records: &[u8], rest: &mut &[u8], tables: &mut Tables, snapshot: Option<u64>) -> Result<Self> {
+    fn decode(
+        records: &[u8],
+        rest: &mut &[u8],
+        tables: &mut Tables,
+        snapshot: Option<u64>,
+    ) -> Result<Self> {
         let head: RunHead<'_> = take(rest)?;
         let steps = match head.steps {
             0 => Steps::Ordinal,
@@ -409,7 +497,16 @@ impl Run {
             take::<StoredResumePoint<'_>>(rest)?;
         }
         let partition = PartitionId::new(head.partition);
-        Ok(Self { partition, snapshot, steps, base, points, points_left: head.points, row: 0, rows: head.rows })
+        Ok(Self {
+            partition,
+            snapshot,
+            steps,
+            base,
+            points,
+            points_left: head.points,
+            row: 0,
+            rows: head.rows,
+        })
     }
 
     /// Fills the empty `batch` with about `fill` bytes of unread changes, but with at least one change if any is left.
@@ -431,7 +528,9 @@ impl Run {
         loop {
             while let Some((_, upto, next)) = point.take_if(|(changes, ..)| *changes == self.row) {
                 if upto < *batch.upto() {
-                    return Err(Error::corrupt("the resume points of a run are not in order"));
+                    return Err(Error::corrupt(
+                        "the resume points of a run are not in order",
+                    ));
                 }
                 batch.resume_at(upto);
                 (self.points, self.points_left) = (next, self.points_left - 1);
@@ -441,7 +540,9 @@ impl Run {
                 break;
             }
             if *batch.upto() == Position::End {
-                return Err(Error::corrupt("a change comes after the end of its partition"));
+                return Err(Error::corrupt(
+                    "a change comes after the end of its partition",
+                ));
             }
             fill_row(&take(&mut bytes)?, tables, batch)?;
             self.row += 1;
@@ -462,7 +563,11 @@ impl Run {
         }
         let mut bytes = &records[self.points..];
         let stop: StoredResumePoint<'_> = take(&mut bytes)?;
-        Ok(Some((stop.changes, stop.upto.position()?, records.len() - bytes.len())))
+        Ok(Some((
+            stop.changes,
+            stop.upto.position()?,
+            records.len() - bytes.len(),
+        )))
     }
 }
 
@@ -475,13 +580,25 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
         _ => return Err(Error::corrupt("a change has an unknown operation")),
     };
     let table = tables.0.get(stored.table as usize);
-    let table = batch.table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
+    let table = batch
+        .table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
     if batch.steps != Steps::Cursor {
-        batch.push_moved(op, stored.fresh, table, stored.key, stored.body, stored.extra, stored.at);
+        batch.push_moved(
+            op,
+            stored.fresh,
+            table,
+            stored.key,
+            stored.body,
+            stored.extra,
+            stored.at,
+        );
         return Ok(());
     }
-    let cursor = stored.extra.filter(|_| op == Op::Put && !stored.fresh && stored.at == 0);
-    let cursor = cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
+    let cursor = stored
+        .extra
+        .filter(|_| op == Op::Put && !stored.fresh && stored.at == 0);
+    let cursor =
+        cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
     batch.push_scanned(table, stored.key, stored.body, cursor);
     Ok(())
 }
@@ -489,5 +606,9 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
 /// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
 /// the last change. Otherwise it is the position of the last resume point.
 pub(crate) fn reached(batch: &Batch) -> Position {
-    if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() }
+    if batch.is_open() {
+        batch.position(batch.len() - 1)
+    } else {
+        batch.upto().clone()
+    }
 }

@@ -50,7 +50,10 @@ const PIECE: usize = 1 << 20;
 /// # Errors
 /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is full;
 /// Corrupt, when the newest segment is damaged and may not be cut.
-pub(crate) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recovered, JournalState, Salt)> {
+pub(crate) fn recover(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+) -> Result<(Recovered, JournalState, Salt)> {
     remove_unnamed(&**disk)?;
     let mut found = Recovered::default();
     let mut last_cut = None;
@@ -60,8 +63,12 @@ pub(crate) fn recover(disk: &Arc<dyn Disk>, options: &Options) -> Result<(Recove
         match read_newest(disk, options, &mut found) {
             Ok((state, salt)) => {
                 let oldest = segments(&**disk)?.first().copied();
-                found.oldest = oldest.filter(|first| *first <= found.last).unwrap_or(found.last + 1);
-                let whole = state.whole().filter(|snapshot| snapshot.began >= found.oldest);
+                found.oldest = oldest
+                    .filter(|first| *first <= found.last)
+                    .unwrap_or(found.last + 1);
+                let whole = state
+                    .whole()
+                    .filter(|snapshot| snapshot.began >= found.oldest);
                 found.snapshots = whole.copied().collect();
                 return Ok((found, state, salt));
             }
@@ -95,7 +102,9 @@ fn read_newest(
     let candidates = all.iter().rev().copied().take(2);
     for first in candidates.chain(all.is_empty().then_some(1)) {
         let mut reader = Reader::at_segment(Arc::clone(disk), options.keys.clone(), first);
-        let end = reader.skip_until(u64::MAX, |_, _| false).map_err(|error| (error, reader.stopped_at()))?;
+        let end = reader
+            .skip_until(u64::MAX, |_, _| false)
+            .map_err(|error| (error, reader.stopped_at()))?;
         if let (Some(Fetched::Torn(cut)), None) = (end, &found.cut) {
             cut_torn(&**disk, &cut).map_err(nowhere)?;
             found.cut = Some(cut);
@@ -114,7 +123,9 @@ fn read_newest(
 fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
     for first in segments(disk)?.into_iter().rev() {
         // Skip a head that cannot be read: reading the segment reports it.
-        let Ok(Some(head)) = head_of(disk, first) else { continue };
+        let Ok(Some(head)) = head_of(disk, first) else {
+            continue;
+        };
         if head.lineage == lineage {
             return Ok(());
         }
@@ -131,12 +142,15 @@ fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
 /// its fsync. Older segments need no sync, because a writer gives a segment its name only when all earlier segments are
 /// durable.
 fn sync_end(disk: &dyn Disk) -> Result<()> {
-    let Some(newest) = segments(disk)?.pop() else { return Ok(()) };
+    let Some(newest) = segments(disk)?.pop() else {
+        return Ok(());
+    };
     let name = segment_name(newest);
     let known = DurableOffset::read(disk)
         .filter(|durable_offset| durable_offset.segment == newest)
         .map_or(0, |durable_offset| durable_offset.end);
-    let attempt = format!("rewrite the end of journal segment {name}, which may not have reached the disk");
+    let attempt =
+        format!("rewrite the end of journal segment {name}, which may not have reached the disk");
     rewrite_from(disk, &name, known).map_err(|error| failed(attempt, error))
 }
 
@@ -167,17 +181,32 @@ fn copy(from: &dyn DiskFile, to: &mut dyn DiskFile, mut at: u64) -> std::io::Res
 /// Gives the segment `first` an unused name that ends with [`ASIDE`], durably. If it `stays`, a copy gets that name.
 fn set_aside(disk: &dyn Disk, first: u64, stays: bool) -> Result<()> {
     let name = segment_name(first);
-    let from = if stays { format!("{name}.new") } else { name.clone() };
+    let from = if stays {
+        format!("{name}.new")
+    } else {
+        name.clone()
+    };
     let moved = disk.names().and_then(|names| {
-        let unused = (1..=names.len() + 1).map(|n| format!("{name}.{n}{ASIDE}")).find(|to| !names.contains(to));
+        let unused = (1..=names.len() + 1)
+            .map(|n| format!("{name}.{n}{ASIDE}"))
+            .find(|to| !names.contains(to));
         if stays {
             // Half a copy must not keep the disk full.
-            copy(&*disk.open(&name)?, &mut *disk.create(&from)?, 0).inspect_err(|_| drop(disk.remove(&from)))?;
+            copy(&*disk.open(&name)?, &mut *disk.create(&from)?, 0)
+                .inspect_err(|_| drop(disk.remove(&from)))?;
         }
-        disk.rename(&from, &unused.expect("there must be more numbers than files"))?;
+        disk.rename(
+            &from,
+            &unused.expect("there must be more numbers than files"),
+        )?;
         disk.sync_names()
     });
-    moved.map_err(|error| failed(format!("set the damaged journal segment {name} aside"), error))
+    moved.map_err(|error| {
+        failed(
+            format!("set the damaged journal segment {name} aside"),
+            error,
+        )
+    })
 }
 
 /// Removes the segment files that a crash left without their final names.
@@ -192,7 +221,9 @@ fn remove_unnamed(disk: &dyn Disk) -> Result<()> {
 fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
     // A segment without a complete head stays: the next segment has the same name and replaces it.
     if cut.at > 0 {
-        let done = disk.open(&cut.segment).and_then(|mut file| file.cut(cut.at).and_then(|()| file.sync()));
+        let done = disk
+            .open(&cut.segment)
+            .and_then(|mut file| file.cut(cut.at).and_then(|()| file.sync()));
         done.map_err(|error| unreadable(&cut.segment, error))?;
     }
     Ok(())
@@ -201,12 +232,23 @@ fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
 /// Sets aside everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Moves the
 /// newest segment first, so that the remaining segments stay contiguous even after a crash.
 fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
-    for first in segments(disk)?.into_iter().rev().filter(|first| *first > segment.min(last)) {
+    for first in segments(disk)?
+        .into_iter()
+        .rev()
+        .filter(|first| *first > segment.min(last))
+    {
         set_aside(disk, first, false)?;
     }
     if last >= segment && segment_size(disk, segment)? > at {
         set_aside(disk, segment, true)?;
-        cut_torn(disk, &TornTail { segment: segment_name(segment), at, bytes: 0 })?;
+        cut_torn(
+            disk,
+            &TornTail {
+                segment: segment_name(segment),
+                at,
+                bytes: 0,
+            },
+        )?;
     }
     // The durable offset file names frames that are gone now. Remove it last: if a crash interrupts the cut, the
     // durable offset still shows that frames are missing.

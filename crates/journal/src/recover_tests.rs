@@ -12,7 +12,10 @@ use crate::*;
 
 #[test]
 fn writing_continues_after_an_empty_segment() {
-    let options = || Options { salt: Options::new("").salt, ..options(1 << 20, None) };
+    let options = || Options {
+        salt: Options::new("").salt,
+        ..options(1 << 20, None)
+    };
     let faulty = Faulty::default();
     let before = simple(&faulty, 2, options());
     let name = segment_name(3);
@@ -23,9 +26,17 @@ fn writing_continues_after_an_empty_segment() {
         let killed = faulty.copy();
         killed.put(&name, whole[..length].to_vec());
         DurableOffset::remove(&killed).unwrap();
-        assert_eq!(simple(&killed, 1, options()), written, "cut to {length} bytes");
+        assert_eq!(
+            simple(&killed, 1, options()),
+            written,
+            "cut to {length} bytes"
+        );
         let (read, end) = all(&killed);
-        assert_eq!((read, end.unwrap()), ([&before[..], &written].concat(), Fetched::End), "cut to {length} bytes");
+        assert_eq!(
+            (read, end.unwrap()),
+            ([&before[..], &written].concat(), Fetched::End),
+            "cut to {length} bytes"
+        );
         assert_eq!(verify(&killed, u64::MAX).damage, Vec::<String>::new());
     }
 }
@@ -52,13 +63,19 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
             DurableOffset::remove(&faulty).unwrap();
         }
         faulty.fail(true);
-        let refused = Writer::open(disk(&faulty), options(1 << 20, None)).err().unwrap();
+        let refused = Writer::open(disk(&faulty), options(1 << 20, None))
+            .err()
+            .unwrap();
         assert_eq!(refused.fault(), Fault::Config, "{refused}");
         faulty.fail(false);
         let (writer, found) = Writer::open(disk(&faulty), options(1 << 20, None)).unwrap();
         assert_eq!((writer.durable(), found.last), (2, 2));
         faulty.power_loss(|_| 0);
-        assert_eq!(all(&faulty).0, [seen(&one(0)), seen(&one(1))], "marked: {marked}, first: {first}");
+        assert_eq!(
+            all(&faulty).0,
+            [seen(&one(0)), seen(&one(1))],
+            "marked: {marked}, first: {first}"
+        );
     }
 }
 
@@ -82,10 +99,16 @@ fn new_reader_returns_only_durable_data() {
     writer.commit().unwrap_err();
     let from: Checkpoint = [(partition(), place(1))].into_iter().collect();
     let by_checkpoint = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
-    let by_position = Reader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
+    let by_position =
+        Reader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
     for mut reader in [by_checkpoint, by_position] {
         let mut batch = Batch::unpooled();
-        assert_eq!(reader.next(&mut batch, usize::MAX, writer.durable()).unwrap(), Fetched::End);
+        assert_eq!(
+            reader
+                .next(&mut batch, usize::MAX, writer.durable())
+                .unwrap(),
+            Fetched::End
+        );
         assert_eq!(reader.needs(), 2);
         assert_eq!(
             reader.next(&mut batch, usize::MAX, 2).unwrap(),
@@ -102,20 +125,34 @@ fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
         let faulty = Faulty::default();
         let writer = open(&faulty, options(1 << 20, None));
         for number in 0..3 {
-            writer.use_keys(keys((number != plain).then_some(7))).unwrap();
+            writer
+                .use_keys(keys((number != plain).then_some(7)))
+                .unwrap();
             writer.append(&one(number), 0).unwrap();
             writer.commit().unwrap();
         }
         let (read, end) = rest(Reader::at_beginning(disk(&faulty), keys(Some(8))).unwrap());
-        assert_eq!((read.len(), end.unwrap_err().fault()), (plain as usize, Fault::Corrupt));
-        assert_eq!(verify_beside(&disk(&faulty), &keys(Some(8))).unwrap().damage.len(), 1);
+        assert_eq!(
+            (read.len(), end.unwrap_err().fault()),
+            (plain as usize, Fault::Corrupt)
+        );
+        assert_eq!(
+            verify_beside(&disk(&faulty), &keys(Some(8)))
+                .unwrap()
+                .damage
+                .len(),
+            1
+        );
     }
 }
 
 #[test]
 fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
     let (faulty, name) = (Faulty::default(), segment_name(1));
-    let cut = || Options { on_damage: OnDamage::Cut, ..options(1 << 20, None) };
+    let cut = || Options {
+        on_damage: OnDamage::Cut,
+        ..options(1 << 20, None)
+    };
     simple(&faulty, 9, cut());
     let damaged = [1, 2].map(|number| {
         let mut bytes = faulty.bytes(&name);
@@ -123,11 +160,18 @@ fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
         bytes[middle] ^= 1;
         faulty.put(&name, bytes.clone());
         faulty.room(Some(10));
-        assert_eq!(Writer::open(disk(&faulty), cut()).err().unwrap().fault(), Fault::Transient);
+        assert_eq!(
+            Writer::open(disk(&faulty), cut()).err().unwrap().fault(),
+            Fault::Transient
+        );
         faulty.room(None);
         drop(open(&faulty, cut()));
         (format!("{name}.{number}.aside"), bytes)
     });
     faulty.power_loss(|_| 0);
-    assert!(damaged.iter().all(|(name, bytes)| faulty.bytes(name) == *bytes));
+    assert!(
+        damaged
+            .iter()
+            .all(|(name, bytes)| faulty.bytes(name) == *bytes)
+    );
 }

@@ -79,7 +79,9 @@ impl Eviction {
     fn allows(self, holders: &[Held]) -> bool {
         match self {
             Self::Nothing => false,
-            Self::Snapshots => holders.iter().all(|held| matches!(held.by, Holder::Snapshot(_))),
+            Self::Snapshots => holders
+                .iter()
+                .all(|held| matches!(held.by, Holder::Snapshot(_))),
             Self::All => true,
         }
     }
@@ -117,21 +119,36 @@ impl Writer {
                 break;
             }
             snapshots.retain(|snapshot| snapshot.began >= segment.first);
-            let needed = if too_much { newest(&snapshots) } else { as_of(behind(&snapshots, &readers), horizon) };
+            let needed = if too_much {
+                newest(&snapshots)
+            } else {
+                as_of(behind(&snapshots, &readers), horizon)
+            };
             let holders = holders(&readers, needed, segment.next);
             let outruns = too_much && retention.outrun.allows(&holders);
             if !holders.is_empty() && !outruns {
                 done.held = holders;
-                done.held.retain(|held| too_much || matches!(held.by, Holder::Reader(_)));
+                done.held
+                    .retain(|held| too_much || matches!(held.by, Holder::Reader(_)));
                 break;
             }
             // Report a snapshot that the age limit would keep, but that the size limit removes.
             let lost = as_of(&snapshots, horizon).filter(|lost| {
-                too_much && lost.ended != 0 && lost.began < segment.next && needed.is_none_or(|n| n.id != lost.id)
+                too_much
+                    && lost.ended != 0
+                    && lost.began < segment.next
+                    && needed.is_none_or(|n| n.id != lost.id)
             });
-            done.outrun.extend(lost.map(|lost| Held { by: Holder::Snapshot(lost.id), sequence: lost.began }));
+            done.outrun.extend(lost.map(|lost| Held {
+                by: Holder::Snapshot(lost.id),
+                sequence: lost.began,
+            }));
             for reader in readers.extract_if(.., |reader| reader.sequence < segment.next) {
-                Cursor { outrun: true, ..reader }.write(disk)?;
+                Cursor {
+                    outrun: true,
+                    ..reader
+                }
+                .write(disk)?;
             }
             done.outrun.extend(holders);
             remove_segment(disk, segment.first)?;
@@ -140,7 +157,10 @@ impl Writer {
             done.freed += segment.bytes;
         }
         done.bytes = left;
-        done.oldest = segments(disk)?.first().copied().unwrap_or(self.durable() + 1);
+        done.oldest = segments(disk)?
+            .first()
+            .copied()
+            .unwrap_or(self.durable() + 1);
         Ok(done)
     }
 
@@ -149,14 +169,24 @@ impl Writer {
     ///
     /// # Errors
     /// Corrupt, when the beginning of the oldest segment is damaged; Config, when the disk fails.
-    pub(crate) fn ended_before_oldest_frame(&self, partitions: Vec<PartitionId>) -> Result<Vec<PartitionId>> {
+    pub(crate) fn ended_before_oldest_frame(
+        &self,
+        partitions: Vec<PartitionId>,
+    ) -> Result<Vec<PartitionId>> {
         let keys = self.front().options.keys.clone();
         let disk = std::sync::Arc::clone(&self.back().disk);
-        let Some(oldest) = segments(&*disk)?.first().copied() else { return Ok(Vec::new()) };
-        let Some(state) = Reader::at_segment(disk, keys, oldest).initial_state()? else { return Ok(Vec::new()) };
+        let Some(oldest) = segments(&*disk)?.first().copied() else {
+            return Ok(Vec::new());
+        };
+        let Some(state) = Reader::at_segment(disk, keys, oldest).initial_state()? else {
+            return Ok(Vec::new());
+        };
         let reached = &self.reached();
         let had_ended = |partition: &PartitionId| *state.reached.get(partition) == Position::End;
-        Ok(partitions.into_iter().filter(|partition| reached.names(partition) && had_ended(partition)).collect())
+        Ok(partitions
+            .into_iter()
+            .filter(|partition| reached.names(partition) && had_ended(partition))
+            .collect())
     }
 
     /// Returns the size limit minus the size of the segments that are still needed, in bytes. Only registered readers
@@ -167,12 +197,25 @@ impl Writer {
     pub fn room(&self, retention: &Retention) -> Result<u64> {
         let back = self.back();
         let disk = &*back.disk;
-        let newest = self.front().state.whole().next_back().map(|snapshot| snapshot.began);
-        let readers = Cursor::all(disk)?.into_iter().filter(|reader| !reader.outrun).map(|reader| reader.sequence);
+        let newest = self
+            .front()
+            .state
+            .whole()
+            .next_back()
+            .map(|snapshot| snapshot.began);
+        let readers = Cursor::all(disk)?
+            .into_iter()
+            .filter(|reader| !reader.outrun)
+            .map(|reader| reader.sequence);
         let needed = readers.chain(newest).min().unwrap_or(u64::MAX);
         let all = segments(disk)?;
-        let kept = &all[all.partition_point(|first| *first <= needed).saturating_sub(1)..];
-        let bytes = kept.iter().map(|first| segment_size(disk, *first)).sum::<Result<u64>>()?;
+        let kept = &all[all
+            .partition_point(|first| *first <= needed)
+            .saturating_sub(1)..];
+        let bytes = kept
+            .iter()
+            .map(|first| segment_size(disk, *first))
+            .sum::<Result<u64>>()?;
         Ok(retention.bytes.saturating_sub(bytes))
     }
 }
@@ -187,9 +230,19 @@ fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegme
         sum += bytes;
         if let Some(next) = all.get(index + 1).filter(|next| **next <= durable) {
             // If the next segment's head is damaged or from the future, a later one tells the least age.
-            let made = |first: &u64| Some(head_of(disk, *first).ok()??.made).filter(|made| !went_back(*made, now));
-            let ended = all[index + 1..].iter().find_map(made).unwrap_or(Micros::MAX);
-            found.push(ClosedSegment { first: *first, bytes, next: *next, ended });
+            let made = |first: &u64| {
+                Some(head_of(disk, *first).ok()??.made).filter(|made| !went_back(*made, now))
+            };
+            let ended = all[index + 1..]
+                .iter()
+                .find_map(made)
+                .unwrap_or(Micros::MAX);
+            found.push(ClosedSegment {
+                first: *first,
+                bytes,
+                next: *next,
+                ended,
+            });
         }
     }
     Ok((found, sum))
@@ -197,13 +250,21 @@ fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegme
 
 /// Returns the snapshot that a journal above its size limit keeps: the newest complete one, or else the unfinished one.
 fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
-    snapshots.iter().rev().find(|snapshot| snapshot.ended != 0).or(snapshots.last())
+    snapshots
+        .iter()
+        .rev()
+        .find(|snapshot| snapshot.ended != 0)
+        .or(snapshots.last())
 }
 
 /// Leaves out the snapshots that a reader has not passed, but never the oldest. A destination that the brake holds must
 /// be able to go back to before the damage, however long it waits.
 fn behind<'s>(snapshots: &'s [Snapshot], readers: &[Cursor]) -> &'s [Snapshot] {
-    let passed = snapshots.partition_point(|snapshot| readers.iter().all(|reader| snapshot.began <= reader.sequence));
+    let passed = snapshots.partition_point(|snapshot| {
+        readers
+            .iter()
+            .all(|reader| snapshot.began <= reader.sequence)
+    });
     snapshots.get(..passed.max(1)).unwrap_or_default()
 }
 
@@ -215,8 +276,12 @@ fn as_of(snapshots: &[Snapshot], instant: Micros) -> Option<&Snapshot> {
 
 /// Returns each reader that needs a frame before the frame `next`. Includes `snapshot` if it needs such a frame too.
 fn holders(readers: &[Cursor], snapshot: Option<&Snapshot>, next: u64) -> Vec<Held> {
-    let readers = readers.iter().map(|reader| (Holder::Reader(reader.name.clone()), reader.sequence));
+    let readers = readers
+        .iter()
+        .map(|reader| (Holder::Reader(reader.name.clone()), reader.sequence));
     let snapshot = snapshot.map(|snapshot| (Holder::Snapshot(snapshot.id), snapshot.began));
-    let all = readers.chain(snapshot).filter(|(_, sequence)| *sequence < next);
+    let all = readers
+        .chain(snapshot)
+        .filter(|(_, sequence)| *sequence < next);
     all.map(|(by, sequence)| Held { by, sequence }).collect()
 }

@@ -19,7 +19,10 @@ fn begin(name: &str, base: Position, steps: Steps) -> Batch {
 }
 
 fn table(name: &str, shape: &[u8]) -> Arc<Table> {
-    Arc::new(Table { name: name.to_owned(), shape: shape.to_vec() })
+    Arc::new(Table {
+        name: name.to_owned(),
+        shape: shape.to_vec(),
+    })
 }
 
 /// Returns batches of a tail, one of each form.
@@ -99,7 +102,13 @@ pub(crate) fn pages() -> Vec<Batch> {
 fn tail_and_scan_batches_survive_a_round_trip() {
     for (frame_bytes, fill) in [(1, usize::MAX), (1 << 20, usize::MAX)] {
         let faulty = Faulty::default();
-        let writer = open(&faulty, Options { frame_bytes, ..options(1 << 20, Some(7)) });
+        let writer = open(
+            &faulty,
+            Options {
+                frame_bytes,
+                ..options(1 << 20, Some(7))
+            },
+        );
         let mut wrote = Vec::new();
         for batch in tail() {
             writer.append(&batch, 0).unwrap();
@@ -110,7 +119,9 @@ fn tail_and_scan_batches_survive_a_round_trip() {
             writer.append_page(snapshot, &batch, 0).unwrap();
             wrote.push(batch);
         }
-        writer.end_snapshot(snapshot, &writer.reached(), true, 78).unwrap();
+        writer
+            .end_snapshot(snapshot, &writer.reached(), true, 78)
+            .unwrap();
         writer.commit().unwrap();
         let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let mut got = Vec::new();
@@ -125,7 +136,11 @@ fn tail_and_scan_batches_survive_a_round_trip() {
                 }
             }
         }
-        let rows = |all: &[Batch]| all.iter().flat_map(|batch| seen(batch).split_off(1)).collect::<Vec<_>>();
+        let rows = |all: &[Batch]| {
+            all.iter()
+                .flat_map(|batch| seen(batch).split_off(1))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(rows(&got), rows(&wrote));
         let points = |all: &[Batch]| {
             let point = |batch: &Batch| {
@@ -140,12 +155,21 @@ fn tail_and_scan_batches_survive_a_round_trip() {
         };
         assert_eq!(points(&got), points(&wrote));
         if frame_bytes > 1 {
-            assert!(got.iter().map(seen).eq(wrote.iter().map(seen)), "the reader returns the same batches");
+            assert!(
+                got.iter().map(seen).eq(wrote.iter().map(seen)),
+                "the reader returns the same batches"
+            );
         }
         assert_eq!(*reader.reached(), writer.reached());
         let ends = |name: &str| reader.reached().get(&PartitionId::new(name)).clone();
-        assert_eq!((ends("arn:x/shard-1"), ends("arn:x/shard-3")), (Position::End, Position::Start));
-        assert!(reader.reached().names(&PartitionId::new("arn:x/shard-3")), "a child without changes is known");
+        assert_eq!(
+            (ends("arn:x/shard-1"), ends("arn:x/shard-3")),
+            (Position::End, Position::Start)
+        );
+        assert!(
+            reader.reached().names(&PartitionId::new("arn:x/shard-3")),
+            "a child without changes is known"
+        );
     }
 }
 
@@ -162,38 +186,76 @@ fn notes_are_read_where_they_were_written() {
     writer.forget(std::slice::from_ref(&ended), 2).unwrap();
     assert_eq!(writer.begin_snapshot(&head, 3).unwrap(), 1);
     assert_eq!(writer.begin_snapshot(&head, 4).unwrap(), 2);
-    writer.front().note(&Note::Covers(crate::coverage::tests::example()), 4).unwrap();
-    assert!(writer.append_page(1, &pages()[0], 4).is_err(), "a newer snapshot replaced this one");
+    writer
+        .front()
+        .note(&Note::Covers(crate::coverage::tests::example()), 4)
+        .unwrap();
+    assert!(
+        writer.append_page(1, &pages()[0], 4).is_err(),
+        "a newer snapshot replaced this one"
+    );
     writer.append_page(2, &pages()[0], 4).unwrap();
-    writer.end_snapshot(2, &Checkpoint::default(), false, 5).unwrap();
-    assert!(writer.append_page(2, &pages()[0], 5).is_err(), "the snapshot has ended");
-    writer.gap(&[partition()], "the slot was dropped", 6).unwrap();
+    writer
+        .end_snapshot(2, &Checkpoint::default(), false, 5)
+        .unwrap();
+    assert!(
+        writer.append_page(2, &pages()[0], 5).is_err(),
+        "the snapshot has ended"
+    );
+    writer
+        .gap(&[partition()], "the slot was dropped", 6)
+        .unwrap();
     writer.commit().unwrap();
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut notes = Vec::new();
     loop {
-        match reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap() {
+        match reader
+            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .unwrap()
+        {
             Fetched::Note(note) => notes.push(note),
             Fetched::End => break,
             _ => {}
         }
     }
     let only = |partition: &PartitionId| -> Checkpoint {
-        [(partition.clone(), head.get(partition).clone())].into_iter().collect()
+        [(partition.clone(), head.get(partition).clone())]
+            .into_iter()
+            .collect()
     };
     let expected = [
         Note::Released(head.clone()),
         Note::Forgot(only(&ended)),
-        Note::Began { snapshot: 1, at: 3, head: head.clone() },
-        Note::Began { snapshot: 2, at: 4, head: head.clone() },
+        Note::Began {
+            snapshot: 1,
+            at: 3,
+            head: head.clone(),
+        },
+        Note::Began {
+            snapshot: 2,
+            at: 4,
+            head: head.clone(),
+        },
         Note::Covers(crate::coverage::tests::example()),
-        Note::Ended { snapshot: 2, at: 5, whole: false, head: Checkpoint::default() },
-        Note::Gap { at: 6, why: "the slot was dropped".into(), lost: only(&partition()) },
+        Note::Ended {
+            snapshot: 2,
+            at: 5,
+            whole: false,
+            head: Checkpoint::default(),
+        },
+        Note::Gap {
+            at: 6,
+            why: "the slot was dropped".into(),
+            lost: only(&partition()),
+        },
     ];
     assert_eq!(notes, expected);
     assert!(!reader.reached().names(&partition()) && !reader.reached().names(&ended));
     assert_eq!(*reader.reached(), writer.reached());
-    assert!(snapshots(&disk(&faulty), &keys(None)).unwrap().is_empty(), "no snapshot is complete");
+    assert!(
+        snapshots(&disk(&faulty), &keys(None)).unwrap().is_empty(),
+        "no snapshot is complete"
+    );
 }
 
 #[test]
@@ -208,7 +270,11 @@ fn changes_after_a_gap_are_refused_until_it_is_noted() {
     writer.commit().unwrap();
     let (read, _) = all(&faulty);
     assert_eq!((&read[0], &read[2]), (&seen(&one(0)), &seen(&one(8))));
-    assert!(read[1][0].contains("Gap") && read[1][0].contains("why"), "{:?}", read[1]);
+    assert!(
+        read[1][0].contains("Gap") && read[1][0].contains("why"),
+        "{:?}",
+        read[1]
+    );
 }
 
 #[test]
@@ -232,15 +298,26 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     writer.append(&one(9), 12).unwrap();
     let ended = writer.end_snapshot(snapshot, &ahead, true, 13).unwrap();
     writer.commit().unwrap();
-    let expected = Snapshot { id: 1, began: 2, began_at: 10, ended, ended_at: 13 };
+    let expected = Snapshot {
+        id: 1,
+        began: 2,
+        began_at: 10,
+        ended,
+        ended_at: 13,
+    };
     assert_eq!(
         snapshots(&disk(&faulty), &keys(None)).unwrap(),
         [expected],
         "a complete snapshot is still known many segments later"
     );
     let mut reader = Reader::at_sequence(disk(&faulty), keys(None), expected.began).unwrap();
-    let first = reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
-    assert!(matches!(first, Fetched::Note(Note::Began { snapshot: 1, .. })), "{first:?}");
+    let first = reader
+        .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+        .unwrap();
+    assert!(
+        matches!(first, Fetched::Note(Note::Began { snapshot: 1, .. })),
+        "{first:?}"
+    );
     // The next process does not finish a snapshot that this one began.
     let unfinished = writer.begin_snapshot(&ahead, 14).unwrap();
     writer.commit().unwrap();
@@ -248,17 +325,33 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     let (writer, found) = Writer::open(disk(&faulty), options(400, None)).unwrap();
     assert_eq!(found.snapshots, [expected]);
     assert!(writer.end_snapshot(unfinished, &ahead, true, 15).is_err());
-    assert_eq!(writer.begin_snapshot(&ahead, 16).unwrap(), 3, "the number of a snapshot is never used again");
+    assert_eq!(
+        writer.begin_snapshot(&ahead, 16).unwrap(),
+        3,
+        "the number of a snapshot is never used again"
+    );
     // A snapshot with a gap in it never becomes complete.
     writer.gap(&[], "why", 17).unwrap();
-    assert!(writer.end_snapshot(3, &Checkpoint::default(), true, 18).is_err());
+    assert!(
+        writer
+            .end_snapshot(3, &Checkpoint::default(), true, 18)
+            .is_err()
+    );
 }
 
 fn encoded(batch: &Batch, bytes: usize) -> Vec<u8> {
     let (mut out, mut tables, mut rest) = (Vec::new(), Tables::default(), Piece::whole(batch));
     loop {
         let piece = rest.split_off(batch, bytes);
-        encode_run(&mut out, &mut tables, &mut Span::default(), None, batch, &piece).unwrap();
+        encode_run(
+            &mut out,
+            &mut tables,
+            &mut Span::default(),
+            None,
+            batch,
+            &piece,
+        )
+        .unwrap();
         if rest.is_empty() {
             return out;
         }
@@ -268,7 +361,9 @@ fn encoded(batch: &Batch, bytes: usize) -> Vec<u8> {
 fn decoded(records: &[u8], fill: usize) -> driftless_core::error::Result<Vec<Batch>> {
     let (mut used, mut tables, mut all) = (0, Tables::default(), Vec::new());
     while used < records.len() {
-        let Record::Run(mut run) = decode(records, &mut used, &mut tables)? else { continue };
+        let Record::Run(mut run) = decode(records, &mut used, &mut tables)? else {
+            continue;
+        };
         loop {
             let mut batch = Batch::unpooled();
             let done = run.fill(records, &mut used, &tables, &mut batch, fill)?;

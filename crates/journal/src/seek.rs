@@ -31,14 +31,19 @@ impl Reader {
     pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
         let all = segments(&*disk)?;
         let first = all.iter().rev().find(|first| **first <= sequence);
-        let lost = |why: String| Error::position_lost(why).during(format!("read the journal from frame {sequence}"));
+        let lost = |why: String| {
+            Error::position_lost(why).during(format!("read the journal from frame {sequence}"))
+        };
         if let (None, Some(oldest)) = (first, all.first()) {
             return Err(lost(format!("the journal begins at frame {oldest}")));
         }
         let mut reader = Self::at_segment(disk, keys, first.copied().unwrap_or(1));
         reader.skip_until(sequence.saturating_sub(1), |_, _| false)?;
         if reader.sequence() + 1 < sequence {
-            return Err(lost(format!("the journal ends at frame {}", reader.sequence())));
+            return Err(lost(format!(
+                "the journal ends at frame {}",
+                reader.sequence()
+            )));
         }
         Ok(reader)
     }
@@ -58,7 +63,12 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the journal does not hold what follows the position; Corrupt, when anything on the way to it
     /// is damaged.
-    pub fn at_position(disk: Arc<dyn Disk>, keys: Keys, partition: &PartitionId, position: &Position) -> Result<Self> {
+    pub fn at_position(
+        disk: Arc<dyn Disk>,
+        keys: Keys,
+        partition: &PartitionId,
+        position: &Position,
+    ) -> Result<Self> {
         let lost = || {
             Error::position_lost(format!(
                 "cannot read the journal from {partition} {position}: the changes after that position are missing"
@@ -67,16 +77,18 @@ impl Reader {
         let all = segments(&*disk)?;
         // Positions only grow. So search the last segment that begins at or before `position`.
         for first in all.iter().rev() {
-            let reaches_back = state_at_segment(&disk, &keys, *first)?
-                .is_some_and(|state| state.reached.names(partition) && state.reached.get(partition) <= position);
+            let reaches_back = state_at_segment(&disk, &keys, *first)?.is_some_and(|state| {
+                state.reached.names(partition) && state.reached.get(partition) <= position
+            });
             if !reaches_back && *first != all[0] {
                 continue;
             }
             let mut reader = Self::at_segment(disk, keys, *first);
             let mut base = None;
             reader.skip_until(u64::MAX, |fetched, run| {
-                let found =
-                    *fetched == Fetched::Run && run.partition == *partition && records::reached(run) > *position;
+                let found = *fetched == Fetched::Run
+                    && run.partition == *partition
+                    && records::reached(run) > *position;
                 if found {
                     base = Some(run.base().clone());
                 }
@@ -85,9 +97,15 @@ impl Reader {
             let is_continuous = match base {
                 Some(base) => base <= *position,
                 // Nothing comes after the position, so it must be the end of the journal.
-                None => reader.reached().names(partition) && reader.reached().get(partition) == position,
+                None => {
+                    reader.reached().names(partition) && reader.reached().get(partition) == position
+                }
             };
-            return if is_continuous { Ok(reader) } else { Err(lost()) };
+            return if is_continuous {
+                Ok(reader)
+            } else {
+                Err(lost())
+            };
         }
         Err(lost())
     }
@@ -103,18 +121,28 @@ impl Reader {
     /// way there is damaged.
     pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
         let from = from.tail();
-        let lost = |what: &str| Error::position_lost(format!("cannot read the journal from {from}: {what}"));
+        let lost = |what: &str| {
+            Error::position_lost(format!("cannot read the journal from {from}: {what}"))
+        };
         let end = end_of(&disk, &keys)?.reached;
         let beyond = |(partition, position): &(&PartitionId, &Position)| {
             let forgotten = **position == Position::End && !end.names(partition);
             !forgotten && end.get(partition) < *position
         };
         if let Some((partition, position)) = from.iter().find(beyond) {
-            return Err(lost(&format!("the journal does not reach {partition} {position}")));
+            return Err(lost(&format!(
+                "the journal does not reach {partition} {position}"
+            )));
         }
         for first in segments(&*disk)?.into_iter().rev() {
-            let Some(state) = state_at_segment(&disk, &keys, first)? else { continue };
-            let begin = if state.reached.is_empty() { continued_at(&disk, &keys, first) } else { state.reached };
+            let Some(state) = state_at_segment(&disk, &keys, first)? else {
+                continue;
+            };
+            let begin = if state.reached.is_empty() {
+                continued_at(&disk, &keys, first)
+            } else {
+                state.reached
+            };
             if begins_too_late(&begin, &from, &end) {
                 continue;
             }
@@ -136,7 +164,8 @@ impl Reader {
         from: &Checkpoint,
         point: Option<&ResumePoint>,
     ) -> Result<Self> {
-        if let Some(point) = point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
+        if let Some(point) =
+            point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
             && let Ok(mut reader) = Self::resume(Arc::clone(&disk), keys.clone(), point)
             && reader.skip_consumed_runs(from).is_ok()
         {
@@ -172,15 +201,21 @@ impl Reader {
     pub fn at_time(disk: Arc<dyn Disk>, keys: Keys, time: Micros) -> Result<Self> {
         let all = segments(&*disk)?;
         for first in all.iter().rev() {
-            let Some(state) = state_at_segment(&disk, &keys, *first)? else { continue };
+            let Some(state) = state_at_segment(&disk, &keys, *first)? else {
+                continue;
+            };
             if state.latest >= time {
                 if *first == all[0] {
-                    let text = format!("cannot find that time: the journal may begin later, at frame {first}");
+                    let text = format!(
+                        "cannot find that time: the journal may begin later, at frame {first}"
+                    );
                     return Err(Error::position_lost(text));
                 }
                 continue;
             }
-            let Some(mut segment) = Segment::open(&*disk, *first, None)? else { continue };
+            let Some(mut segment) = Segment::open(&*disk, *first, None)? else {
+                continue;
+            };
             let mut sequence = *first;
             while let Found::Frame(head) = segment.skim(&*disk)? {
                 if head.latest >= time {
@@ -221,7 +256,8 @@ impl Reader {
 /// partition only when no frame mentions it any more.
 fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) -> bool {
     reached.iter().any(|(partition, position)| {
-        let is_forgotten = *position == Position::End && !from.names(partition) && !end.names(partition);
+        let is_forgotten =
+            *position == Position::End && !from.names(partition) && !end.names(partition);
         position > from.get(partition) && !is_forgotten
     })
 }
@@ -241,7 +277,11 @@ fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Opt
 /// Returns the positions at which the segment `first` continues the one before its gap; none if it does not. The reader
 /// that follows reports damage.
 pub(crate) fn continued_at(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Checkpoint {
-    match Reader::at_segment(Arc::clone(disk), keys.clone(), first).next(&mut Batch::unpooled(), 1, u64::MAX) {
+    match Reader::at_segment(Arc::clone(disk), keys.clone(), first).next(
+        &mut Batch::unpooled(),
+        1,
+        u64::MAX,
+    ) {
         Ok(Fetched::Note(Note::Continued { at, .. })) => at,
         _ => Checkpoint::default(),
     }
@@ -266,7 +306,11 @@ fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<JournalState> {
 pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
     let oldest = segments(&**disk)?.first().copied().unwrap_or(1);
     let state = end_of(disk, keys)?;
-    Ok(state.whole().filter(|snapshot| snapshot.began >= oldest).copied().collect())
+    Ok(state
+        .whole()
+        .filter(|snapshot| snapshot.began >= oldest)
+        .copied()
+        .collect())
 }
 
 /// Two equivalent positions of a partition: the source committed nothing between them. The journal recorded the earlier
@@ -280,7 +324,12 @@ pub type Alias = (PartitionId, Position, Position);
 ///
 /// # Errors
 /// As `Reader::at_checkpoint`.
-pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u64) -> Result<Vec<Alias>> {
+pub fn aliases(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    from: &Checkpoint,
+    through: u64,
+) -> Result<Vec<Alias>> {
     let boundary = |position: &Position| position.boundary().map(Position::at);
     let mut open: Vec<(PartitionId, Position, Option<Position>)> = Vec::new();
     for (partition, position) in from.iter().filter(|(partition, _)| !partition.is_engine()) {
@@ -298,16 +347,30 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
             Fetched::End | Fetched::Torn(_) => break,
             Fetched::Page(_) | Fetched::Note(_) => continue,
         }
-        let Some(index) = open.iter().position(|(partition, ..)| *partition == batch.partition) else { continue };
+        let Some(index) = open
+            .iter()
+            .position(|(partition, ..)| *partition == batch.partition)
+        else {
+            continue;
+        };
         let (_, at, before) = &mut open[index];
         before.get_or_insert(boundary(batch.base()).unwrap_or(Position::Start));
-        let passed = batch.resume_points().partition_point(|point| point.upto <= *at);
-        if let Some(point) = passed.checked_sub(1).map(|last| &batch.resume_points()[last]) {
+        let passed = batch
+            .resume_points()
+            .partition_point(|point| point.upto <= *at);
+        if let Some(point) = passed
+            .checked_sub(1)
+            .map(|last| &batch.resume_points()[last])
+        {
             *before = Some(point.upto.clone());
         }
         if passed < batch.resume_points().len() {
             let (partition, at, before) = open.swap_remove(index);
-            found.extend(before.filter(|before| *before < at).map(|before| (partition, before, at)));
+            found.extend(
+                before
+                    .filter(|before| *before < at)
+                    .map(|before| (partition, before, at)),
+            );
         }
     }
     Ok(found)
@@ -320,13 +383,19 @@ pub fn aliases(disk: &Arc<dyn Disk>, keys: &Keys, from: &Checkpoint, through: u6
 /// Corrupt, when the beginning of a segment is damaged; Config, when the folder cannot be read.
 pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64, through: u64) -> Result<bool> {
     let all = segments(&**disk)?;
-    let begin = all.partition_point(|first| *first <= from).saturating_sub(1);
+    let begin = all
+        .partition_point(|first| *first <= from)
+        .saturating_sub(1);
     let mut before = Checkpoint::default();
     // A gap ends its segment, and the next segment begins without the lost partitions.
     for first in all[begin..].iter().take_while(|first| **first <= through) {
-        let Some(state) = state_at_segment(disk, keys, *first)? else { continue };
+        let Some(state) = state_at_segment(disk, keys, *first)? else {
+            continue;
+        };
         // An ended partition may be missing because the journal has forgotten it. That is no gap.
-        let is_lost = |(partition, at): (_, &Position)| *at != Position::End && !state.reached.names(partition);
+        let is_lost = |(partition, at): (_, &Position)| {
+            *at != Position::End && !state.reached.names(partition)
+        };
         if before.iter().any(is_lost) {
             return Ok(false);
         }

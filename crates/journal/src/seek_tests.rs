@@ -15,7 +15,9 @@ fn lost(result: Result<Reader, Error>) {
 }
 
 fn at(partition: &str, position: Position) -> Checkpoint {
-    [(PartitionId::new(partition), position)].into_iter().collect()
+    [(PartitionId::new(partition), position)]
+        .into_iter()
+        .collect()
 }
 
 /// Returns a batch of the partition `name` with one change, which leads from the position `from` to `upto`.
@@ -29,32 +31,80 @@ fn reader_starts_at_a_sequence_position_checkpoint_or_time() {
     let wrote = simple(&faulty, 40, options(600, Some(7)));
     for skipped in 0..40u32 {
         let expected = &wrote[skipped as usize..];
-        let reader = Reader::at_sequence(disk(&faulty), keys(None), u64::from(skipped) + 1).unwrap();
+        let reader =
+            Reader::at_sequence(disk(&faulty), keys(None), u64::from(skipped) + 1).unwrap();
         assert_eq!(rest(reader).0, expected, "sequence {skipped}");
-        let reader = Reader::at_position(disk(&faulty), keys(None), &partition(), &place(skipped)).unwrap();
+        let reader =
+            Reader::at_position(disk(&faulty), keys(None), &partition(), &place(skipped)).unwrap();
         assert_eq!(rest(reader).0, expected, "position {skipped}");
-        let reader = Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(skipped))).unwrap();
+        let reader =
+            Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(skipped)))
+                .unwrap();
         assert_eq!(rest(reader).0, expected, "checkpoint {skipped}");
         let reader = Reader::at_time(disk(&faulty), keys(None), 1000 + i64::from(skipped)).unwrap();
         assert_eq!(rest(reader).0, expected, "time {skipped}");
     }
     let none: &[Vec<String>] = &[];
-    assert_eq!(rest(Reader::at_sequence(disk(&faulty), keys(None), 41).unwrap()).0, none);
-    assert_eq!(rest(Reader::at_position(disk(&faulty), keys(None), &partition(), &place(40)).unwrap()).0, none);
-    assert_eq!(rest(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(40))).unwrap()).0, none);
-    assert_eq!(rest(Reader::at_time(disk(&faulty), keys(None), 9999).unwrap()).0, none);
+    assert_eq!(
+        rest(Reader::at_sequence(disk(&faulty), keys(None), 41).unwrap()).0,
+        none
+    );
+    assert_eq!(
+        rest(Reader::at_position(disk(&faulty), keys(None), &partition(), &place(40)).unwrap()).0,
+        none
+    );
+    assert_eq!(
+        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(40))).unwrap())
+            .0,
+        none
+    );
+    assert_eq!(
+        rest(Reader::at_time(disk(&faulty), keys(None), 9999).unwrap()).0,
+        none
+    );
     // A position that does not exist is never mistaken for the beginning or the end.
     faulty.remove(&segment_name(1)).unwrap();
     let oldest = segments(&faulty).unwrap()[0];
     lost(Reader::at_sequence(disk(&faulty), keys(None), oldest - 1));
     lost(Reader::at_sequence(disk(&faulty), keys(None), 42));
-    lost(Reader::at_position(disk(&faulty), keys(None), &partition(), &Position::Start));
-    lost(Reader::at_position(disk(&faulty), keys(None), &partition(), &place(41)));
-    lost(Reader::at_position(disk(&faulty), keys(None), &PartitionId::new("pg/7/1/other"), &place(20)));
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(oldest as u32 - 2))));
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(41))));
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/other", place(20))));
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &Checkpoint::default()));
+    lost(Reader::at_position(
+        disk(&faulty),
+        keys(None),
+        &partition(),
+        &Position::Start,
+    ));
+    lost(Reader::at_position(
+        disk(&faulty),
+        keys(None),
+        &partition(),
+        &place(41),
+    ));
+    lost(Reader::at_position(
+        disk(&faulty),
+        keys(None),
+        &PartitionId::new("pg/7/1/other"),
+        &place(20),
+    ));
+    lost(Reader::at_checkpoint(
+        disk(&faulty),
+        keys(None),
+        &at("pg/7/1/s", place(oldest as u32 - 2)),
+    ));
+    lost(Reader::at_checkpoint(
+        disk(&faulty),
+        keys(None),
+        &at("pg/7/1/s", place(41)),
+    ));
+    lost(Reader::at_checkpoint(
+        disk(&faulty),
+        keys(None),
+        &at("pg/7/1/other", place(20)),
+    ));
+    lost(Reader::at_checkpoint(
+        disk(&faulty),
+        keys(None),
+        &Checkpoint::default(),
+    ));
     lost(Reader::at_time(disk(&faulty), keys(None), 1000));
     Reader::at_sequence(disk(&faulty), keys(None), oldest).unwrap();
     Reader::at_time(disk(&faulty), keys(None), 1000 + oldest as i64).unwrap();
@@ -64,10 +114,24 @@ fn reader_starts_at_a_sequence_position_checkpoint_or_time() {
 fn empty_journal_is_readable_only_from_its_start() {
     let faulty = Faulty::default();
     assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
-    assert_eq!(rest(Reader::at_time(disk(&faulty), keys(None), 5).unwrap()).1.unwrap(), Fetched::End);
-    assert_eq!(rest(Reader::at_sequence(disk(&faulty), keys(None), 1).unwrap()).1.unwrap(), Fetched::End);
+    assert_eq!(
+        rest(Reader::at_time(disk(&faulty), keys(None), 5).unwrap())
+            .1
+            .unwrap(),
+        Fetched::End
+    );
+    assert_eq!(
+        rest(Reader::at_sequence(disk(&faulty), keys(None), 1).unwrap())
+            .1
+            .unwrap(),
+        Fetched::End
+    );
     lost(Reader::at_sequence(disk(&faulty), keys(None), 2));
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &at("p", place(1))));
+    lost(Reader::at_checkpoint(
+        disk(&faulty),
+        keys(None),
+        &at("p", place(1)),
+    ));
     assert_eq!(list(&disk(&faulty)).unwrap(), []);
 }
 
@@ -77,7 +141,12 @@ fn seek_by_time_works_when_clocks_go_back() {
     let writer = open(&faulty, options(600, None));
     let times = [5, 9, 7, 0, 20, 3, 20, 21, 0, 19, 30];
     for (number, time) in (0..).zip(times) {
-        writer.append(&put(&partition(), place(number), number + 1, b"k", b"v", time), 0).unwrap();
+        writer
+            .append(
+                &put(&partition(), place(number), number + 1, b"k", b"v", time),
+                0,
+            )
+            .unwrap();
         writer.commit().unwrap();
         // Each segment gets one or two frames.
         if number % 3 != 0 {
@@ -86,9 +155,14 @@ fn seek_by_time_works_when_clocks_go_back() {
     }
     for time in 1..32 {
         let mut reader = Reader::at_time(disk(&faulty), keys(None), time).unwrap();
-        let first = times.iter().position(|at| *at >= time).unwrap_or(times.len());
+        let first = times
+            .iter()
+            .position(|at| *at >= time)
+            .unwrap_or(times.len());
         assert_eq!(reader.sequence(), first as u64, "time {time}");
-        let given = reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
+        let given = reader
+            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .unwrap();
         assert_eq!(given == Fetched::End, first == times.len());
     }
 }
@@ -123,10 +197,19 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
         // The engine's own partitions do not count.
         from.advance(&PartitionId::new("!snapshot/1"), &Position::End);
         let given = read(&from);
-        let needed = wrote.iter().position(|batch| *batch.upto() > *from.get(&batch.partition)).unwrap();
+        let needed = wrote
+            .iter()
+            .position(|batch| *batch.upto() > *from.get(&batch.partition))
+            .unwrap();
         assert!(given.len() >= wrote.len() - needed, "{a} {b}");
-        assert_eq!(given[given.len() - (wrote.len() - needed)..], wrote[needed..].iter().map(seen).collect::<Vec<_>>());
-        assert!(given.len() < wrote.len() - needed + 8, "the reader returns few changes before the first one needed");
+        assert_eq!(
+            given[given.len() - (wrote.len() - needed)..],
+            wrote[needed..].iter().map(seen).collect::<Vec<_>>()
+        );
+        assert!(
+            given.len() < wrote.len() - needed + 8,
+            "the reader returns few changes before the first one needed"
+        );
     }
     let mut behind = at("a", place(20));
     behind.advance(&PartitionId::new("b"), &place(20));
@@ -138,16 +221,26 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
     behind.advance(&PartitionId::new("c"), &place(5));
     assert_eq!(read(&behind), Vec::<Vec<String>>::new());
     // A checkpoint without a partition needs all of that partition.
-    lost(Reader::at_checkpoint(disk(&faulty), keys(None), &Checkpoint::default()).and_then(|reader| {
-        let (_, end) = rest(reader);
-        end.map(|_| unreachable!())
-    }));
+    lost(
+        Reader::at_checkpoint(disk(&faulty), keys(None), &Checkpoint::default()).and_then(
+            |reader| {
+                let (_, end) = rest(reader);
+                end.map(|_| unreachable!())
+            },
+        ),
+    );
 }
 
 #[test]
 fn seek_within_a_transaction_returns_the_rest_of_it() {
     let faulty = Faulty::default();
-    let writer = open(&faulty, Options { frame_bytes: 1, ..options(1 << 20, None) });
+    let writer = open(
+        &faulty,
+        Options {
+            frame_bytes: 1,
+            ..options(1 << 20, None)
+        },
+    );
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), place(1), Steps::Ordinal);
     let table = batch.table(&std::sync::Arc::default());
@@ -196,21 +289,45 @@ fn reader_never_crosses_a_gap_silently() {
     };
     // From a checkpoint before the gap, reading fails with `PositionLost`, or returns the note about the gap before any
     // change after it.
-    for before in [from(Some(0), 0), from(Some(1), 1), from(Some(2), 1), from(Some(2), 0), from(None, 1)] {
+    for before in [
+        from(Some(0), 0),
+        from(Some(1), 1),
+        from(Some(2), 1),
+        from(Some(2), 0),
+        from(None, 1),
+    ] {
         let (given, end) = read(&before);
         let told = given.iter().position(|run| run[0].contains("Gap"));
-        let crossed = given.iter().position(|run| run[0].starts_with("a @00000007"));
+        let crossed = given
+            .iter()
+            .position(|run| run[0].starts_with("a @00000007"));
         match end {
-            Err(error) => assert_eq!((error.fault(), crossed), (Fault::PositionLost, None), "{before}"),
+            Err(error) => assert_eq!(
+                (error.fault(), crossed),
+                (Fault::PositionLost, None),
+                "{before}"
+            ),
             Ok(_) => assert!(told.unwrap() < crossed.unwrap(), "{before}"),
         }
     }
     // From a checkpoint after the gap, the reader does not report the gap, even if another partition still needs
     // changes from before it.
-    for (behind, runs) in [(from(Some(8), 1), 2), (from(Some(9), 2), 0), (from(Some(8), 0), 5), (from(Some(7), 1), 3)] {
+    for (behind, runs) in [
+        (from(Some(8), 1), 2),
+        (from(Some(9), 2), 0),
+        (from(Some(8), 0), 5),
+        (from(Some(7), 1), 3),
+    ] {
         let (given, end) = read(&behind);
-        assert!(!given.iter().any(|run| run[0].contains("Gap")), "{behind}: {given:?}");
-        assert_eq!((given.len(), end.unwrap()), (runs, Fetched::End), "{behind}: {given:?}");
+        assert!(
+            !given.iter().any(|run| run[0].contains("Gap")),
+            "{behind}: {given:?}"
+        );
+        assert_eq!(
+            (given.len(), end.unwrap()),
+            (runs, Fetched::End),
+            "{behind}: {given:?}"
+        );
     }
 }
 
@@ -254,17 +371,29 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     writer.append(&change("b", 1, 2), 0).unwrap();
     writer.commit().unwrap();
     let from = at("b", place(1));
-    assert_eq!(rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap()).0.len(), 3);
+    assert_eq!(
+        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+            .0
+            .len(),
+        3
+    );
     writer.forget(std::slice::from_ref(&a), 0).unwrap();
     writer.use_keys(keys(None)).unwrap();
     writer.append(&change("b", 2, 3), 0).unwrap();
     writer.commit().unwrap();
     let from = at("b", place(2));
-    assert_eq!(rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap()).0.len(), 1);
+    assert_eq!(
+        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+            .0
+            .len(),
+        1
+    );
     let mut from = at("b", place(2));
     from.advance(&a, &Position::End);
     assert_eq!(
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap()).0.len(),
+        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+            .0
+            .len(),
         1,
         "the checkpoint may still contain `a`"
     );
@@ -279,22 +408,36 @@ fn seek_resumes_without_reading_earlier_segments() {
         let all = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let count = rest(all).0.len() as u32;
         for left in (0..count).step_by(3) {
-            let mut reader = Reader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
-            reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
+            let mut reader =
+                Reader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
+            reader
+                .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+                .unwrap();
             let point = reader.resume_point().unwrap();
             for skipped in 0..count {
                 let from = at("pg/7/1/s", place(skipped));
-                let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
+                let near =
+                    Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point))
+                        .unwrap();
                 let far = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
-                assert_eq!(rest(near).0, rest(far).0, "left at {left}, back at {skipped}");
+                assert_eq!(
+                    rest(near).0,
+                    rest(far).0,
+                    "left at {left}, back at {skipped}"
+                );
             }
         }
         assert!(wrote.len() == 40);
     }
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
-    assert!(reader.resume_point().is_none(), "a reader has no place before its first read");
+    assert!(
+        reader.resume_point().is_none(),
+        "a reader has no place before its first read"
+    );
     while reader.sequence() < 75 {
-        reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap();
+        reader
+            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .unwrap();
     }
     let point = reader.resume_point().unwrap();
     let name = segment_name(*segments(&faulty).unwrap().last().unwrap());
@@ -305,5 +448,11 @@ fn seek_resumes_without_reading_earlier_segments() {
     let from = at("pg/7/1/s", place(78));
     let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
     assert_eq!(rest(near).0.len(), 2);
-    assert_eq!(Reader::at_checkpoint(disk(&faulty), keys(None), &from).err().unwrap().fault(), Fault::Corrupt);
+    assert_eq!(
+        Reader::at_checkpoint(disk(&faulty), keys(None), &from)
+            .err()
+            .unwrap()
+            .fault(),
+        Fault::Corrupt
+    );
 }

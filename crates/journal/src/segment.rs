@@ -11,7 +11,10 @@ use driftless_core::error::{Error, Result};
 use crate::crypt::Keys;
 use crate::durable_offset::DurableOffset;
 use crate::files::{Disk, DiskFile};
-use crate::format::{BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first, segment_name};
+use crate::format::{
+    BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first,
+    segment_name,
+};
 use crate::frame::Opener;
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
@@ -69,17 +72,33 @@ impl Segment {
             std::io::ErrorKind::NotFound => outrun(first),
             _ => unreadable(&name, error),
         })?;
-        let Some((mut head, bytes)) = read_head(&*file, &name, first)? else { return Ok(None) };
+        let Some((mut head, bytes)) = read_head(&*file, &name, first)? else {
+            return Ok(None);
+        };
         // Only the key proves who wrote a segment: anybody can compute its checksums.
         if head.key.is_none() && keys.and_then(Keys::current).is_some() {
-            return Err(damaged(&name, 0, "it is not encrypted, so it is older than `key`, or forged"));
+            return Err(damaged(
+                &name,
+                0,
+                "it is not encrypted, so it is older than `key`, or forged",
+            ));
         }
         if keys.is_none() {
             head.key = None;
         }
         let opener = Opener::new(head, &bytes, keys.unwrap_or(&Keys::default()))?;
         let (at, window) = (bytes.len() as u64, Vec::new());
-        Ok(Some(Self { file, name, opener, at, next: first, window, start: 0, read_ahead: WINDOW, length: 0 }))
+        Ok(Some(Self {
+            file,
+            name,
+            opener,
+            at,
+            next: first,
+            window,
+            start: 0,
+            read_ahead: WINDOW,
+            length: 0,
+        }))
     }
 
     pub(crate) fn head(&self) -> &SegmentHead {
@@ -120,16 +139,19 @@ impl Segment {
         // Keep this order: read the durable offset file, list the segments, then read the offset again. That finds
         // every durable frame, either here or in a later segment.
         let settled = DurableOffset::read(disk).map_or(0, |durable_offset| durable_offset.sequence);
-        let next_segment = segments(disk)?.into_iter().find(|first| *first > self.head().first);
+        let next_segment = segments(disk)?
+            .into_iter()
+            .find(|first| *first > self.head().first);
         self.window.clear();
         self.length = 0;
         match (self.probe(out)?, next_segment) {
             (Probe::Frame(head), _) => Ok(Found::Frame(head)),
             (Probe::End, None) if settled < self.next => Ok(Found::End),
             (Probe::End, Some(first)) if first == self.next => Ok(Found::Next),
-            (Probe::End, None) => {
-                Err(self.damage(&format!("frames {} to {settled} are missing at its end", self.next)))
-            }
+            (Probe::End, None) => Err(self.damage(&format!(
+                "frames {} to {settled} are missing at its end",
+                self.next
+            ))),
             (Probe::End, Some(first)) => Err(self.discontinuity(disk, first)),
             (Probe::Broken, None) if settled < self.next => self.classify_broken_frame(),
             (Probe::Broken, _) => Err(self.damage(&format!("frame {} is damaged", self.next))),
@@ -146,9 +168,15 @@ impl Segment {
             return Ok(Probe::End);
         }
         if self.at > self.length {
-            return Err(damaged(&self.name, self.length, "the file is shorter than before"));
+            return Err(damaged(
+                &self.name,
+                self.length,
+                "the file is shorter than before",
+            ));
         }
-        let Some(head) = self.head_at(self.at)? else { return Ok(Probe::Broken) };
+        let Some(head) = self.head_at(self.at)? else {
+            return Ok(Probe::Broken);
+        };
         let end = self.at + FRAME as u64 + u64::from(head.length);
         if end > self.length {
             self.length = self.file_length()?;
@@ -157,7 +185,10 @@ impl Segment {
             return Ok(Probe::Broken);
         }
         if head.sequence != self.next {
-            return Err(self.damage(&format!("found frame {} where frame {} was expected", head.sequence, self.next)));
+            return Err(self.damage(&format!(
+                "found frame {} where frame {} was expected",
+                head.sequence, self.next
+            )));
         }
         if let Some(out) = out {
             self.fill(self.at, FRAME + head.length as usize)?;
@@ -173,7 +204,9 @@ impl Segment {
     }
 
     fn file_length(&self) -> Result<u64> {
-        self.file.length().map_err(|error| unreadable(&self.name, error))
+        self.file
+            .length()
+            .map_err(|error| unreadable(&self.name, error))
     }
 
     /// Classifies a broken frame at the end of the journal. If a later frame's head says that the broken frame was
@@ -184,7 +217,10 @@ impl Segment {
         self.window.clear();
         let mut at = self.at;
         while at + FRAME as u64 <= length {
-            if self.head_at(at)?.is_some_and(|head| head.settled >= self.next) {
+            if self
+                .head_at(at)?
+                .is_some_and(|head| head.settled >= self.next)
+            {
                 return Err(self.damage(&format!("frame {} is damaged", self.next)));
             }
             at += 1;
@@ -199,7 +235,9 @@ impl Segment {
             return outrun(next);
         }
         if first < next {
-            return self.damage(&format!("frame {next} must follow, but the next segment begins with frame {first}"));
+            return self.damage(&format!(
+                "frame {next} must follow, but the next segment begins with frame {first}"
+            ));
         }
         missing(next, first - 1)
     }
@@ -207,7 +245,10 @@ impl Segment {
     fn head_at(&mut self, at: u64) -> Result<Option<FrameHead>> {
         self.fill(at, FRAME)?;
         let begin = (at - self.start) as usize;
-        Ok(self.window.get(begin..).and_then(|bytes| FrameHead::decode(bytes, &self.head().salt)))
+        Ok(self
+            .window
+            .get(begin..)
+            .and_then(|bytes| FrameHead::decode(bytes, &self.head().salt)))
     }
 
     /// Ensures that the window holds the `count` bytes after the offset `at`, or fewer if the file ends before.
@@ -223,7 +264,10 @@ impl Segment {
         let length = self.file_length()?;
         let left = usize::try_from(length.saturating_sub(at)).unwrap_or(usize::MAX);
         self.window.resize(count.max(self.read_ahead).min(left), 0);
-        let read = self.file.read(at, &mut self.window).map_err(|error| unreadable(&self.name, error))?;
+        let read = self
+            .file
+            .read(at, &mut self.window)
+            .map_err(|error| unreadable(&self.name, error))?;
         self.window.truncate(read);
         self.start = at;
         Ok(())
@@ -237,9 +281,15 @@ impl Segment {
 
 /// Reads the head of the segment in `file`, and returns it as a value and as bytes. Returns `None` if the file ends
 /// within the head.
-fn read_head(file: &dyn DiskFile, name: &str, first: u64) -> Result<Option<(SegmentHead, Vec<u8>)>> {
+fn read_head(
+    file: &dyn DiskFile,
+    name: &str,
+    first: u64,
+) -> Result<Option<(SegmentHead, Vec<u8>)>> {
     let mut bytes = vec![0; FIXED + LINEAGE_MAX + 4];
-    let length = file.read(0, &mut bytes).map_err(|error| unreadable(name, error))?;
+    let length = file
+        .read(0, &mut bytes)
+        .map_err(|error| unreadable(name, error))?;
     bytes.truncate(length);
     match SegmentHead::decode(&bytes) {
         Ok((head, end)) if head.first == first => {
@@ -267,7 +317,10 @@ pub(crate) fn head_of(disk: &dyn Disk, first: u64) -> Result<Option<SegmentHead>
 /// Returns the first sequence of each segment, in ascending order.
 pub(crate) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
     let names = disk.names().map_err(|error| unreadable("folder", error))?;
-    let mut found: Vec<u64> = names.iter().filter_map(|name| segment_first(name)).collect();
+    let mut found: Vec<u64> = names
+        .iter()
+        .filter_map(|name| segment_first(name))
+        .collect();
     found.sort_unstable();
     Ok(found)
 }
@@ -275,28 +328,38 @@ pub(crate) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
 /// Returns the size of the segment whose first frame is `first`, in bytes.
 pub(crate) fn segment_size(disk: &dyn Disk, first: u64) -> Result<u64> {
     let name = segment_name(first);
-    disk.open(&name).and_then(|file| file.length()).map_err(|error| unreadable(&name, error))
+    disk.open(&name)
+        .and_then(|file| file.length())
+        .map_err(|error| unreadable(&name, error))
 }
 
 /// Removes the segment whose first frame is `first`, durably.
 pub(crate) fn remove_segment(disk: &dyn Disk, first: u64) -> Result<()> {
     let name = segment_name(first);
-    disk.remove(&name).and_then(|()| disk.sync_names()).map_err(|error| unreadable(&name, error))
+    disk.remove(&name)
+        .and_then(|()| disk.sync_names())
+        .map_err(|error| unreadable(&name, error))
 }
 
 /// Returns the error for a reader whose next frame, `next`, was removed by retention.
 pub(crate) fn outrun(next: u64) -> Error {
-    Error::position_lost(format!("cannot read the journal from frame {next}: retention has removed that frame"))
+    Error::position_lost(format!(
+        "cannot read the journal from frame {next}: retention has removed that frame"
+    ))
 }
 
 /// Returns the error for the frames `from` to `to`, whose segment file is missing.
 pub(crate) fn missing(from: u64, to: u64) -> Error {
-    Error::corrupt(format!("cannot read the journal: frames {from} to {to} are missing; their segment file is gone"))
+    Error::corrupt(format!(
+        "cannot read the journal: frames {from} to {to} are missing; their segment file is gone"
+    ))
 }
 
 /// Returns the error for the damaged segment `name`. `at` is the offset of the damage.
 pub(crate) fn damaged(name: &str, at: u64, what: &str) -> Error {
-    Error::corrupt(format!("cannot read journal segment {name} at byte {at}: {what}; driftless uses no later data"))
+    Error::corrupt(format!(
+        "cannot read journal segment {name} at byte {at}: {what}; driftless uses no later data"
+    ))
 }
 
 /// Returns the error for the file `name`, which the disk cannot read, cut or remove.

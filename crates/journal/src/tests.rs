@@ -20,7 +20,10 @@ pub(crate) fn key(number: u8) -> Key {
 /// Returns keys with the numbers 7 and 8, which read older segments. New segments are encrypted with key `current`, if
 /// any.
 pub(crate) fn keys(current: Option<u8>) -> Keys {
-    current.map_or_else(Keys::default, |number| Keys::new(key(number))).with_old(key(7)).with_old(key(8))
+    current
+        .map_or_else(Keys::default, |number| Keys::new(key(number)))
+        .with_old(key(7))
+        .with_old(key(8))
 }
 
 /// Returns settings for small segments. The salts are counted, so that every run of a test makes the same bytes.
@@ -30,7 +33,13 @@ pub(crate) fn options(segment_bytes: u64, current: Option<u8>) -> Options {
         count += 1;
         [count; 16]
     };
-    Options { segment_bytes, keys: keys(current), pack: Pack::Always, salt: Box::new(salt), ..Options::new(LINEAGE) }
+    Options {
+        segment_bytes,
+        keys: keys(current),
+        pack: Pack::Always,
+        salt: Box::new(salt),
+        ..Options::new(LINEAGE)
+    }
 }
 
 pub(crate) fn disk(faulty: &Faulty) -> Arc<dyn Disk> {
@@ -54,15 +63,32 @@ pub(crate) fn place(number: u32) -> Position {
 pub(crate) fn one(number: u32) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), place(number), Steps::Ordinal);
-    let table = batch.table(&Arc::new(Table { name: "public.t0".into(), shape: vec![0; 3] }));
+    let table = batch.table(&Arc::new(Table {
+        name: "public.t0".into(),
+        shape: vec![0; 3],
+    }));
     let key = format!("key {number}");
-    batch.push(Op::Put, false, table, key.as_bytes(), b"a planted-body", 1000 + i64::from(number));
+    batch.push(
+        Op::Put,
+        false,
+        table,
+        key.as_bytes(),
+        b"a planted-body",
+        1000 + i64::from(number),
+    );
     batch.resume_at(place(number + 1));
     batch
 }
 
 /// Returns a batch that puts `body` under `key` at the time `at`, and leads from the position `base` to `upto`.
-pub(crate) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8], body: &[u8], at: i64) -> Batch {
+pub(crate) fn put(
+    partition: &PartitionId,
+    base: Position,
+    upto: u32,
+    key: &[u8],
+    body: &[u8],
+    at: i64,
+) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(partition, base, Steps::Ordinal);
     let table = batch.table(&Arc::default());
@@ -73,7 +99,13 @@ pub(crate) fn put(partition: &PartitionId, base: Position, upto: u32, key: &[u8]
 
 /// Returns everything that `batch` holds as text, to compare batches.
 pub(crate) fn seen(batch: &Batch) -> Vec<String> {
-    let mut out = vec![format!("{} {} {:?} {:?}", batch.partition, batch.base(), batch.steps, batch.resume_points())];
+    let mut out = vec![format!(
+        "{} {} {:?} {:?}",
+        batch.partition,
+        batch.base(),
+        batch.steps,
+        batch.resume_points()
+    )];
     for (index, row) in batch.rows().enumerate() {
         let position = batch.position(index);
         out.push(format!("{position} {row:?}"));
@@ -114,7 +146,11 @@ pub(crate) fn verify(faulty: &Faulty, through: u64) -> Verified {
 /// before the next.
 pub(crate) fn simple(faulty: &Faulty, count: u32, options: Options) -> Vec<Vec<String>> {
     let (writer, found) = Writer::open(disk(faulty), options).unwrap();
-    let from = found.reached.get(&partition()).boundary().map_or(0, number_of);
+    let from = found
+        .reached
+        .get(&partition())
+        .boundary()
+        .map_or(0, number_of);
     let mut wrote = Vec::new();
     for number in from..from + count {
         let batch = one(number);
@@ -135,7 +171,16 @@ pub(crate) type Plan = Vec<(u8, bool, u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>, i64
 /// Returns a strategy for the random changes of one batch.
 pub(crate) fn plans() -> impl Strategy<Value = Plan> {
     let bytes = || proptest::collection::vec(any::<u8>(), 0..20);
-    let row = (0u8..4, any::<bool>(), 0u8..3, bytes(), bytes(), proptest::option::of(bytes()), -5i64..5, any::<bool>());
+    let row = (
+        0u8..4,
+        any::<bool>(),
+        0u8..3,
+        bytes(),
+        bytes(),
+        proptest::option::of(bytes()),
+        -5i64..5,
+        any::<bool>(),
+    );
     proptest::collection::vec(row, 0..12)
 }
 
@@ -143,7 +188,12 @@ pub(crate) fn plans() -> impl Strategy<Value = Plan> {
 pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), place(*number), Steps::Ordinal);
-    let name = |n: u8| Arc::new(Table { name: format!("public.t{n}"), shape: vec![n; 3] });
+    let name = |n: u8| {
+        Arc::new(Table {
+            name: format!("public.t{n}"),
+            shape: vec![n; 3],
+        })
+    };
     let tables: Vec<_> = (0..3).map(name).collect();
     for (op, fresh, table, key, body, from, at, marked) in plan {
         let op = [Op::Put, Op::Patch, Op::Delete, Op::Clear][usize::from(*op)];
@@ -172,7 +222,11 @@ fn one_fsync_makes_all_waiting_frames_durable() {
     writer.commit().unwrap();
     assert_eq!(faulty.syncs(), before + 1);
     writer.commit().unwrap();
-    assert_eq!(faulty.syncs(), before + 1, "nothing is waiting to be written");
+    assert_eq!(
+        faulty.syncs(),
+        before + 1,
+        "nothing is waiting to be written"
+    );
     assert_eq!(all(&faulty).0.len(), 101);
 }
 
@@ -181,7 +235,16 @@ fn one_fsync_makes_all_waiting_frames_durable() {
 fn waiting_threads_share_the_next_fsync() {
     let faulty = Faulty::default();
     let writer = open(&faulty, options(1 << 20, None));
-    let batch = |name: u32| put(&PartitionId::new(format!("p{name}")), Position::Start, 1, b"k", b"v", 0);
+    let batch = |name: u32| {
+        put(
+            &PartitionId::new(format!("p{name}")),
+            Position::Start,
+            1,
+            b"k",
+            b"v",
+            0,
+        )
+    };
     writer.append(&batch(100), 0).unwrap();
     writer.commit().unwrap();
     let before = faulty.syncs();
@@ -195,7 +258,9 @@ fn waiting_threads_share_the_next_fsync() {
         let leader = settle(first);
         faulty.wait_for_sync();
         // These changes are appended while the first thread writes to the disk.
-        let taken: Vec<u64> = (1..20).map(|name| writer.append(&batch(name), 0).unwrap()).collect();
+        let taken: Vec<u64> = (1..20)
+            .map(|name| writer.append(&batch(name), 0).unwrap())
+            .collect();
         let followers: Vec<_> = taken.iter().map(|sequence| settle(*sequence)).collect();
         assert_eq!(writer.durable(), 1);
         faulty.hold(false);
@@ -204,7 +269,11 @@ fn waiting_threads_share_the_next_fsync() {
             assert!(follower.join().unwrap() >= *sequence);
         }
     });
-    assert_eq!(faulty.syncs(), before + 2, "one fsync for the first thread, and one for all others");
+    assert_eq!(
+        faulty.syncs(),
+        before + 2,
+        "one fsync for the first thread, and one for all others"
+    );
     let (read, end) = all(&faulty);
     assert_eq!((read.len(), end.unwrap()), (21, Fetched::End));
 }
@@ -212,7 +281,14 @@ fn waiting_threads_share_the_next_fsync() {
 #[test]
 fn append_is_refused_when_too_much_is_waiting() {
     let faulty = Faulty::default();
-    let writer = open(&faulty, Options { waiting_bytes: 2000, pack: Pack::Never, ..options(1 << 20, None) });
+    let writer = open(
+        &faulty,
+        Options {
+            waiting_bytes: 2000,
+            pack: Pack::Never,
+            ..options(1 << 20, None)
+        },
+    );
     let mut number = 0;
     let error = loop {
         match writer.append(&one(number), 0) {
@@ -222,7 +298,11 @@ fn append_is_refused_when_too_much_is_waiting() {
     };
     assert_eq!(error.fault(), Fault::Transient);
     assert!((5..40).contains(&number), "{number}");
-    assert_eq!(writer.reached().get(&partition()), &place(number), "the refused batch left no trace");
+    assert_eq!(
+        writer.reached().get(&partition()),
+        &place(number),
+        "the refused batch left no trace"
+    );
     writer.commit().unwrap();
     writer.append(&one(number), 0).unwrap();
     writer.commit().unwrap();
@@ -238,11 +318,25 @@ fn reader_beside_the_writer_sees_only_durable_data() {
         let batch = one(number);
         let sequence = writer.append(&batch, 0).unwrap();
         let mut given = Batch::unpooled();
-        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Fetched::End);
+        assert_eq!(
+            reader
+                .next(&mut given, usize::MAX, writer.durable())
+                .unwrap(),
+            Fetched::End
+        );
         assert_eq!(reader.needs(), sequence);
         writer.commit().unwrap();
-        assert_eq!(Reader::settled(&faulty), writer.durable(), "another process sees the same durable end");
-        assert_eq!(reader.next(&mut given, usize::MAX, writer.durable()).unwrap(), Fetched::Run);
+        assert_eq!(
+            Reader::settled(&faulty),
+            writer.durable(),
+            "another process sees the same durable end"
+        );
+        assert_eq!(
+            reader
+                .next(&mut given, usize::MAX, writer.durable())
+                .unwrap(),
+            Fetched::Run
+        );
         assert_eq!(seen(&given), seen(&batch));
     }
     assert!(segments(&faulty).unwrap().len() > 3);
@@ -253,7 +347,9 @@ fn repeated_changes_are_written_once() {
     let faulty = Faulty::default();
     let writer = open(&faulty, options(1 << 20, None));
     let mut number = 0;
-    let plan: Plan = (0..4).map(|n| (0, false, 0, vec![n], vec![n], None, 5, n == 1)).collect();
+    let plan: Plan = (0..4)
+        .map(|n| (0, false, 0, vec![n], vec![n], None, 5, n == 1))
+        .collect();
     let batch = batch_of(&plan, &mut number);
     writer.append(&batch, 0).unwrap();
     writer.append(&batch, 0).unwrap();
@@ -284,29 +380,63 @@ fn other_lineage_missing_key_and_other_format_are_refused() {
     let faulty = Faulty::default();
     simple(&faulty, 1, options(1 << 20, Some(7)));
     let refused = |options: Options| Writer::open(disk(&faulty), options).err().unwrap();
-    let other = refused(Options { lineage: "state pg/8/1/s".into(), ..options(1, None) });
+    let other = refused(Options {
+        lineage: "state pg/8/1/s".into(),
+        ..options(1, None)
+    });
     assert_eq!(other.fault(), Fault::Config);
-    assert!(other.to_string().contains("pg/7/1/s, not of state pg/8/1/s"), "{other}");
-    let missing = refused(Options { keys: Keys::new(key(8)), ..options(1, None) });
-    assert!(missing.to_string().contains(&format!("{:016x}", key(7).id())), "{missing}");
+    assert!(
+        other
+            .to_string()
+            .contains("pg/7/1/s, not of state pg/8/1/s"),
+        "{other}"
+    );
+    let missing = refused(Options {
+        keys: Keys::new(key(8)),
+        ..options(1, None)
+    });
+    assert!(
+        missing
+            .to_string()
+            .contains(&format!("{:016x}", key(7).id())),
+        "{missing}"
+    );
     let mut bytes = faulty.bytes(&segment_name(1));
     bytes[8] = 2;
     let sum = crc32c::crc32c(&bytes[..72]).to_le_bytes();
     bytes[72..76].copy_from_slice(&sum);
     faulty.put(&segment_name(1), bytes);
     let version = refused(options(1, None));
-    assert!(version.fault() == Fault::Config && version.to_string().contains("format 2"), "{version}");
+    assert!(
+        version.fault() == Fault::Config && version.to_string().contains("format 2"),
+        "{version}"
+    );
 }
 
 #[test]
 fn encrypted_segment_reveals_no_row_key_or_body() {
     for (current, visible) in [(None, true), (Some(7), false)] {
         let faulty = Faulty::default();
-        simple(&faulty, 3, Options { pack: Pack::Never, ..options(1 << 20, current) });
+        simple(
+            &faulty,
+            3,
+            Options {
+                pack: Pack::Never,
+                ..options(1 << 20, current)
+            },
+        );
         let bytes = faulty.bytes(&segment_name(1));
-        for planted in [&b"a planted-body"[..], b"key 1", b"public.t0", b"pg/7/1/s", &[7; 16]] {
+        for planted in [
+            &b"a planted-body"[..],
+            b"key 1",
+            b"public.t0",
+            b"pg/7/1/s",
+            &[7; 16],
+        ] {
             // Skip the head, which holds the lineage.
-            let found = bytes[200..].windows(planted.len()).any(|window| window == planted);
+            let found = bytes[200..]
+                .windows(planted.len())
+                .any(|window| window == planted);
             assert_eq!(found, visible && planted != [7; 16]);
         }
     }
@@ -324,26 +454,50 @@ fn new_key_starts_a_segment_and_old_ones_stay_readable() {
         writer.commit().unwrap();
         wrote.push(seen(&batch));
     }
-    let used: Vec<_> = list(&disk(&faulty)).unwrap().into_iter().map(|segment| segment.key).collect();
-    assert_eq!(used, [None, Some(key(7).id()), Some(key(8).id()), Some(key(8).id())]);
+    let used: Vec<_> = list(&disk(&faulty))
+        .unwrap()
+        .into_iter()
+        .map(|segment| segment.key)
+        .collect();
+    assert_eq!(
+        used,
+        [
+            None,
+            Some(key(7).id()),
+            Some(key(8).id()),
+            Some(key(8).id())
+        ]
+    );
     assert_eq!(all(&faulty).0, wrote);
     let reader = Reader::at_beginning(disk(&faulty), Keys::default().with_old(key(8))).unwrap();
     let (read, end) = rest(reader);
-    assert_eq!((read.len(), end.unwrap_err().fault()), (1, Fault::Config), "the second segment needs key 7");
+    assert_eq!(
+        (read.len(), end.unwrap_err().fault()),
+        (1, Fault::Config),
+        "the second segment needs key 7"
+    );
 }
 
 #[test]
 fn each_segment_is_encrypted_under_its_own_key() {
     let faulty = Faulty::default();
     // Write the same frames twice, with the same sequences, as after a damaged end was removed. The salts are random.
-    let random = || Options { salt: Options::new("").salt, pack: Pack::Never, ..options(1 << 20, Some(7)) };
+    let random = || Options {
+        salt: Options::new("").salt,
+        pack: Pack::Never,
+        ..options(1 << 20, Some(7))
+    };
     simple(&faulty, 2, random());
     let first = faulty.bytes(&segment_name(1));
     let again = Faulty::default();
     simple(&again, 2, random());
     let second = again.bytes(&segment_name(1));
     assert_eq!(first.len(), second.len());
-    let same = first[100..].iter().zip(&second[100..]).filter(|(a, b)| a == b).count();
+    let same = first[100..]
+        .iter()
+        .zip(&second[100..])
+        .filter(|(a, b)| a == b)
+        .count();
     assert!(same < first.len() / 2, "{same} of {}", first.len());
 }
 
@@ -355,7 +509,14 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
     let table = batch.table(&Arc::default());
     for number in 0..5000u32 {
-        batch.push(Op::Put, true, table, &number.to_be_bytes(), &[b'x'; 1000], 5);
+        batch.push(
+            Op::Put,
+            true,
+            table,
+            &number.to_be_bytes(),
+            &[b'x'; 1000],
+            5,
+        );
         if number % 7 == 6 && number < 4000 {
             batch.resume_at(place(number));
         }
@@ -363,7 +524,10 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     batch.resume_at(place(5000));
     writer.append(&batch, 0).unwrap();
     assert!(writer.commit().unwrap() >= 5_000_000 / (256 << 10));
-    assert!(faulty.bytes(&segment_name(1)).len() < 500_000, "these bodies pack well");
+    assert!(
+        faulty.bytes(&segment_name(1)).len() < 500_000,
+        "these bodies pack well"
+    );
     for fill in [0, 3000, 100_000, usize::MAX] {
         let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let (mut rows, mut points, mut base) = (Vec::new(), Vec::new(), Position::Start);
@@ -371,13 +535,24 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
         while reader.next(&mut piece, fill, u64::MAX).unwrap() == Fetched::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
-            base = if piece.is_open() { piece.position(piece.len() - 1) } else { piece.upto().clone() };
+            base = if piece.is_open() {
+                piece.position(piece.len() - 1)
+            } else {
+                piece.upto().clone()
+            };
             rows.extend(seen(&piece).split_off(1));
             points.extend(piece.resume_points().iter().map(|point| point.upto.clone()));
             piece = Batch::unpooled();
         }
         assert!(rows == seen(&batch)[1..], "fill {fill}");
-        assert_eq!(points, batch.resume_points().iter().map(|point| point.upto.clone()).collect::<Vec<_>>());
+        assert_eq!(
+            points,
+            batch
+                .resume_points()
+                .iter()
+                .map(|point| point.upto.clone())
+                .collect::<Vec<_>>()
+        );
     }
 }
 
@@ -385,7 +560,14 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
 fn frames_are_packed_only_if_that_delays_nothing() {
     let sizes = |pack: Pack, rows: usize| {
         let faulty = Faulty::default();
-        let writer = open(&faulty, Options { pack, frame_bytes: 4096, ..options(1 << 20, None) });
+        let writer = open(
+            &faulty,
+            Options {
+                pack,
+                frame_bytes: 4096,
+                ..options(1 << 20, None)
+            },
+        );
         let mut batch = Batch::unpooled();
         batch.begin(&partition(), place(0), Steps::Ordinal);
         let table = batch.table(&Arc::default());
@@ -398,7 +580,10 @@ fn frames_are_packed_only_if_that_delays_nothing() {
         faulty.bytes(&segment_name(1)).len()
     };
     assert!(sizes(Pack::Never, 2) > 2000);
-    assert!(sizes(Pack::WherePays, 2) < 600, "a frame that is not full is packed, which delays nothing");
+    assert!(
+        sizes(Pack::WherePays, 2) < 600,
+        "a frame that is not full is packed, which delays nothing"
+    );
     assert!(
         sizes(Pack::WherePays, 40) > 36_000,
         "full frames follow each other while the disk is idle, so they are not packed"
@@ -410,23 +595,57 @@ fn frames_are_packed_only_if_that_delays_nothing() {
 fn buffer_of_a_large_change_is_freed() {
     const LARGE: usize = 20 << 20;
     let faulty = Faulty::default();
-    let writer = open(&faulty, Options { waiting_bytes: 1 << 20, pack: Pack::Never, ..options(1 << 30, Some(7)) });
+    let writer = open(
+        &faulty,
+        Options {
+            waiting_bytes: 1 << 20,
+            pack: Pack::Never,
+            ..options(1 << 30, Some(7))
+        },
+    );
     for (number, bytes) in [(0, 100), (1, LARGE), (2, 100), (3, 100)] {
-        let batch = put(&partition(), place(number), number + 1, b"k", &vec![7; bytes], 0);
+        let batch = put(
+            &partition(),
+            place(number),
+            number + 1,
+            b"k",
+            &vec![7; bytes],
+            0,
+        );
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
     }
     let (back, front) = (writer.back(), writer.front());
-    let group = back.group.as_ref().map_or(0, |group| group.bytes.capacity());
-    let held = back.spare.bytes.capacity() + group + front.records.capacity() + front.waiting.bytes.capacity();
+    let group = back
+        .group
+        .as_ref()
+        .map_or(0, |group| group.bytes.capacity());
+    let held = back.spare.bytes.capacity()
+        + group
+        + front.records.capacity()
+        + front.waiting.bytes.capacity();
     assert!(held < 5 << 20, "{held}");
     let held = |reader: &Reader| {
-        reader.records.capacity() + reader.segment.as_ref().map_or(0, |segment| segment.window.capacity())
+        reader.records.capacity()
+            + reader
+                .segment
+                .as_ref()
+                .map_or(0, |segment| segment.window.capacity())
     };
     let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
     for number in 0..4 {
-        assert_eq!(reader.next(&mut Batch::unpooled(), 1 << 20, u64::MAX).unwrap(), Fetched::Run);
-        assert_eq!(held(&reader) > LARGE, number == 1, "{number}: {}", held(&reader));
+        assert_eq!(
+            reader
+                .next(&mut Batch::unpooled(), 1 << 20, u64::MAX)
+                .unwrap(),
+            Fetched::Run
+        );
+        assert_eq!(
+            held(&reader) > LARGE,
+            number == 1,
+            "{number}: {}",
+            held(&reader)
+        );
     }
     assert!(held(&reader) < 3 << 20, "{}", held(&reader));
 }
@@ -450,7 +669,16 @@ fn reader_stays_correct_beside_an_active_writer() {
                     writer.commit().unwrap();
                 }
                 if number % 50 == 49 {
-                    writer.retain(&Retention { bytes: 0, age: i64::MAX, outrun: Eviction::Nothing }, 0).unwrap();
+                    writer
+                        .retain(
+                            &Retention {
+                                bytes: 0,
+                                age: i64::MAX,
+                                outrun: Eviction::Nothing,
+                            },
+                            0,
+                        )
+                        .unwrap();
                 }
             }
             writer.commit().unwrap();
@@ -462,7 +690,10 @@ fn reader_stays_correct_beside_an_active_writer() {
         while number < BATCHES {
             let mut batch = Batch::unpooled();
             let settled = Some(Reader::settled(&*disk)).filter(|sequence| *sequence != u64::MAX);
-            match reader.next(&mut batch, usize::MAX, settled.unwrap_or(0)).unwrap() {
+            match reader
+                .next(&mut batch, usize::MAX, settled.unwrap_or(0))
+                .unwrap()
+            {
                 Fetched::Run => {
                     assert_eq!(seen(&batch), seen(&one(number)));
                     number += 1;
@@ -495,14 +726,18 @@ fn folder_is_private_and_has_one_writer() {
     use std::os::unix::fs::PermissionsExt;
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("state/journal");
-    let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let mode =
+        |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let allow = |path: &std::path::Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     };
     let folder: Arc<dyn Disk> = Arc::new(Folder::own(&path).unwrap());
     let second = Folder::own(&path).err().unwrap();
     assert_eq!(second.fault(), Fault::Config);
-    assert!(second.to_string().contains("another process writes there"), "{second}");
+    assert!(
+        second.to_string().contains("another process writes there"),
+        "{second}"
+    );
     let (writer, _) = Writer::open(Arc::clone(&folder), options(700, None)).unwrap();
     let mut wrote = Vec::new();
     for number in 0..20 {
@@ -522,12 +757,22 @@ fn folder_is_private_and_has_one_writer() {
     let first = path.join(segment_name(1));
     allow(&first, 0o640);
     let error = Folder::own(&path).err().unwrap();
-    assert!(error.to_string().contains("chmod 600") && error.to_string().contains(&segment_name(1)), "{error}");
+    assert!(
+        error.to_string().contains("chmod 600") && error.to_string().contains(&segment_name(1)),
+        "{error}"
+    );
     allow(&first, 0o600);
     allow(&path, 0o750);
     let error = Folder::own(&path).err().unwrap();
-    assert!(error.fault() == Fault::Config && error.to_string().contains("chmod 700"), "{error}");
-    assert_eq!(mode(&path), 0o750, "driftless changes no mode by itself: the folder may be the wrong one");
+    assert!(
+        error.fault() == Fault::Config && error.to_string().contains("chmod 700"),
+        "{error}"
+    );
+    assert_eq!(
+        mode(&path),
+        0o750,
+        "driftless changes no mode by itself: the folder may be the wrong one"
+    );
     allow(&path, 0o700);
     Folder::own(&path).unwrap();
 }

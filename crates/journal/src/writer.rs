@@ -98,7 +98,14 @@ impl Writer {
     pub(crate) fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
         let mut front = self.front();
         let snapshot = front.state.last_snapshot + 1;
-        front.note(&Note::Began { snapshot, at: now, head: head.clone() }, now)?;
+        front.note(
+            &Note::Began {
+                snapshot,
+                at: now,
+                head: head.clone(),
+            },
+            now,
+        )?;
         Ok(snapshot)
     }
 
@@ -115,14 +122,29 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
-    pub(crate) fn end_snapshot(&self, snapshot: u64, head: &Checkpoint, whole: bool, now: Micros) -> Result<u64> {
+    pub(crate) fn end_snapshot(
+        &self,
+        snapshot: u64,
+        head: &Checkpoint,
+        whole: bool,
+        now: Micros,
+    ) -> Result<u64> {
         let mut front = self.front();
         front.require_open_snapshot(snapshot)?;
         if whole && !front.state.reached.covers_open_partitions(head) {
-            let text = format!("cannot end snapshot {snapshot}: the journal has not reached {head} yet");
+            let text =
+                format!("cannot end snapshot {snapshot}: the journal has not reached {head} yet");
             return Err(Error::transient(text));
         }
-        front.note(&Note::Ended { snapshot, at: now, whole, head: head.clone() }, now)
+        front.note(
+            &Note::Ended {
+                snapshot,
+                at: now,
+                whole,
+                head: head.clone(),
+            },
+            now,
+        )
     }
 
     /// Gives up the snapshot that is being written. Returns whether there was one. Writes no record, so it works on a
@@ -139,14 +161,26 @@ impl Writer {
     pub fn gap(&self, partitions: &[PartitionId], why: &str, now: Micros) -> Result<u64> {
         let mut front = self.front();
         let lost = positions(&front, partitions);
-        front.note(&Note::Gap { at: now, why: why.to_owned(), lost }, now)
+        front.note(
+            &Note::Gap {
+                at: now,
+                why: why.to_owned(),
+                lost,
+            },
+            now,
+        )
     }
 
     /// Records that the journal continues `at` the same positions after its last gap, `without` some tables.
     ///
     /// # Errors
     /// As [`Writer::gap`].
-    pub(crate) fn continued(&self, at: Checkpoint, without: Vec<String>, now: Micros) -> Result<u64> {
+    pub(crate) fn continued(
+        &self,
+        at: Checkpoint,
+        without: Vec<String>,
+        now: Micros,
+    ) -> Result<u64> {
         self.front().note(&Note::Continued { at, without }, now)
     }
 
@@ -209,7 +243,9 @@ impl Writer {
     pub fn take(&self) -> u64 {
         let mut back = self.back();
         self.fetch(&mut back);
-        back.group.as_ref().map_or_else(|| self.durable(), |group| group.last)
+        back.group
+            .as_ref()
+            .map_or_else(|| self.durable(), |group| group.last)
     }
 
     /// Writes and syncs exactly the frames that [`Writer::take`] collected. Returns the last durable sequence.
@@ -241,7 +277,10 @@ impl Writer {
     fn write(&self, back: &mut Back) -> Result<()> {
         let written = back.write();
         if let Some(fault) = back.dead {
-            self.front().die(fault, "its disk failed earlier; check the disk, then restart driftless");
+            self.front().die(
+                fault,
+                "its disk failed earlier; check the disk, then restart driftless",
+            );
         }
         if let Some(last) = written? {
             self.front().done(last);
@@ -252,15 +291,24 @@ impl Writer {
     }
 
     pub(crate) fn front(&self) -> MutexGuard<'_, Front> {
-        self.0.front.lock().expect("no thread may panic while the waiting frames are locked")
+        self.0
+            .front
+            .lock()
+            .expect("no thread may panic while the waiting frames are locked")
     }
 
     pub(crate) fn back(&self) -> MutexGuard<'_, Back> {
-        self.0.back.lock().expect("no thread may panic while the disk is locked")
+        self.0
+            .back
+            .lock()
+            .expect("no thread may panic while the disk is locked")
     }
 }
 
 fn positions(front: &Front, partitions: &[PartitionId]) -> Checkpoint {
     let reached = &front.state.reached;
-    partitions.iter().map(|partition| (partition.clone(), reached.get(partition).clone())).collect()
+    partitions
+        .iter()
+        .map(|partition| (partition.clone(), reached.get(partition).clone()))
+        .collect()
 }

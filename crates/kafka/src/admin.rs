@@ -42,22 +42,40 @@ pub(crate) struct Admin<'t> {
 impl<'t> Admin<'t> {
     /// Creates the admin client. Its methods block on `runtime` while they wait for the brokers.
     pub(crate) fn new(topic: &'t Topic, runtime: Handle) -> Result<Self> {
-        Ok(Self { topic, client: topic.options.connection.client(&[], Context::new(()))?, runtime })
+        Ok(Self {
+            topic,
+            client: topic.options.connection.client(&[], Context::new(()))?,
+            runtime,
+        })
     }
 
     fn fault(&self, verb: &str, name: &str, error: &KafkaError) -> Error {
-        self.client.inner().context().fault(&self.topic.cluster.attempt(verb, name), error)
+        self.client
+            .inner()
+            .context()
+            .fault(&self.topic.cluster.attempt(verb, name), error)
     }
 
     /// Reads the settings of the topic `name`; `None` if it does not exist.
     fn find(&self, name: &str) -> Result<Option<TopicConfig>> {
-        let (_, Some(partitions)) = self.topic.cluster.describe(name)? else { return Ok(None) };
+        let (_, Some(partitions)) = self.topic.cluster.describe(name)? else {
+            return Ok(None);
+        };
         let options = AdminOptions::new().request_timeout(Some(self.topic.timing().limits.broker));
-        let answer = self.runtime.block_on(self.client.describe_configs(&[ResourceSpecifier::Topic(name)], &options));
+        let answer = self.runtime.block_on(
+            self.client
+                .describe_configs(&[ResourceSpecifier::Topic(name)], &options),
+        );
         let answer = answer.map_err(|error| self.fault("describe", name, &error))?;
         let setting = |key| answer.first()?.as_ref().ok()?.get(key)?.value.clone();
-        match setting("cleanup.policy").zip(setting("max.message.bytes").and_then(|bytes| bytes.parse().ok())) {
-            Some((policy, max_record)) => Ok(Some(TopicConfig { partitions, max_record, policy })),
+        match setting("cleanup.policy")
+            .zip(setting("max.message.bytes").and_then(|bytes| bytes.parse().ok()))
+        {
+            Some((policy, max_record)) => Ok(Some(TopicConfig {
+                partitions,
+                max_record,
+                policy,
+            })),
             // The client hides the broker's error about this topic. The usual cause is a missing permission.
             None => Err(Error::refused(format!(
                 "cannot {}: Kafka does not show the topic's settings; grant the permission DescribeConfigs",
@@ -75,8 +93,13 @@ impl<'t> Admin<'t> {
         let (options, state_topic) = (&self.topic.options, self.topic.state_topic());
         state.map_or(Ok(()), |state| refuse_other_partitions(self.topic, state))?;
         let found = self.find(&options.topic)?;
-        for (name, found) in [(&options.topic, &found), (&state_topic, &self.find(&state_topic)?)] {
-            if let Some(TopicConfig { policy, .. }) = found.as_ref().filter(|found| found.policy != "compact") {
+        for (name, found) in [
+            (&options.topic, &found),
+            (&state_topic, &self.find(&state_topic)?),
+        ] {
+            if let Some(TopicConfig { policy, .. }) =
+                found.as_ref().filter(|found| found.policy != "compact")
+            {
                 return Err(Error::config(format!(
                     "cannot {}: its `cleanup.policy` is `{policy}`, so Kafka would delete rows that the source still \
                      has; set the policy to `compact`",
@@ -88,7 +111,9 @@ impl<'t> Admin<'t> {
         if let Some(TopicConfig { partitions, .. }) = found
             && (partitions < configured || (partitions > configured && state.is_none()))
         {
-            let what = format!("it has {partitions} partitions, but `partitions` is {configured}; make both equal");
+            let what = format!(
+                "it has {partitions} partitions, but `partitions` is {configured}; make both equal"
+            );
             return Err(Error::config(what).during(self.topic.attempt("use")));
         }
         Ok(found)
@@ -97,38 +122,70 @@ impl<'t> Admin<'t> {
     /// Creates the topics that are missing, and returns the settings of the topic for the changes.
     pub(crate) fn create(&self) -> Result<TopicConfig> {
         let options = &self.topic.options;
-        let history = [("min.compaction.lag.ms", HISTORY_MS), ("delete.retention.ms", HISTORY_MS)];
-        let state = [("segment.ms", STATE_SEGMENT_MS), ("min.cleanable.dirty.ratio", "0.01")];
+        let history = [
+            ("min.compaction.lag.ms", HISTORY_MS),
+            ("delete.retention.ms", HISTORY_MS),
+        ];
+        let state = [
+            ("segment.ms", STATE_SEGMENT_MS),
+            ("min.cleanable.dirty.ratio", "0.01"),
+        ];
         self.create_one(&self.topic.state_topic(), 1, &state)?;
         self.create_one(&options.topic, options.partitions.into(), &history)?;
         let gone = || {
-            Error::transient("the topic disappeared right after it was created").during(self.topic.attempt("create"))
+            Error::transient("the topic disappeared right after it was created")
+                .during(self.topic.attempt("create"))
         };
         self.find(&options.topic)?.ok_or_else(gone)
     }
 
     fn create_one(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) -> Result<()> {
         let (cluster, max_record) = (&self.topic.cluster, MAX_RECORD.to_string());
-        let (brokers, None) = cluster.describe(name)? else { return Ok(()) };
-        let replicas = self.topic.options.replication_factor.unwrap_or(brokers.clamp(1, 3) as i32);
+        let (brokers, None) = cluster.describe(name)? else {
+            return Ok(());
+        };
+        let replicas = self
+            .topic
+            .options
+            .replication_factor
+            .unwrap_or(brokers.clamp(1, 3) as i32);
         let new = NewTopic::new(name, partitions, TopicReplication::Fixed(replicas))
             .set("cleanup.policy", "compact")
             .set("max.message.bytes", &max_record)
             // With three replicas, one broker may fail, and each commit still reaches two disks.
             .set("min.insync.replicas", if replicas >= 3 { "2" } else { "1" });
-        let new = settings.iter().fold(new, |new, (key, value)| new.set(key, value));
+        let new = settings
+            .iter()
+            .fold(new, |new, (key, value)| new.set(key, value));
         let limit = self.topic.timing().limits.broker;
-        let options = AdminOptions::new().request_timeout(Some(6 * limit)).operation_timeout(Some(4 * limit));
-        let answer = self.runtime.block_on(self.client.create_topics([&new], &options));
-        match answer.map_err(|error| self.fault("create", name, &error))?.pop() {
+        let options = AdminOptions::new()
+            .request_timeout(Some(6 * limit))
+            .operation_timeout(Some(4 * limit));
+        let answer = self
+            .runtime
+            .block_on(self.client.create_topics([&new], &options));
+        match answer
+            .map_err(|error| self.fault("create", name, &error))?
+            .pop()
+        {
             Some(Err((_, code))) if code != Code::TopicAlreadyExists => {
-                return Err(client::of_code(&cluster.attempt("create", name), code, &code.to_string()));
+                return Err(client::of_code(
+                    &cluster.attempt("create", name),
+                    code,
+                    &code.to_string(),
+                ));
             }
             _ => tracing::info!(topic = name, partitions, replicas, "created the topic"),
         }
         // Wait until the brokers know the new topic and have opened its partitions, which takes a moment.
-        let (begun, is_known) = (Instant::now(), || cluster.describe(name).is_ok_and(|(_, found)| found.is_some()));
-        let is_open = || is_known() && (0..partitions).all(|partition| cluster.offsets(name, partition).is_ok());
+        let (begun, is_known) = (Instant::now(), || {
+            cluster
+                .describe(name)
+                .is_ok_and(|(_, found)| found.is_some())
+        });
+        let is_open = || {
+            is_known() && (0..partitions).all(|partition| cluster.offsets(name, partition).is_ok())
+        };
         while !is_open() && begun.elapsed() < limit {
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -157,5 +214,6 @@ pub(crate) fn unused_partitions(topic: &Topic, partitions: usize) -> Option<Find
         "topic {name} has {partitions} partitions, but its capture began with {used}; driftless leaves the new ones \
          empty, so that each key keeps its order"
     );
-    (partitions > used).then(|| Finding::warning(what, "to use more partitions, capture into a new topic"))
+    (partitions > used)
+        .then(|| Finding::warning(what, "to use more partitions, capture into a new topic"))
 }

@@ -17,7 +17,8 @@ use crate::state::{Serial, TableId};
 use crate::temporary::{self, fault};
 
 /// The transaction stays open, because only this connection reads the file.
-const SCHEMA: &str = "create table census (address blob primary key, stamp integer, id integer, key blob, covered)
+const SCHEMA: &str =
+    "create table census (address blob primary key, stamp integer, id integer, key blob, covered)
     without rowid; create index is_covered on census (covered) where covered; begin";
 
 /// The stamp of each row, by the hash of its address.
@@ -30,7 +31,11 @@ pub(crate) struct Census {
 
 impl Census {
     pub(crate) fn new(key: Arc<Key>, partitions: u16, folder: &Path) -> Result<Self> {
-        Ok(Self { key, file: temporary::create(folder, SCHEMA)?, digests: vec![0; partitions.into()] })
+        Ok(Self {
+            key,
+            file: temporary::create(folder, SCHEMA)?,
+            digests: vec![0; partitions.into()],
+        })
     }
 
     fn hash(&self, (partition, key): Address<'_>) -> [u8; 16] {
@@ -38,20 +43,39 @@ impl Census {
     }
 
     fn execute(&self, statement: &str, values: impl Params) -> Result<()> {
-        self.file.prepare_cached(statement).and_then(|mut it| it.execute(values)).map(drop).map_err(fault)
+        self.file
+            .prepare_cached(statement)
+            .and_then(|mut it| it.execute(values))
+            .map(drop)
+            .map_err(fault)
     }
 
     /// Notes the next record of the capture. Returns the digest of its partition after it.
-    pub(crate) fn accept(&mut self, at: Address<'_>, serial: Serial, header: &Header<'_>) -> Result<u64> {
+    pub(crate) fn accept(
+        &mut self,
+        at: Address<'_>,
+        serial: Serial,
+        header: &Header<'_>,
+    ) -> Result<u64> {
         let address = self.hash(at);
-        let mut query = self.file.prepare_cached("select stamp from census where address = ?1").map_err(fault)?;
-        let mut change: i64 = query.query_row([address], |row| row.get(0)).optional().map_err(fault)?.unwrap_or(0);
+        let mut query = self
+            .file
+            .prepare_cached("select stamp from census where address = ?1")
+            .map_err(fault)?;
+        let mut change: i64 = query
+            .query_row([address], |row| row.get(0))
+            .optional()
+            .map_err(fault)?
+            .unwrap_or(0);
         if matches!(header.effect, Effect::Delete | Effect::Tombstone) {
             self.execute("delete from census where address = ?1", [address])?;
         } else {
             let stamp = i64::from_be_bytes(self.key.hash(&[b"stamp", &address, &serial.bytes()]));
             let values = params![address, stamp, header.table.cast_signed(), header.key];
-            self.execute("insert or replace into census values (?1, ?2, ?3, ?4, false)", values)?;
+            self.execute(
+                "insert or replace into census values (?1, ?2, ?3, ?4, false)",
+                values,
+            )?;
             change ^= stamp;
         }
         let digest = &mut self.digests[at.0 as usize];
@@ -65,16 +89,24 @@ impl Census {
         let address = self.hash(at);
         if let Some(header) = replayed {
             let values = params![address, header.table.cast_signed(), header.key];
-            self.execute("insert or ignore into census values (?1, 0, ?2, ?3, true)", values)?;
+            self.execute(
+                "insert or ignore into census values (?1, 0, ?2, ?3, true)",
+                values,
+            )?;
         }
-        self.execute("update census set covered = true where address = ?1", [address])
+        self.execute(
+            "update census set covered = true where address = ?1",
+            [address],
+        )
     }
 
     /// Returns the table and the key of a covered row, which the capture must write or delete again. Each comes once.
     pub(crate) fn take_covered(&self) -> Result<Option<(TableId, Vec<u8>)>> {
         let statement = "update census set covered = false
             where address = (select address from census where covered limit 1) returning id, key";
-        let found = self.file.query_row(statement, [], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
+        let found = self.file.query_row(statement, [], |row| {
+            Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
+        });
         found.optional().map_err(fault)
     }
 }

@@ -37,15 +37,28 @@ impl Connection {
         // Otherwise OpenSSL would free its state at the exit of the process, while threads of librdkafka still use it.
         openssl_sys::init();
         let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", &self.brokers).set("client.id", "driftless");
-        config.set("allow.auto.create.topics", "false").set("enable.metrics.push", "false");
-        config.set("socket.keepalive.enable", "true").set("socket.nagle.disable", "true");
-        config.set("reconnect.backoff.max.ms", "2000").set_log_level(RDKafkaLogLevel::Warning);
+        config
+            .set("bootstrap.servers", &self.brokers)
+            .set("client.id", "driftless");
+        config
+            .set("allow.auto.create.topics", "false")
+            .set("enable.metrics.push", "false");
+        config
+            .set("socket.keepalive.enable", "true")
+            .set("socket.nagle.disable", "true");
+        config
+            .set("reconnect.backoff.max.ms", "2000")
+            .set_log_level(RDKafkaLogLevel::Warning);
         for (name, value) in &self.properties {
             // Read a password again for each new client, because it may have been rotated.
-            config.set(*name, value.read_again().as_deref().unwrap_or(value.reveal()));
+            config.set(
+                *name,
+                value.read_again().as_deref().unwrap_or(value.reveal()),
+            );
         }
-        properties.iter().for_each(|(name, value)| _ = config.set(*name, *value));
+        properties
+            .iter()
+            .for_each(|(name, value)| _ = config.set(*name, *value));
         config.create_with_context(context).map_err(|error| {
             let why = match error {
                 KafkaError::ClientConfig(_, what, name, _) if what.contains("not supported in this build") => {
@@ -66,7 +79,11 @@ impl Connection {
         properties: &[(&str, &str)],
         context: C,
     ) -> Result<BaseConsumer<C>> {
-        let own = [("group.id", group), ("isolation.level", "read_committed"), ("enable.auto.commit", "false")];
+        let own = [
+            ("group.id", group),
+            ("isolation.level", "read_committed"),
+            ("enable.auto.commit", "false"),
+        ];
         self.client(&[&own, properties].concat(), context)
     }
 }
@@ -100,7 +117,10 @@ impl ConsumerContext for Context {}
 
 impl<T> Context<T> {
     pub(crate) fn new(data: T) -> Self {
-        Self { last_error: Mutex::default(), data }
+        Self {
+            last_error: Mutex::default(),
+            data,
+        }
     }
 
     /// Forgets the last error. Call this after a request has succeeded.
@@ -112,11 +132,16 @@ impl<T> Context<T> {
     pub(crate) fn fault(&self, attempt: &str, error: &KafkaError) -> Error {
         let is_vague = matches!(
             code(error),
-            Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown | Code::MessageTimedOut
+            Code::OperationTimedOut
+                | Code::BrokerTransportFailure
+                | Code::AllBrokersDown
+                | Code::MessageTimedOut
         );
         match self.last_error.lock().clone().filter(|_| is_vague) {
             Some((code, reason)) => of_code(attempt, code, &reason),
-            None if is_vague => Error::transient(format!("cannot {attempt}: Kafka does not answer")),
+            None if is_vague => {
+                Error::transient(format!("cannot {attempt}: Kafka does not answer"))
+            }
             None => of_code(attempt, code(error), &error.to_string()),
         }
     }
@@ -151,27 +176,41 @@ pub(crate) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
     let reason = reason.split(" (after ").next().unwrap_or(reason);
     let what = format!("cannot {attempt}: {reason}");
     match code {
-        Code::SSL => Error::refused(format!("{what}; check `tls_ca_file` and the broker's address")),
+        Code::SSL => Error::refused(format!(
+            "{what}; check `tls_ca_file` and the broker's address"
+        )),
         Code::Authentication | Code::SaslAuthenticationFailed | Code::UnsupportedSASLMechanism => {
-            Error::refused(format!("{what}; check `sasl_mechanism`, `username` and `password`"))
+            Error::refused(format!(
+                "{what}; check `sasl_mechanism`, `username` and `password`"
+            ))
         }
-        code if is_refusal(code) => {
-            Error::refused(format!("{what}; grant the permissions that docs/how-to/kafka.md lists"))
-        }
-        Code::InvalidReplicationFactor | Code::InvalidPartitions | Code::InvalidConfig | Code::PolicyViolation => {
-            Error::config(format!("{what}; change `replication_factor`, or create the topic yourself"))
-        }
+        code if is_refusal(code) => Error::refused(format!(
+            "{what}; grant the permissions that docs/how-to/kafka.md lists"
+        )),
+        Code::InvalidReplicationFactor
+        | Code::InvalidPartitions
+        | Code::InvalidConfig
+        | Code::PolicyViolation => Error::config(format!(
+            "{what}; change `replication_factor`, or create the topic yourself"
+        )),
         _ => Error::transient(what),
     }
 }
 
 /// Starts `work` on a thread of its own. Unlike a blocking task of the runtime, the thread does not delay the exit of
 /// the process while it waits for a broker.
-pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Fut<'static, T> {
+pub(crate) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Fut<'static, T> {
     let (done, result) = tokio::sync::oneshot::channel();
-    let started = std::thread::Builder::new().name("kafka".into()).spawn(move || drop(done.send(work())));
+    let started = std::thread::Builder::new()
+        .name("kafka".into())
+        .spawn(move || drop(done.send(work())));
     Box::pin(async move {
-        started.map_err(|error| Error::transient("cannot start a thread for Kafka").because(error))?;
-        result.await.map_err(|_| Error::bug("cannot finish a request to Kafka: its thread has panicked"))?
+        started
+            .map_err(|error| Error::transient("cannot start a thread for Kafka").because(error))?;
+        result
+            .await
+            .map_err(|_| Error::bug("cannot finish a request to Kafka: its thread has panicked"))?
     })
 }

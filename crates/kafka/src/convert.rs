@@ -22,7 +22,11 @@ pub(crate) fn prefix(body: &[u8]) -> Result<(Prefix<'_>, usize)> {
 /// Decodes the item in `body`.
 pub(crate) fn item(body: &[u8]) -> Result<Item> {
     let ((expires, revision), length) = prefix(body)?;
-    Ok(Item { value: body[length..].to_vec(), expires, revision: revision.to_vec() })
+    Ok(Item {
+        value: body[length..].to_vec(),
+        expires,
+        revision: revision.to_vec(),
+    })
 }
 
 pub(crate) struct Kafka;
@@ -36,7 +40,13 @@ impl Bodies for Kafka {
         Ok(Some(Cow::Borrowed(&row.body[prefix(row.body)?.1..])))
     }
 
-    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        _: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         // The body does not contain the key, so a new key does not change the body.
         let Some(value) = value else { return Ok(false) };
         out.extend_from_slice(&row.body[..prefix(row.body)?.1]);
@@ -59,7 +69,11 @@ impl Codec for Kafka {
     }
 
     fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
-        Ok(Item { expires: prefix(row.body)?.0.0, ..Item::default() }.expired(now))
+        Ok(Item {
+            expires: prefix(row.body)?.0.0,
+            ..Item::default()
+        }
+        .expired(now))
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
@@ -67,7 +81,9 @@ impl Codec for Kafka {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("cannot complete a partial row: a topic holds only whole rows"))
+        Err(Error::bug(
+            "cannot complete a partial row: a topic holds only whole rows",
+        ))
     }
 
     fn unit(&self) -> i128 {

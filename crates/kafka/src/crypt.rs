@@ -28,16 +28,27 @@ pub(crate) struct Key {
 impl Key {
     pub(crate) fn new(bytes: &[u8; 32]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless kafka 2").extract(bytes);
-        let cipher = extracted.expand(&[b"cipher"], &AES_256_GCM_SIV).expect("HKDF must be able to give 32 bytes");
-        let hash = extracted.expand(&[b"hash"], HMAC_SHA256).expect("HKDF must be able to give 32 bytes");
-        Self { cipher: LessSafeKey::new(cipher.into()), hash: hash.into() }
+        let cipher = extracted
+            .expand(&[b"cipher"], &AES_256_GCM_SIV)
+            .expect("HKDF must be able to give 32 bytes");
+        let hash = extracted
+            .expand(&[b"hash"], HMAC_SHA256)
+            .expect("HKDF must be able to give 32 bytes");
+        Self {
+            cipher: LessSafeKey::new(cipher.into()),
+            hash: hash.into(),
+        }
     }
 
     /// Returns the first bytes, at most 32, of the HMAC of `parts`. The first part must name the purpose.
     pub(crate) fn hash<const N: usize>(&self, parts: &[&[u8]]) -> [u8; N] {
         let mut context = hmac::Context::with_key(&self.hash);
         parts.iter().for_each(|part| context.update(part));
-        *context.sign().as_ref().first_chunk().expect("a hash must have at most 32 bytes")
+        *context
+            .sign()
+            .as_ref()
+            .first_chunk()
+            .expect("a hash must have at most 32 bytes")
     }
 }
 
@@ -65,7 +76,12 @@ pub(crate) struct Seal {
 impl Seal {
     pub(crate) fn new(key: Option<Arc<Key>>, is_secret: bool, topic: &str, identity: &str) -> Self {
         let is_secret = is_secret && key.is_some();
-        Self { key, is_secret, scope: format!("{topic}\0{identity}\0"), associated: Vec::new() }
+        Self {
+            key,
+            is_secret,
+            scope: format!("{topic}\0{identity}\0"),
+            associated: Vec::new(),
+        }
     }
 
     /// Replaces the key of a record by its hash, if the values are secret. The key of a join token is the token.
@@ -78,9 +94,20 @@ impl Seal {
     /// Collects what the seal covers but does not encrypt.
     fn associate(&mut self, serial: Serial, (partition, key): Address<'_>, value: &[u8]) {
         let [key_length, value_length] = [key, value].map(|part| (part.len() as u64).to_be_bytes());
-        let (scope, clear) = (self.scope.as_bytes(), if self.is_secret { &[] } else { value });
+        let (scope, clear) = (
+            self.scope.as_bytes(),
+            if self.is_secret { &[] } else { value },
+        );
         self.associated.clear();
-        for part in [scope, &serial.bytes(), &partition.to_be_bytes(), &key_length, &value_length, key, clear] {
+        for part in [
+            scope,
+            &serial.bytes(),
+            &partition.to_be_bytes(),
+            &key_length,
+            &value_length,
+            key,
+            clear,
+        ] {
             self.associated.extend_from_slice(part);
         }
     }
@@ -101,7 +128,11 @@ impl Seal {
         if let Some(key) = &self.key {
             let secret = if self.is_secret { value } else { &mut [] };
             header.extend_from_slice(secret);
-            let sealed = key.cipher.seal_in_place_append_tag(nonce(serial), Aad::from(&self.associated), header);
+            let sealed = key.cipher.seal_in_place_append_tag(
+                nonce(serial),
+                Aad::from(&self.associated),
+                header,
+            );
             sealed.map_err(|_| Error::bug("cannot encrypt a record"))?;
             secret.copy_from_slice(header.drain(header.len() - secret.len()..).as_slice());
         } else {
@@ -121,18 +152,32 @@ impl Seal {
     ) -> Option<Opened<'a>> {
         let (epoch, rest) = header.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (sequence, sealed) = rest.split_first_chunk()?;
-        let serial = Serial { epoch: u64::from_be_bytes(*epoch), sequence: u64::from_be_bytes(*sequence) };
+        let serial = Serial {
+            epoch: u64::from_be_bytes(*epoch),
+            sequence: u64::from_be_bytes(*sequence),
+        };
         self.associate(serial, at, value);
         let Some(key) = &self.key else {
             let (header, checksum) = sealed.split_last_chunk()?;
-            return (*checksum == self.checksum(header)).then_some(Opened { serial, header, value });
+            return (*checksum == self.checksum(header)).then_some(Opened {
+                serial,
+                header,
+                value,
+            });
         };
         let secret = if self.is_secret { value } else { &[] };
         sealed.clone_into(plain);
         plain.extend_from_slice(secret);
-        let plain = key.cipher.open_in_place(nonce(serial), Aad::from(&self.associated), plain).ok()?;
+        let plain = key
+            .cipher
+            .open_in_place(nonce(serial), Aad::from(&self.associated), plain)
+            .ok()?;
         let (header, secret) = plain.split_at(plain.len().checked_sub(secret.len())?);
-        Some(Opened { serial, header, value: if self.is_secret { secret } else { value } })
+        Some(Opened {
+            serial,
+            header,
+            value: if self.is_secret { secret } else { value },
+        })
     }
 }
 
@@ -147,10 +192,21 @@ mod tests {
 
     #[test]
     fn a_record_opens_only_unchanged_at_its_address_and_with_its_key() {
-        let (serial, at) = (Serial { epoch: 7, sequence: 9 }, (1, &b"key"[..]));
+        let (serial, at) = (
+            Serial {
+                epoch: 7,
+                sequence: 9,
+            },
+            (1, &b"key"[..]),
+        );
         for (key, is_secret) in [(None, true), (Some(1), false), (Some(1), true)] {
             let seal = |key: Option<u8>, topic, identity| {
-                Seal::new(key.map(|byte| Arc::new(Key::new(&[byte; 32]))), is_secret, topic, identity)
+                Seal::new(
+                    key.map(|byte| Arc::new(Key::new(&[byte; 32]))),
+                    is_secret,
+                    topic,
+                    identity,
+                )
             };
             let (mut own, plain) = (seal(key, "t", "i"), &mut Vec::new());
             let (mut header, mut value) = (b"header".to_vec(), *b"value");
@@ -158,12 +214,19 @@ mod tests {
             assert_eq!(value != *b"value", key.is_some() && is_secret);
             assert_eq!(
                 own.open(at, &header, &value, plain),
-                Some(Opened { serial, header: b"header", value: b"value" })
+                Some(Opened {
+                    serial,
+                    header: b"header",
+                    value: b"value"
+                })
             );
 
-            for mut other in
-                [seal(key, "u", "i"), seal(key, "t", "j"), seal(Some(2), "t", "i"), seal(key.xor(Some(1)), "t", "i")]
-            {
+            for mut other in [
+                seal(key, "u", "i"),
+                seal(key, "t", "j"),
+                seal(Some(2), "t", "i"),
+                seal(key.xor(Some(1)), "t", "i"),
+            ] {
                 assert_eq!(other.open(at, &header, &value, plain), None);
             }
             for moved in [(2, at.1), (1, b"other")] {
@@ -175,7 +238,11 @@ mod tests {
                 flipped[index] ^= 1;
                 assert_eq!(own.open(at, &flipped[..cut], &flipped[cut..], plain), None);
                 assert_eq!(own.open(at, &both[..index], &[], plain), None);
-                assert_eq!(own.open(at, &both[..index], &both[index..], plain).is_some(), index == cut);
+                assert_eq!(
+                    own.open(at, &both[..index], &both[index..], plain)
+                        .is_some(),
+                    index == cut
+                );
             }
         }
     }

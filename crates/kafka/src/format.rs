@@ -49,8 +49,11 @@ pub(crate) enum Format {
 
 impl Format {
     /// The values of `format` in the configuration.
-    pub(crate) const NAMES: [(&str, Self); 3] =
-        [("json", Self::Json), ("json_with_schema", Self::JsonWithSchema), ("binary", Self::Binary)];
+    pub(crate) const NAMES: [(&str, Self); 3] = [
+        ("json", Self::Json),
+        ("json_with_schema", Self::JsonWithSchema),
+        ("binary", Self::Binary),
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
@@ -66,7 +69,11 @@ pub(crate) enum Effect<'a> {
     Body(&'a [u8]),
     /// A put of a Teleport item. `prefix` holds the item's expiry and revision. The bytes `start..end` of the record's
     /// value hold the item's value, as base64.
-    Item { prefix: &'a [u8], start: usize, end: usize },
+    Item {
+        prefix: &'a [u8],
+        start: usize,
+        end: usize,
+    },
     /// Removes the key.
     Delete,
     /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
@@ -74,7 +81,13 @@ pub(crate) enum Effect<'a> {
     Tombstone,
     /// A put of a large row. Its body is `before`, one column's value, and `after`. The bytes `start..end` of the
     /// record's value hold that column as a JSON string.
-    Split { before: &'a [u8], after: &'a [u8], start: usize, end: usize, is_base64: bool },
+    Split {
+        before: &'a [u8],
+        after: &'a [u8],
+        start: usize,
+        end: usize,
+        is_base64: bool,
+    },
 }
 
 /// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
@@ -97,16 +110,26 @@ impl<'a> Header<'a> {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
         let written = bincode::encode_into_std_write(self, out, bincode::config::standard());
-        written.map(drop).map_err(|_| Error::bug("cannot encode the header of a record"))
+        written
+            .map(drop)
+            .map_err(|_| Error::bug("cannot encode the header of a record"))
     }
 
     /// Decodes the header's value.
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self> {
-        Ok(bincode::borrow_decode_from_slice(bytes, bincode::config::standard()).map_err(|_| damaged())?.0)
+        Ok(
+            bincode::borrow_decode_from_slice(bytes, bincode::config::standard())
+                .map_err(|_| damaged())?
+                .0,
+        )
     }
 
     /// Returns the body that the record sets; `None` if it removes its key. `value` is the record's value.
-    pub(crate) fn body<'b>(&self, value: &'b [u8], scratch: &'b mut Vec<u8>) -> Result<Option<&'b [u8]>>
+    pub(crate) fn body<'b>(
+        &self,
+        value: &'b [u8],
+        scratch: &'b mut Vec<u8>,
+    ) -> Result<Option<&'b [u8]>>
     where
         'a: 'b,
     {
@@ -116,12 +139,25 @@ impl<'a> Header<'a> {
             Effect::Item { prefix, start, end } => {
                 scratch.clear();
                 scratch.extend_from_slice(prefix);
-                STANDARD.decode_vec(value.get(start..end).ok_or_else(damaged)?, scratch).map_err(|_| damaged())?;
+                STANDARD
+                    .decode_vec(value.get(start..end).ok_or_else(damaged)?, scratch)
+                    .map_err(|_| damaged())?;
                 Some(scratch)
             }
-            Effect::Split { before, after, start, end, is_base64 } => {
-                let text = value.get(start..end).and_then(|json| serde_json::from_slice::<String>(json).ok());
-                let middle = text.as_deref().and_then(|text| bytes(text, is_base64)).ok_or_else(damaged)?;
+            Effect::Split {
+                before,
+                after,
+                start,
+                end,
+                is_base64,
+            } => {
+                let text = value
+                    .get(start..end)
+                    .and_then(|json| serde_json::from_slice::<String>(json).ok());
+                let middle = text
+                    .as_deref()
+                    .and_then(|text| bytes(text, is_base64))
+                    .ok_or_else(damaged)?;
                 *scratch = [before, &middle, after].concat();
                 Some(scratch)
             }
@@ -131,12 +167,20 @@ impl<'a> Header<'a> {
 }
 
 fn bytes(text: &str, is_base64: bool) -> Option<Cow<'_, [u8]>> {
-    if is_base64 { STANDARD.decode(text).ok().map(Cow::Owned) } else { Some(text.as_bytes().into()) }
+    if is_base64 {
+        STANDARD.decode(text).ok().map(Cow::Owned)
+    } else {
+        Some(text.as_bytes().into())
+    }
 }
 
 /// Returns the longest string, and its column.
 fn longest(values: &[Value]) -> Option<(usize, &str)> {
-    values.iter().enumerate().filter_map(|(at, value)| Some((at, value.as_str()?))).max_by_key(|(_, text)| text.len())
+    values
+        .iter()
+        .enumerate()
+        .filter_map(|(at, value)| Some((at, value.as_str()?)))
+        .max_by_key(|(_, text)| text.len())
 }
 
 fn damaged() -> Error {
@@ -172,13 +216,23 @@ impl Encoder {
         is_item: bool,
         (connector, topic): (&str, &str),
     ) -> Self {
-        let name = if table.name.is_empty() { topic } else { &table.name };
-        let identifier = (!table.name.is_empty()).then(|| format!("{topic}.{}.{name}", table.schema));
-        let after_key =
-            identifier.as_ref().map(|name| format!(",\"{TABLE_FIELD}\":{}", json!(name))).unwrap_or_default();
+        let name = if table.name.is_empty() {
+            topic
+        } else {
+            &table.name
+        };
+        let identifier =
+            (!table.name.is_empty()).then(|| format!("{topic}.{}.{name}", table.schema));
+        let after_key = identifier
+            .as_ref()
+            .map(|name| format!(",\"{TABLE_FIELD}\":{}", json!(name)))
+            .unwrap_or_default();
         let (key_schema, value_schema) = schemas(table, identifier.as_deref(), topic);
         let around = |schema: Value| match format {
-            Format::JsonWithSchema => [format!("{{\"schema\":{schema},\"payload\":{{"), "}}".to_owned()],
+            Format::JsonWithSchema => [
+                format!("{{\"schema\":{schema},\"payload\":{{"),
+                "}}".to_owned(),
+            ],
             Format::Json | Format::Binary => ["{".to_owned(), "}".to_owned()],
         };
         let [before_key, end_key] = around(key_schema);
@@ -188,7 +242,11 @@ impl Encoder {
             format,
             columns,
             is_item,
-            fields: table.columns.iter().map(|(name, kind)| (format!("{}:", json!(name)), *kind)).collect(),
+            fields: table
+                .columns
+                .iter()
+                .map(|(name, kind)| (format!("{}:", json!(name)), *kind))
+                .collect(),
             key: table.key.clone(),
             around_key: [before_key, after_key + &end_key],
             around_value: around(value_schema),
@@ -208,22 +266,39 @@ impl Encoder {
         key.clear();
         value.clear();
         if self.format == Format::Binary {
-            [row.table.name.as_bytes(), &[0], row.key].iter().for_each(|part| key.extend_from_slice(part));
+            [row.table.name.as_bytes(), &[0], row.key]
+                .iter()
+                .for_each(|part| key.extend_from_slice(part));
             value.extend_from_slice(row.body);
-            return Ok(if row.op == Op::Put { Effect::Value } else { Effect::Delete });
+            return Ok(if row.op == Op::Put {
+                Effect::Value
+            } else {
+                Effect::Delete
+            });
         }
         let keys = self.columns.key(row.table, row.key)?;
-        let mut values =
-            if row.op == Op::Put { self.columns.values(row)? } else { vec![Value::Null; self.fields.len()] };
-        self.write_key(&keys, key).map_err(|_| Error::bug("cannot write the key of a record"))?;
+        let mut values = if row.op == Op::Put {
+            self.columns.values(row)?
+        } else {
+            vec![Value::Null; self.fields.len()]
+        };
+        self.write_key(&keys, key)
+            .map_err(|_| Error::bug("cannot write the key of a record"))?;
         for (index, key) in self.key.iter().zip(keys) {
             values[*index] = key;
         }
-        let (start, end) =
-            self.write_value(row, &values, now, value).map_err(|_| Error::bug("cannot write the value of a record"))?;
+        let (start, end) = self
+            .write_value(row, &values, now, value)
+            .map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
-            Op::Put if self.is_item => Effect::Item { prefix: &row.body[..convert::prefix(row.body)?.1], start, end },
-            Op::Put => self.split(row.body, &values, value).unwrap_or(Effect::Body(row.body)),
+            Op::Put if self.is_item => Effect::Item {
+                prefix: &row.body[..convert::prefix(row.body)?.1],
+                start,
+                end,
+            },
+            Op::Put => self
+                .split(row.body, &values, value)
+                .unwrap_or(Effect::Body(row.body)),
             _ => Effect::Delete,
         })
     }
@@ -235,18 +310,32 @@ impl Encoder {
         let (middle, json) = (bytes(text, is_base64)?, serde_json::to_vec(text).ok()?);
         let (at, start) = (memmem::find(body, &middle)?, memmem::find(envelope, &json)?);
         let (before, after) = (&body[..at], &body[at + middle.len()..]);
-        Some(Effect::Split { before, after, start, end: start + json.len(), is_base64 })
+        Some(Effect::Split {
+            before,
+            after,
+            start,
+            end: start + json.len(),
+            is_base64,
+        })
     }
 
     /// Names a row and its largest column for an error. Shows the key only if it has nothing but numbers: text may be a
     /// secret.
     pub(crate) fn describe(&self, row: Row<'_>) -> String {
         let name = match self.columns.key(row.table, row.key) {
-            Ok(key) if key.iter().all(Value::is_number) => format!("{} {}", row.table.name, Value::Array(key)),
+            Ok(key) if key.iter().all(Value::is_number) => {
+                format!("{} {}", row.table.name, Value::Array(key))
+            }
             _ => shown(&row.table.name, row.key),
         };
-        match longest(&self.columns.values(row).unwrap_or_default()).filter(|_| !row.table.name.is_empty()) {
-            Some((column, text)) => format!("{name} (column {} {} bytes)", self.fields[column].0, text.len()),
+        match longest(&self.columns.values(row).unwrap_or_default())
+            .filter(|_| !row.table.name.is_empty())
+        {
+            Some((column, text)) => format!(
+                "{name} (column {} {} bytes)",
+                self.fields[column].0,
+                text.len()
+            ),
             None => name,
         }
     }
@@ -258,7 +347,13 @@ impl Encoder {
     }
 
     /// Appends Debezium's envelope for `row` to `out`. Returns the span that [`Self::write_fields`] returns.
-    fn write_value(&self, row: Row<'_>, values: &[Value], now: Micros, out: &mut Vec<u8>) -> std::io::Result<Span> {
+    fn write_value(
+        &self,
+        row: Row<'_>,
+        values: &[Value],
+        now: Micros,
+        out: &mut Vec<u8>,
+    ) -> std::io::Result<Span> {
         // Only rows that were read from a store have no commit time.
         let (op, begin, end) = match row.op {
             Op::Put if row.at == 0 => ("r", "null,\"after\":{", "}"),
@@ -268,10 +363,22 @@ impl Encoder {
         };
         append(out, [&self.around_value[0], "\"before\":", begin]);
         let span = self.write_fields(values.iter().enumerate(), out)?;
-        let (at, snapshot) = (if row.at == 0 { now } else { row.at }, if op == "r" { "true" } else { "false" });
+        let (at, snapshot) = (
+            if row.at == 0 { now } else { row.at },
+            if op == "r" { "true" } else { "false" },
+        );
         append(out, [end, ",\"source\":", &self.source, ",\"ts_ms\":"]);
         serde_json::to_writer(&mut *out, &(at / 1_000))?;
-        append(out, [",\"snapshot\":\"", snapshot, "\"},\"op\":\"", op, "\",\"ts_ms\":"]);
+        append(
+            out,
+            [
+                ",\"snapshot\":\"",
+                snapshot,
+                "\"},\"op\":\"",
+                op,
+                "\",\"ts_ms\":",
+            ],
+        );
         serde_json::to_writer(&mut *out, &(now / 1_000))?;
         append(out, [&self.around_value[1]]);
         Ok(span)
@@ -318,17 +425,50 @@ fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value
     };
     let group = |name: String, fields: Vec<Value>| json!({ "type": "struct", "name": name, "fields": fields, "optional": false });
     // A delete has only the key, so all other columns are optional.
-    let column = |at: usize| field(&table.columns[at].0, schema(table.columns[at].1), !table.key.contains(&at));
+    let column = |at: usize| {
+        field(
+            &table.columns[at].0,
+            schema(table.columns[at].1),
+            !table.key.contains(&at),
+        )
+    };
     let table_field = identifier.map(|_| field(TABLE_FIELD, schema(Type::Text), false));
-    let key = group(format!("{name}.Key"), table.key.iter().copied().map(column).chain(table_field).collect());
-    let row = group(format!("{name}.Value"), (0..table.columns.len()).map(column).collect());
-    let texts = ["version", "connector", "name", "db", "schema", "table", "snapshot"];
+    let key = group(
+        format!("{name}.Key"),
+        table
+            .key
+            .iter()
+            .copied()
+            .map(column)
+            .chain(table_field)
+            .collect(),
+    );
+    let row = group(
+        format!("{name}.Value"),
+        (0..table.columns.len()).map(column).collect(),
+    );
+    let texts = [
+        "version",
+        "connector",
+        "name",
+        "db",
+        "schema",
+        "table",
+        "snapshot",
+    ];
     let source = texts.map(|name| field(name, schema(Type::Text), false));
-    let source = source.into_iter().chain([field("ts_ms", schema(Type::Int64), false)]).collect();
+    let source = source
+        .into_iter()
+        .chain([field("ts_ms", schema(Type::Int64), false)])
+        .collect();
     let envelope = vec![
         field("before", row.clone(), true),
         field("after", row, true),
-        field("source", group("io.debezium.connector.driftless.Source".into(), source), false),
+        field(
+            "source",
+            group("io.debezium.connector.driftless.Source".into(), source),
+            false,
+        ),
         field("op", schema(Type::Text), false),
         field("ts_ms", schema(Type::Int64), true),
     ];
@@ -372,11 +512,32 @@ mod tests {
         let (table, columns) = (Arc::default(), Arc::new(ItemColumns(convert::item)));
         let described = columns.describe(&table).unwrap();
         let encoder = Encoder::new(format, columns, &described, true, ("etcd", "teleport"));
-        let body = if op == Op::Put { [&[0, 0], value].concat() } else { Vec::new() };
-        let row = Row { op, fresh: false, table: &table, key, body: &body, from: None, at: 5_000 };
+        let body = if op == Op::Put {
+            [&[0, 0], value].concat()
+        } else {
+            Vec::new()
+        };
+        let row = Row {
+            op,
+            fresh: false,
+            table: &table,
+            key,
+            body: &body,
+            from: None,
+            at: 5_000,
+        };
         let [mut keys, mut values, mut header] = [const { Vec::new() }; 3];
         let effect = encoder.encode(row, 7_000, &mut keys, &mut values).unwrap();
-        Header { digest: 300, table: 0, at: row.at, fresh: false, key, effect }.encode(&mut header).unwrap();
+        Header {
+            digest: 300,
+            table: 0,
+            at: row.at,
+            fresh: false,
+            key,
+            effect,
+        }
+        .encode(&mut header)
+        .unwrap();
         [keys, values, header]
     }
 
@@ -384,11 +545,15 @@ mod tests {
     fn a_record_has_the_bytes_of_the_first_release() {
         let [key, value, header] = record(Format::Json, Op::Put, b"/a", b"hi");
         assert_eq!(key, br#"{"key":"/a"}"#);
-        assert_eq!(header, b"\xfb\x2c\x01\x00\xfb\x10\x27\x00\x02/a\x02\x02\x00\x00\x2c\x30");
+        assert_eq!(
+            header,
+            b"\xfb\x2c\x01\x00\xfb\x10\x27\x00\x02/a\x02\x02\x00\x00\x2c\x30"
+        );
         let source = json!({ "version": env!("CARGO_PKG_VERSION"), "connector": "etcd", "name": "teleport",
             "db": "teleport", "schema": "", "table": "teleport", "ts_ms": 5, "snapshot": "false" });
         let after = json!({ "key": "/a", "value": "aGk=", "expires": null, "revision": "" });
-        let envelope = json!({ "before": null, "after": after, "source": source, "op": "u", "ts_ms": 7 });
+        let envelope =
+            json!({ "before": null, "after": after, "source": source, "op": "u", "ts_ms": 7 });
         assert_eq!(serde_json::from_slice::<Value>(&value).unwrap(), envelope);
     }
 

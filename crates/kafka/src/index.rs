@@ -28,7 +28,8 @@ const MAX_IDLE: Duration = Duration::from_secs(60);
 /// LIMIT: bytes that the reader may read ahead.
 const PREFETCH: usize = 4 << 20;
 
-const SCHEMA: &str = "create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
+const SCHEMA: &str =
+    "create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
 
 /// The rows of some partitions. Reads nothing before its first use.
 pub(crate) struct Index {
@@ -72,7 +73,10 @@ impl Index {
     pub(crate) fn new(topic: &Arc<Topic>, partition: Option<u16>, folder: PathBuf) -> Self {
         Self {
             topic: Arc::clone(topic),
-            partitions: partition.map_or(0..topic.options.partitions, |one| one..one + 1).map(i32::from).collect(),
+            partitions: partition
+                .map_or(0..topic.options.partitions, |one| one..one + 1)
+                .map(i32::from)
+                .collect(),
             must_be_whole: partition.is_some(),
             folder,
             rows: Mutex::default(),
@@ -89,18 +93,32 @@ impl Index {
     pub(crate) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
         let mut slot = self.rows.lock();
         let metadata = self.topic.read()?;
-        let lineage = |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
+        let lineage =
+            |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
-        let mut rows = match slot.take().filter(|rows| lineage(&rows.metadata) == lineage(&metadata)) {
-            Some(rows) => Rows { metadata, used: rows.used.map(|_| Instant::now()), ..rows },
+        let mut rows = match slot
+            .take()
+            .filter(|rows| lineage(&rows.metadata) == lineage(&metadata))
+        {
+            Some(rows) => Rows {
+                metadata,
+                used: rows.used.map(|_| Instant::now()),
+                ..rows
+            },
             None => self.empty(metadata, self.must_be_whole)?,
         };
         // A transaction's state and its changes become visible at slightly different times, in either order.
         let (state, written) = (rows.metadata.state.clone(), self.written.lock().clone());
-        rows.catch_up(&self.partitions, &[&written, state.as_ref().map_or(&[], |state| &state.ends)])?;
-        if state
-            .is_some_and(|state| !self.partitions.iter().all(|partition| rows.is_whole(&state, *partition as usize)))
-        {
+        rows.catch_up(
+            &self.partitions,
+            &[&written, state.as_ref().map_or(&[], |state| &state.ends)],
+        )?;
+        if state.is_some_and(|state| {
+            !self
+                .partitions
+                .iter()
+                .all(|partition| rows.is_whole(&state, *partition as usize))
+        }) {
             let what = "records of another program have displaced some of its rows; driftless waits until the capture \
                         has written them again; if this lasts, restart the capture";
             return Err(Error::transient(what).during(self.topic.attempt("apply")));
@@ -110,11 +128,27 @@ impl Index {
 
     fn empty(&self, metadata: Metadata, has_census: bool) -> Result<Rows> {
         failpoint::reach("kafka-index-begun");
-        let (topic, file) = (Arc::clone(&self.topic), temporary::create(&self.folder, SCHEMA)?);
-        let (key, count) = (topic.options.key.clone().filter(|_| has_census), topic.options.partitions);
-        let census = key.map(|key| Census::new(key, count, &self.folder)).transpose()?;
+        let (topic, file) = (
+            Arc::clone(&self.topic),
+            temporary::create(&self.folder, SCHEMA)?,
+        );
+        let (key, count) = (
+            topic.options.key.clone().filter(|_| has_census),
+            topic.options.partitions,
+        );
+        let census = key
+            .map(|key| Census::new(key, count, &self.folder))
+            .transpose()?;
         let last = vec![Default::default(); count.into()];
-        Ok(Rows { topic, file, reader: None, metadata, last, census, used: Some(Instant::now()) })
+        Ok(Rows {
+            topic,
+            file,
+            reader: None,
+            metadata,
+            last,
+            census,
+            used: Some(Instant::now()),
+        })
     }
 
     /// If the topic has a key, reads it as a new applier would find it, with a census. Continues an `earlier` survey.
@@ -122,9 +156,15 @@ impl Index {
         if self.topic.options.key.is_none() {
             return Ok(None);
         }
-        let mut rows = earlier.map_or_else(|| self.empty(Metadata::default(), true), |earlier| Ok(earlier.rows))?;
+        let mut rows = earlier.map_or_else(
+            || self.empty(Metadata::default(), true),
+            |earlier| Ok(earlier.rows),
+        )?;
         rows.metadata = self.topic.read()?;
-        Ok(Some(Survey { ends: rows.catch_up(&self.partitions, &[])?, rows }))
+        Ok(Some(Survey {
+            ends: rows.catch_up(&self.partitions, &[])?,
+            rows,
+        }))
     }
 
     /// Drops the file if it has been unused for [`MAX_IDLE`].
@@ -138,35 +178,69 @@ impl Index {
 impl Rows {
     /// Reads the `partitions` to their ends, and at least to the `known` ends. Returns how far it has read.
     fn catch_up(&mut self, partitions: &[i32], known: &[&[LogPosition]]) -> Result<Vec<Target>> {
-        let Self { topic, file, reader, metadata, last, census, .. } = self;
+        let Self {
+            topic,
+            file,
+            reader,
+            metadata,
+            last,
+            census,
+            ..
+        } = self;
         let (cluster, name) = (&topic.cluster, &topic.options.topic);
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
             let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
             *reader = Some(PartitionReader::open(cluster, name, &from, PREFETCH)?);
         }
-        let Some(reader) = reader else { return Ok(Vec::new()) };
+        let Some(reader) = reader else {
+            return Ok(Vec::new());
+        };
         let mut targets = Vec::new();
         for &partition in partitions {
-            let ends = known.iter().filter_map(|ends| ends.get(partition as usize)).map(|end| end.offset);
-            targets.push((partition, ends.fold(cluster.offsets(name, partition)?.1, i64::max)));
+            let ends = known
+                .iter()
+                .filter_map(|ends| ends.get(partition as usize))
+                .map(|end| end.offset);
+            targets.push((
+                partition,
+                ends.fold(cluster.offsets(name, partition)?.1, i64::max),
+            ));
         }
         let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(fault)?);
-        let mut put = transaction.prepare("insert or replace into rows values (?1, ?2, ?3, ?4)").map_err(fault)?;
-        let mut delete = transaction.prepare("delete from rows where name = ?1 and key = ?2").map_err(fault)?;
-        let (mut seal, mut plain) = (metadata.state.as_ref().map(|state| topic.seal(state)), Vec::new());
+        let mut put = transaction
+            .prepare("insert or replace into rows values (?1, ?2, ?3, ?4)")
+            .map_err(fault)?;
+        let mut delete = transaction
+            .prepare("delete from rows where name = ?1 and key = ?2")
+            .map_err(fault)?;
+        let (mut seal, mut plain) = (
+            metadata.state.as_ref().map(|state| topic.seal(state)),
+            Vec::new(),
+        );
         reader.read_to(&targets, |record| {
             let Some(seal) = &mut seal else {
                 return Err(match topic.read()?.state {
                     Some(_) => Error::transient("a capture has just claimed the topic"),
-                    None => Error::config("another program has written to the topic; capture into an unused topic"),
+                    None => Error::config(
+                        "another program has written to the topic; capture into an unused topic",
+                    ),
                 });
             };
-            let (at, last) = (reader::address(record), &mut last[record.partition() as usize]);
+            let (at, last) = (
+                reader::address(record),
+                &mut last[record.partition() as usize],
+            );
             let opened = reader::open(seal, record, &mut plain);
-            let header = opened.as_ref().map(|opened| Header::decode(opened.header)).transpose()?;
-            let Some((opened, header)) = opened.filter(|opened| opened.serial > last.0).zip(header) else {
+            let header = opened
+                .as_ref()
+                .map(|opened| Header::decode(opened.header))
+                .transpose()?;
+            let Some((opened, header)) = opened.filter(|opened| opened.serial > last.0).zip(header)
+            else {
                 topic.reject(record);
-                return census.as_ref().map_or(Ok(()), |census| census.reject(at, header));
+                return census
+                    .as_ref()
+                    .map_or(Ok(()), |census| census.reject(at, header));
             };
             *last = (opened.serial, header.digest);
             if let Some(census) = census {
@@ -174,7 +248,12 @@ impl Rows {
             }
             let table = topic.table(metadata, header.table)?;
             let done = match header.body(opened.value, &mut scratch)? {
-                Some(body) => put.execute(params![table.name, header.key, header.table.cast_signed(), body]),
+                Some(body) => put.execute(params![
+                    table.name,
+                    header.key,
+                    header.table.cast_signed(),
+                    body
+                ]),
                 None => delete.execute(params![table.name, header.key]),
             };
             done.map(drop).map_err(fault)
@@ -187,9 +266,18 @@ impl Rows {
     /// than `state`.
     pub(crate) fn is_whole(&self, state: &CaptureState, partition: usize) -> bool {
         let (serial, digest) = self.last[partition];
-        let is_newer = state.ends.get(partition).is_some_and(|end| serial > end.serial);
-        let written = if is_newer { Some(&digest) } else { state.digests.get(partition) };
-        self.census.as_ref().is_none_or(|census| census.digests.get(partition) == written)
+        let is_newer = state
+            .ends
+            .get(partition)
+            .is_some_and(|end| serial > end.serial);
+        let written = if is_newer {
+            Some(&digest)
+        } else {
+            state.digests.get(partition)
+        };
+        self.census
+            .as_ref()
+            .is_none_or(|census| census.digests.get(partition) == written)
     }
 
     /// Keeps the file for as long as the index lives, because it will be needed again.
@@ -199,10 +287,16 @@ impl Rows {
 
     /// Returns the row of `key` in the table `name`.
     pub(crate) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<IndexedRow>> {
-        let mut query =
-            self.file.prepare_cached("select id, body from rows where name = ?1 and key = ?2").map_err(fault)?;
-        let found = query.query_row(params![name, key], |row| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?)));
-        let Some((id, body)) = found.optional().map_err(fault)? else { return Ok(None) };
+        let mut query = self
+            .file
+            .prepare_cached("select id, body from rows where name = ?1 and key = ?2")
+            .map_err(fault)?;
+        let found = query.query_row(params![name, key], |row| {
+            Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
+        });
+        let Some((id, body)) = found.optional().map_err(fault)? else {
+            return Ok(None);
+        };
         Ok(Some((id, self.topic.table(&mut self.metadata, id)?, body)))
     }
 
@@ -215,11 +309,17 @@ impl Rows {
         mut each: impl FnMut(&[u8], IndexedRow) -> Result<bool>,
     ) -> Result<bool> {
         // The key with a zero byte at its end is the next possible key.
-        let from = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
+        let from = after
+            .map(|after| [after, &[0]].concat())
+            .unwrap_or_default();
         let text = "select key, id, body from rows where name = ?1 and key >= ?2 order by key";
         let mut query = self.file.prepare_cached(text).map_err(fault)?;
         let read = |row: &rusqlite::Row<'_>| {
-            Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, i64>(1)?.cast_unsigned(), row.get(2)?))
+            Ok((
+                row.get::<_, Vec<u8>>(0)?,
+                row.get::<_, i64>(1)?.cast_unsigned(),
+                row.get(2)?,
+            ))
         };
         for row in query.query_map(params![name, from], read).map_err(fault)? {
             let (key, id, body) = row.map_err(fault)?;

@@ -27,7 +27,12 @@ impl Partition {
             let what = "no capture has written it yet; run a pipeline that has this topic as `dst`";
             return Err(Error::transient(what).during(self.topic.attempt("apply")));
         };
-        if let Some((home, _)) = state.home.as_ref().zip(self.topic.home()).filter(|(home, here)| *home != here) {
+        if let Some((home, _)) = state
+            .home
+            .as_ref()
+            .zip(self.topic.home())
+            .filter(|(home, here)| *home != here)
+        {
             let what = format!(
                 "it is a mirror of {home}, and a mirror keeps neither offsets nor transactions; apply that topic, or let \
                  a capture write a new topic in this cluster"
@@ -56,16 +61,25 @@ impl Partition {
     /// Fails if the capture is still copying, or if the partition has lost records.
     pub(crate) fn refuse_incomplete(&self, state: &CaptureState) -> Result<()> {
         let topic = &self.topic;
-        let (first, _) = topic.cluster.offsets(&topic.options.topic, self.index.into())?;
+        let (first, _) = topic
+            .cluster
+            .offsets(&topic.options.topic, self.index.into())?;
         let why = match state.is_whole {
             true if first <= state.starts[usize::from(self.index)] => return Ok(()),
-            true => "the topic has lost records; driftless waits until the capture has written them again",
+            true => {
+                "the topic has lost records; driftless waits until the capture has written them again"
+            }
             false => "its capture has not finished copying the source; driftless waits for that",
         };
         Err(Error::transient(why).during(topic.attempt("apply")))
     }
 
     pub(crate) fn end(&self, state: &CaptureState) -> Checkpoint {
-        [(state.partition(self.index), state.ends[usize::from(self.index)].position())].into_iter().collect()
+        [(
+            state.partition(self.index),
+            state.ends[usize::from(self.index)].position(),
+        )]
+        .into_iter()
+        .collect()
     }
 }

@@ -55,21 +55,35 @@ impl Source for KafkaSource {
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
-        let (partition, from, prefetch) = (Arc::clone(&self.partition), from.clone(), self.prefetch);
+        let (partition, from, prefetch) =
+            (Arc::clone(&self.partition), from.clone(), self.prefetch);
         Box::pin(async move {
             let (mut follower, mut reader) =
                 client::blocking(move || Follower::open(partition, &from, prefetch)).await?;
-            let (pool, runtime, (out, batches)) = (pool.clone(), Handle::current(), mpsc::channel(1));
+            let (pool, runtime, (out, batches)) =
+                (pool.clone(), Handle::current(), mpsc::channel(1));
             let thread = client::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
-            Ok(Box::new(KafkaTail { partition: Arc::clone(&self.partition), batches, thread }) as Box<dyn Tail>)
+            Ok(Box::new(KafkaTail {
+                partition: Arc::clone(&self.partition),
+                batches,
+                thread,
+            }) as Box<dyn Tail>)
         })
     }
 
     fn problem(&self) -> Option<String> {
         let topic = &self.partition.topic;
-        let what =
-            || format!("the capture of topic {} is resyncing, so the topic may lack changes", topic.options.topic);
-        topic.cached().state.filter(|state| !state.is_whole).map(|_| what())
+        let what = || {
+            format!(
+                "the capture of topic {} is resyncing, so the topic may lack changes",
+                topic.options.topic
+            )
+        };
+        topic
+            .cached()
+            .state
+            .filter(|state| !state.is_whole)
+            .map(|_| what())
     }
 }
 
@@ -95,18 +109,48 @@ struct Follower {
 }
 
 impl Follower {
-    fn open(partition: Arc<Partition>, from: &Checkpoint, prefetch: usize) -> Result<(Self, PartitionReader)> {
+    fn open(
+        partition: Arc<Partition>,
+        from: &Checkpoint,
+        prefetch: usize,
+    ) -> Result<(Self, PartitionReader)> {
         let (topic, state) = (&partition.topic, partition.state()?);
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
         let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
         let mut metadata = topic.cached();
         let tables = store::tables(topic, &mut metadata)?;
-        let prepared = tables.iter().map(|table| &*table.name).chain(from.stale_tables()).map(str::to_owned).collect();
+        let prepared = tables
+            .iter()
+            .map(|table| &*table.name)
+            .chain(from.stale_tables())
+            .map(str::to_owned)
+            .collect();
         let start = [(i32::from(partition.index), log_position.offset)];
         let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
-        let (skip, table, scratch, seal, plain) = (sent.ordinal(), None, Vec::new(), topic.seal(&state), Vec::new());
-        Ok((Self { partition, id, metadata, prepared, log_position, sent, skip, table, scratch, seal, plain }, reader))
+        let (skip, table, scratch, seal, plain) = (
+            sent.ordinal(),
+            None,
+            Vec::new(),
+            topic.seal(&state),
+            Vec::new(),
+        );
+        Ok((
+            Self {
+                partition,
+                id,
+                metadata,
+                prepared,
+                log_position,
+                sent,
+                skip,
+                table,
+                scratch,
+                seal,
+                plain,
+            },
+            reader,
+        ))
     }
 
     /// Sends batches to `out` until its receiver is gone.
@@ -124,14 +168,19 @@ impl Follower {
                     () = out.closed() => None,
                 }
             };
-            let Some(mut batch) = runtime.block_on(take) else { return Ok(()) };
+            let Some(mut batch) = runtime.block_on(take) else {
+                return Ok(());
+            };
             batch.begin(&self.id, self.sent.clone(), Steps::Ordinal);
             self.table = None;
             while batch.resume_points().is_empty() && !out.is_closed() {
                 self.wait(reader, &mut batch)?;
             }
             let mut step = Ok(Step::Record);
-            while matches!(step, Ok(Step::Record)) && batch.bytes() < pool.batch_bytes() && batch.len() < MAX_CHANGES {
+            while matches!(step, Ok(Step::Record))
+                && batch.bytes() < pool.batch_bytes()
+                && batch.len() < MAX_CHANGES
+            {
                 step = reader.step(Duration::ZERO, &[], |record| self.add(record, &mut batch));
             }
             self.sent = batch.upto().clone();
@@ -147,12 +196,19 @@ impl Follower {
         let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
         // The engine asks for the head every second, which keeps this state fresh.
         let state = topic.cached().state;
-        if state.as_ref().is_some_and(|state| state.partition(index) != self.id) {
+        if state
+            .as_ref()
+            .is_some_and(|state| state.partition(index) != self.id)
+        {
             return Err(replaced(&topic));
         }
         let end = state.and_then(|state| state.ends.get(usize::from(index)).copied());
-        let target = end.filter(|end| end.serial > self.log_position.serial).map(|end| (index.into(), end.offset));
-        match reader.step(POLL_TIMEOUT, target.as_slice(), |record| self.add(record, batch))? {
+        let target = end
+            .filter(|end| end.serial > self.log_position.serial)
+            .map(|end| (index.into(), end.offset));
+        match reader.step(POLL_TIMEOUT, target.as_slice(), |record| {
+            self.add(record, batch)
+        })? {
             Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
             _ => Ok(()),
         }
@@ -161,7 +217,9 @@ impl Follower {
     fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut Batch) -> Result<()> {
         let mut plain = std::mem::take(&mut self.plain);
         match reader::open(&mut self.seal, record, &mut plain) {
-            Some(opened) if opened.serial > self.log_position.serial => self.accept(&opened, record.offset(), batch)?,
+            Some(opened) if opened.serial > self.log_position.serial => {
+                self.accept(&opened, record.offset(), batch)?
+            }
             _ => self.partition.topic.reject(record),
         }
         self.plain = plain;
@@ -184,7 +242,10 @@ impl Follower {
                 None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
             }
         }
-        self.log_position = LogPosition { serial: record.serial, offset: offset + 1 };
+        self.log_position = LogPosition {
+            serial: record.serial,
+            offset: offset + 1,
+        };
         if self.skip == 0 {
             batch.resume_at(self.log_position.position());
         }
@@ -206,12 +267,15 @@ impl Follower {
 
     fn removed(&self) -> Error {
         let next = self.log_position.serial.sequence + 1;
-        Error::position_lost(format!("Kafka has removed change {next} of the partition before driftless applied it"))
+        Error::position_lost(format!(
+            "Kafka has removed change {next} of the partition before driftless applied it"
+        ))
     }
 }
 
 fn replaced(topic: &Topic) -> Error {
-    Error::position_lost("the topic has lost records, or was created again").during(topic.attempt("apply"))
+    Error::position_lost("the topic has lost records, or was created again")
+        .during(topic.attempt("apply"))
 }
 
 /// Receives the batches of a [`Follower`].
@@ -238,8 +302,12 @@ impl Tail for KafkaTail {
     /// Reports the applied offset to the consumer group, so that monitoring tools can show the group's lag. driftless
     /// never reads that offset back.
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
-        let log_position = upto.iter().find_map(|(_, position)| LogPosition::of(position));
-        if let (Some(group), Some(log_position)) = (&*self.partition.topic.group.lock(), log_position) {
+        let log_position = upto
+            .iter()
+            .find_map(|(_, position)| LogPosition::of(position));
+        if let (Some(group), Some(log_position)) =
+            (&*self.partition.topic.group.lock(), log_position)
+        {
             group.applied(self.partition.index, log_position.offset);
         }
         Box::pin(async { Ok(()) })

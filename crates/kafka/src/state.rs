@@ -11,8 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, LaneRecord, Micros, PartitionId, PipelineId, PipelineRecord, Position, Table, WalkId,
-    document,
+    Checkpoint, CheckpointEntry, LaneRecord, Micros, PartitionId, PipelineId, PipelineRecord,
+    Position, Table, WalkId, document,
 };
 use serde::{Deserialize, Serialize};
 
@@ -56,15 +56,26 @@ pub(crate) struct LogPosition {
 impl LogPosition {
     /// Encodes this point as a [`Position`].
     pub(crate) fn position(self) -> Position {
-        Position::at(format!("{:017}/{:015}/{:015}", self.serial.epoch, self.serial.sequence, self.offset))
+        Position::at(format!(
+            "{:017}/{:015}/{:015}",
+            self.serial.epoch, self.serial.sequence, self.offset
+        ))
     }
 
     /// The inverse of [`Self::position`]. Returns `None` if `position` is not a position in a topic.
     pub(crate) fn of(position: &Position) -> Option<Self> {
-        let (epoch, rest) = std::str::from_utf8(position.boundary()?).ok()?.split_once('/')?;
+        let (epoch, rest) = std::str::from_utf8(position.boundary()?)
+            .ok()?
+            .split_once('/')?;
         let (sequence, offset) = rest.split_once('/')?;
-        let serial = Serial { epoch: epoch.parse().ok()?, sequence: sequence.parse().ok()? };
-        Some(Self { serial, offset: offset.parse().ok()? })
+        let serial = Serial {
+            epoch: epoch.parse().ok()?,
+            sequence: sequence.parse().ok()?,
+        };
+        Some(Self {
+            serial,
+            offset: offset.parse().ok()?,
+        })
     }
 }
 
@@ -112,15 +123,30 @@ pub(crate) struct TopicOwner {
 impl CaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
-        let state: Self =
-            document::decode(bytes).map_err(|error| if error.fault() == Fault::Corrupt { broken() } else { error })?;
-        if state.ends.is_empty() || state.ends.len() != state.starts.len() { Err(broken()) } else { Ok(state) }
+        let state: Self = document::decode(bytes).map_err(|error| {
+            if error.fault() == Fault::Corrupt {
+                broken()
+            } else {
+                error
+            }
+        })?;
+        if state.ends.is_empty() || state.ends.len() != state.starts.len() {
+            Err(broken())
+        } else {
+            Ok(state)
+        }
     }
 
     /// Returns the record of `pipeline`; `None` if `pipeline` does not write this topic.
     pub(crate) fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
-        let own = self.pipeline.as_ref().filter(|own| own.name == pipeline.as_str())?;
-        Some(PipelineRecord { lanes: vec![own.lane.clone()], ..own.manifest.clone() })
+        let own = self
+            .pipeline
+            .as_ref()
+            .filter(|own| own.name == pipeline.as_str())?;
+        Some(PipelineRecord {
+            lanes: vec![own.lane.clone()],
+            ..own.manifest.clone()
+        })
     }
 
     /// Records the pipeline's last commit.
@@ -129,12 +155,19 @@ impl CaptureState {
             (lane.number, lane.checkpoint) = (number, checkpoint.clone());
         }
         let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
-            checkpoint.entries().any(|(entry, at)| is_match(entry) && *at == Position::End)
+            checkpoint
+                .entries()
+                .any(|(entry, at)| is_match(entry) && *at == Position::End)
         };
-        self.is_whole =
-            has(|entry| matches!(entry, CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))))
-                && !has(|entry| entry == CheckpointEntry::Replaced)
-                && !checkpoint.stale_tables().any(|name| self.tables.contains_key(name));
+        self.is_whole = has(|entry| {
+            matches!(
+                entry,
+                CheckpointEntry::Settled(_) | CheckpointEntry::Walk(WalkId::Clone(_))
+            )
+        }) && !has(|entry| entry == CheckpointEntry::Replaced)
+            && !checkpoint
+                .stale_tables()
+                .any(|name| self.tables.contains_key(name));
     }
 
     /// Returns the name of a partition in checkpoints.
@@ -151,14 +184,21 @@ impl CaptureState {
 
     /// Returns how far the topic is behind the capture's source at the time `now`.
     pub(crate) fn delay(&self, now: Micros) -> Duration {
-        let silence = self.complete.map(|complete| now.saturating_sub(complete)).filter(|age| *age > MAX_SILENCE);
-        Duration::from_micros(silence.unwrap_or(0).unsigned_abs()).max(Duration::from_millis(self.lag_ms))
+        let silence = self
+            .complete
+            .map(|complete| now.saturating_sub(complete))
+            .filter(|age| *age > MAX_SILENCE);
+        Duration::from_micros(silence.unwrap_or(0).unsigned_abs())
+            .max(Duration::from_millis(self.lag_ms))
     }
 }
 
 /// Returns the id of the raw table `name` whose bodies have the layout `signature`.
 pub(crate) fn table_id(name: &str, signature: &str) -> TableId {
-    let hash = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, format!("{name}\0{signature}").as_bytes());
+    let hash = uuid::Uuid::new_v5(
+        &uuid::Uuid::NAMESPACE_OID,
+        format!("{name}\0{signature}").as_bytes(),
+    );
     // Programs that read JSON keep only 53 bits of a number.
     (hash.as_u64_pair().1 & ((1 << 53) - 1)).max(1)
 }
@@ -171,13 +211,20 @@ pub(crate) fn encode_table(table: &Table) -> String {
 /// Decodes what [`encode_table`] has returned.
 pub(crate) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
     let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| broken())?;
-    let shape = value["shape"].as_str().and_then(|shape| STANDARD.decode(shape).ok());
+    let shape = value["shape"]
+        .as_str()
+        .and_then(|shape| STANDARD.decode(shape).ok());
     let (name, shape) = value["name"].as_str().zip(shape).ok_or_else(broken)?;
-    Ok(Arc::new(Table { name: name.to_owned(), shape }))
+    Ok(Arc::new(Table {
+        name: name.to_owned(),
+        shape,
+    }))
 }
 
 fn broken() -> Error {
-    Error::corrupt("another program has written to the capture's state topic; capture into a new topic")
+    Error::corrupt(
+        "another program has written to the capture's state topic; capture into a new topic",
+    )
 }
 
 #[cfg(test)]
@@ -186,21 +233,44 @@ mod tests {
 
     #[test]
     fn positions_sort_in_the_order_of_the_partition() {
-        let places = [(0, 0, 0), (9, 9, 20), (9, 10, 21), (10, 10_000_000_000, 30_000_000_000)];
-        let places = places.map(|(epoch, sequence, offset)| LogPosition { serial: Serial { epoch, sequence }, offset });
+        let places = [
+            (0, 0, 0),
+            (9, 9, 20),
+            (9, 10, 21),
+            (10, 10_000_000_000, 30_000_000_000),
+        ];
+        let places = places.map(|(epoch, sequence, offset)| LogPosition {
+            serial: Serial { epoch, sequence },
+            offset,
+        });
         assert!(places.map(LogPosition::position).is_sorted());
-        assert_eq!(places.map(|place| LogPosition::of(&place.position().plus(3))), places.map(Some));
+        assert_eq!(
+            places.map(|place| LogPosition::of(&place.position().plus(3))),
+            places.map(Some)
+        );
         assert_eq!(LogPosition::of(&Position::Start), None);
     }
 
     #[test]
     fn a_topic_is_whole_only_while_the_capture_is_consistent() {
         let is_whole = |entries: &[CheckpointEntry<'_>]| {
-            let mut state = CaptureState { is_whole: true, ..CaptureState::default() };
-            state.advance(1, &entries.iter().map(|entry| (entry.id(), Position::End)).collect());
+            let mut state = CaptureState {
+                is_whole: true,
+                ..CaptureState::default()
+            };
+            state.advance(
+                1,
+                &entries
+                    .iter()
+                    .map(|entry| (entry.id(), Position::End))
+                    .collect(),
+            );
             state.is_whole
         };
-        assert!(is_whole(&[CheckpointEntry::Settled(2)]) && is_whole(&[CheckpointEntry::Walk(WalkId::Clone(1))]));
+        assert!(
+            is_whole(&[CheckpointEntry::Settled(2)])
+                && is_whole(&[CheckpointEntry::Walk(WalkId::Clone(1))])
+        );
         assert!(
             !is_whole(&[CheckpointEntry::Loaded])
                 && !is_whole(&[CheckpointEntry::Settled(2), CheckpointEntry::Replaced])
@@ -209,7 +279,11 @@ mod tests {
 
     #[test]
     fn a_silent_capture_adds_its_silence_to_the_lag() {
-        let state = CaptureState { complete: Some(1_000_000), lag_ms: 700, ..CaptureState::default() };
+        let state = CaptureState {
+            complete: Some(1_000_000),
+            lag_ms: 700,
+            ..CaptureState::default()
+        };
         assert_eq!(state.delay(4_000_000), Duration::from_millis(700));
         assert_eq!(state.delay(61_000_000), Duration::from_secs(60));
     }

@@ -39,15 +39,24 @@ pub(crate) struct KafkaStore {
 pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
         (Layout::Cluster, _) => vec![0],
-        (Layout::Raw, state) => state.iter().flat_map(|state| state.tables.values().copied()).collect(),
+        (Layout::Raw, state) => state
+            .iter()
+            .flat_map(|state| state.tables.values().copied())
+            .collect(),
     };
-    ids.into_iter().map(|id| topic.table(metadata, id)).collect()
+    ids.into_iter()
+        .map(|id| topic.table(metadata, id))
+        .collect()
 }
 
 impl Role {
     /// Reads the capture's state. For an applier, fails like [`Partition::state`].
     pub(crate) fn state(&self, topic: &Topic) -> Result<Option<Arc<CaptureState>>> {
-        if let Self::Applier(partition) = self { partition.state().map(Some) } else { Ok(topic.read()?.state) }
+        if let Self::Applier(partition) = self {
+            partition.state().map(Some)
+        } else {
+            Ok(topic.read()?.state)
+        }
     }
 
     /// Returns the current id of `table`. A row with another id was written before the table was altered.
@@ -57,7 +66,11 @@ impl Role {
             Self::Applier(_) if topic.options.layout == Layout::Cluster => Ok(0),
             Self::Applier(_) => {
                 let tables = topic.cached().tables;
-                tables.iter().find(|(_, other)| *other == table).map(|(id, _)| *id).ok_or_else(|| altered(table))
+                tables
+                    .iter()
+                    .find(|(_, other)| *other == table)
+                    .map(|(id, _)| *id)
+                    .ok_or_else(|| altered(table))
             }
         }
     }
@@ -65,12 +78,20 @@ impl Role {
     /// Fails if an applier reads a topic that lacks rows. A resync from such a topic would remove those rows from the
     /// destination.
     fn refuse_incomplete(&self) -> Result<()> {
-        if let Self::Applier(partition) = self { partition.complete_state().map(drop) } else { Ok(()) }
+        if let Self::Applier(partition) = self {
+            partition.complete_state().map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Call this for a row that was written before `table` was altered. Fails for an applier, but not for the capture.
     fn refuse_other_shape(&self, table: &Table) -> Result<()> {
-        if matches!(self, Self::Applier(_)) { Err(altered(table)) } else { Ok(()) }
+        if matches!(self, Self::Applier(_)) {
+            Err(altered(table))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -89,7 +110,10 @@ impl Store for KafkaStore {
 
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         let role = self.role.clone();
-        self.topic.run(move |topic| role.state(topic).and_then(|_| tables(topic, &mut topic.cached())))
+        self.topic.run(move |topic| {
+            role.state(topic)
+                .and_then(|_| tables(topic, &mut topic.cached()))
+        })
     }
 
     /// Gives each raw table a stamp, so that the engine notices when the topic has a new table.
@@ -105,7 +129,10 @@ impl Store for KafkaStore {
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async {
-            let range = |table: Arc<Table>| Range { name: format!("{}{RANGE_SUFFIX}", table.name), table };
+            let range = |table: Arc<Table>| Range {
+                name: format!("{}{RANGE_SUFFIX}", table.name),
+                table,
+            };
             let mut tables = self.tables().await?;
             // The topic may still have rows of an earlier table of the same name.
             if let Role::Capture(catalog) = &self.role {
@@ -120,8 +147,13 @@ impl Store for KafkaStore {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             let what = "the topic no longer has this table";
-            let gone = || Error::position_lost(format!("cannot continue the replica of {name}: {what}"));
-            self.ranges(1).await?.into_iter().find(|range| range.name == name).ok_or_else(gone)
+            let gone =
+                || Error::position_lost(format!("cannot continue the replica of {name}: {what}"));
+            self.ranges(1)
+                .await?
+                .into_iter()
+                .find(|range| range.name == name)
+                .ok_or_else(gone)
         })
     }
 
@@ -132,8 +164,15 @@ impl Store for KafkaStore {
         mut batch: Batch,
         fill_bytes: usize,
     ) -> Fut<'a, Batch> {
-        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(&range.table));
-        let after = after.boundary().filter(|_| *after != Position::Start).map(<[u8]>::to_vec);
+        let (index, role, table) = (
+            Arc::clone(&self.index),
+            self.role.clone(),
+            Arc::clone(&range.table),
+        );
+        let after = after
+            .boundary()
+            .filter(|_| *after != Position::Start)
+            .map(<[u8]>::to_vec);
         self.topic.run(move |topic| {
             let current_id = role.id(topic, &table)?;
             let is_done = index.with(|rows| {
@@ -147,15 +186,28 @@ impl Store for KafkaStore {
                     Ok(batch.bytes() < fill_bytes)
                 })
             })?;
-            batch.resume_at(if is_done { Position::End } else { batch.position(batch.len() - 1) });
+            batch.resume_at(if is_done {
+                Position::End
+            } else {
+                batch.position(batch.len() - 1)
+            });
             Ok(batch)
         })
     }
 
     /// For the capture, skips each row that was written before its table was altered. The row then counts as missing,
     /// so a resync writes it again.
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
-        let (index, role, table) = (Arc::clone(&self.index), self.role.clone(), Arc::clone(table));
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
+        let (index, role, table) = (
+            Arc::clone(&self.index),
+            self.role.clone(),
+            Arc::clone(table),
+        );
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         self.topic.run(move |topic| {
             let current_id = role.id(topic, &table)?;
@@ -185,11 +237,21 @@ pub(crate) struct Heartbeats(pub(crate) Arc<Topic>);
 
 impl Heartbeats {
     /// Fills `batch` with the heartbeats whose keys `is_wanted` accepts.
-    async fn read(&self, table: &Arc<Table>, mut batch: Batch, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Batch> {
-        let (state, number) = (self.0.run(|topic| topic.read()).await?.state, batch.table(table));
+    async fn read(
+        &self,
+        table: &Arc<Table>,
+        mut batch: Batch,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Batch> {
+        let (state, number) = (
+            self.0.run(|topic| topic.read()).await?.state,
+            batch.table(table),
+        );
         let heartbeats = state.iter().flat_map(|state| &state.heartbeats);
         for (key, body) in heartbeats.filter(|(key, _)| is_wanted(key.as_bytes())) {
-            let body = STANDARD.decode(body).map_err(|_| Error::corrupt("cannot decode a heartbeat of the topic"))?;
+            let body = STANDARD
+                .decode(body)
+                .map_err(|_| Error::corrupt("cannot decode a heartbeat of the topic"))?;
             batch.push(Op::Put, false, number, key.as_bytes(), &body, 0);
         }
         Ok(batch)
@@ -206,18 +268,36 @@ impl Store for Heartbeats {
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+        Box::pin(async {
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::default(),
+            })
+        })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, _: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        _: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async {
-            let mut page = self.read(&range.table, batch, |key| Position::at(key) > *after).await?;
+            let mut page = self
+                .read(&range.table, batch, |key| Position::at(key) > *after)
+                .await?;
             page.resume_at(Position::End);
             Ok(page)
         })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.read(table, batch, |key| keys.contains(&key)))
     }
 }

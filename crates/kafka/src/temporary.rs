@@ -10,17 +10,35 @@ use driftless_core::error::{Error, Result};
 use rusqlite::Connection;
 
 /// Turns durability off, because a file need not survive a crash.
-const PRAGMAS: &str = "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
+const PRAGMAS: &str =
+    "pragma journal_mode = off; pragma synchronous = off; pragma locking_mode = exclusive;
     pragma cache_size = -4096; pragma temp_store = memory;";
 
 /// Creates a file in `folder`. If that does not exist, uses the system's folder for temporary files.
 pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
-    let folder = if folder.is_dir() { folder.to_owned() } else { std::env::temp_dir() };
+    let folder = if folder.is_dir() {
+        folder.to_owned()
+    } else {
+        std::env::temp_dir()
+    };
     let path = folder.join(format!("driftless-rows-{}", uuid::Uuid::new_v4().simple()));
-    let failed =
-        |error| Error::transient(format!("cannot create a temporary file in {}", folder.display())).because(error);
-    std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
-    let file = Connection::open(&path).and_then(|file| file.execute_batch(&[PRAGMAS, schema].concat()).map(|()| file));
+    let failed = |error| {
+        Error::transient(format!(
+            "cannot create a temporary file in {}",
+            folder.display()
+        ))
+        .because(error)
+    };
+    std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(failed)?;
+    let file = Connection::open(&path).and_then(|file| {
+        file.execute_batch(&[PRAGMAS, schema].concat())
+            .map(|()| file)
+    });
     std::fs::remove_file(&path).map_err(failed)?;
     file.map_err(fault)
 }

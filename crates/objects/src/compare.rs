@@ -14,9 +14,19 @@ pub type Pair = (Object, Option<Object>);
 
 /// Returns each object of the listing `source`, with the object of the same name in the listing `sink`. Skips objects
 /// that only `sink` has: the source's lifecycle rules may have removed them, or a promoted cluster has written them.
-pub fn pairs<'a>(layout: Layout, source: Listing<'a>, sink: Listing<'a>) -> BoxStream<'a, Result<Pair>> {
-    let pairs = Pairs { layout, source, sink: sink.fuse(), read_ahead: VecDeque::new() };
-    let next = |mut pairs: Pairs<'a>| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
+pub fn pairs<'a>(
+    layout: Layout,
+    source: Listing<'a>,
+    sink: Listing<'a>,
+) -> BoxStream<'a, Result<Pair>> {
+    let pairs = Pairs {
+        layout,
+        source,
+        sink: sink.fuse(),
+        read_ahead: VecDeque::new(),
+    };
+    let next =
+        |mut pairs: Pairs<'a>| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
     futures_util::stream::try_unfold(pairs, next).boxed()
 }
 
@@ -33,17 +43,29 @@ struct Pairs<'a> {
 
 impl Pairs<'_> {
     async fn next(&mut self) -> Result<Option<Pair>> {
-        let Some(object) = self.source.try_next().await? else { return Ok(None) };
+        let Some(object) = self.source.try_next().await? else {
+            return Ok(None);
+        };
         let (layout, group) = (self.layout, self.layout.group(&object.name));
         loop {
-            self.read_ahead.retain(|other| layout.group(&other.name) >= group);
-            if self.read_ahead.back().is_some_and(|last| layout.group(&last.name) > group) {
+            self.read_ahead
+                .retain(|other| layout.group(&other.name) >= group);
+            if self
+                .read_ahead
+                .back()
+                .is_some_and(|last| layout.group(&last.name) > group)
+            {
                 break;
             }
-            let Some(other) = self.sink.try_next().await? else { break };
+            let Some(other) = self.sink.try_next().await? else {
+                break;
+            };
             self.read_ahead.push_back(other);
         }
-        let at = self.read_ahead.iter().position(|other| other.name == object.name);
+        let at = self
+            .read_ahead
+            .iter()
+            .position(|other| other.name == object.name);
         Ok(Some((object, at.and_then(|at| self.read_ahead.remove(at)))))
     }
 }
@@ -54,19 +76,32 @@ mod tests {
 
     async fn missing(source: &[&str], sink: &[&str]) -> Vec<String> {
         let listing = |names: &[&str]| {
-            let objects = names.iter().map(|name| Ok(Object { name: (*name).to_owned(), ..Object::default() }));
+            let objects = names.iter().map(|name| {
+                Ok(Object {
+                    name: (*name).to_owned(),
+                    ..Object::default()
+                })
+            });
             futures_util::stream::iter(objects.collect::<Vec<_>>()).boxed()
         };
         let pairs = pairs(Layout::Recordings, listing(source), listing(sink));
         let pairs: Vec<Pair> = pairs.try_collect().await.unwrap();
         assert_eq!(pairs.len(), source.len());
-        pairs.into_iter().filter(|(_, copy)| copy.is_none()).map(|(object, _)| object.name).collect()
+        pairs
+            .into_iter()
+            .filter(|(_, copy)| copy.is_none())
+            .map(|(object, _)| object.name)
+            .collect()
     }
 
     #[tokio::test]
     async fn only_names_that_the_destination_lacks_have_no_partner() {
         assert_eq!(
-            missing(&["b.tar", "d.tar", "f.tar"], &["a.tar", "b.tar", "c.tar", "f.tar", "g.tar"]).await,
+            missing(
+                &["b.tar", "d.tar", "f.tar"],
+                &["a.tar", "b.tar", "c.tar", "f.tar", "g.tar"]
+            )
+            .await,
             ["d.tar"]
         );
         assert_eq!(missing(&["a.tar", "b.tar"], &[]).await, ["a.tar", "b.tar"]);
@@ -74,7 +109,10 @@ mod tests {
 
     #[tokio::test]
     async fn order_within_a_session_does_not_matter() {
-        let (usual, azure) = (["a.metadata", "a.tar", "a.thumbnail", "b.tar"], ["a.tar", "a.metadata", "b.tar"]);
+        let (usual, azure) = (
+            ["a.metadata", "a.tar", "a.thumbnail", "b.tar"],
+            ["a.tar", "a.metadata", "b.tar"],
+        );
         assert_eq!(missing(&usual, &azure).await, ["a.thumbnail"]);
         assert_eq!(missing(&azure, &usual).await, [""; 0]);
     }

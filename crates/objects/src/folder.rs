@@ -51,7 +51,11 @@ pub struct Folder {
 impl Folder {
     /// Returns the folder at `root`, which need not exist.
     pub fn new(root: &Path, layout: Layout, settle: Duration) -> Self {
-        Self { root: root.to_owned(), layout, settle }
+        Self {
+            root: root.to_owned(),
+            layout,
+            settle,
+        }
     }
 
     /// Calls `work` with `name`, on a thread that may block. Errors begin with "cannot `verb` `path`".
@@ -61,21 +65,42 @@ impl Folder {
         name: &str,
         work: impl FnOnce(&Self, &str) -> io::Result<T> + Send + 'static,
     ) -> Fut<'static, T> {
-        let path = if name.is_empty() { self.root.clone() } else { self.root.join(name) };
-        let (folder, name, attempt) = (self.clone(), name.to_owned(), format!("{verb} {}", path.display()));
+        let path = if name.is_empty() {
+            self.root.clone()
+        } else {
+            self.root.join(name)
+        };
+        let (folder, name, attempt) = (
+            self.clone(),
+            name.to_owned(),
+            format!("{verb} {}", path.display()),
+        );
         Box::pin(async move {
             let done = tokio::task::spawn_blocking(move || work(&folder, &name)).await;
-            done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?.map_err(|error| {
-                let (fault, advice) = match error.kind() {
-                    ErrorKind::NotFound | ErrorKind::NotADirectory => (Fault::Refused, "; check `uri`"),
-                    ErrorKind::PermissionDenied => (Fault::Refused, "; run driftless as a user with this permission"),
-                    ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
-                    _ => (Fault::Transient, ""),
-                };
-                let is_conflict = matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::IsADirectory);
-                let error = Error::new(fault, format!("cannot {attempt}: {error}{advice}"));
-                if is_conflict { error.with_code(CONFLICT) } else { error }
-            })
+            done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
+                .map_err(|error| {
+                    let (fault, advice) = match error.kind() {
+                        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+                            (Fault::Refused, "; check `uri`")
+                        }
+                        ErrorKind::PermissionDenied => (
+                            Fault::Refused,
+                            "; run driftless as a user with this permission",
+                        ),
+                        ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
+                        _ => (Fault::Transient, ""),
+                    };
+                    let is_conflict = matches!(
+                        error.kind(),
+                        ErrorKind::NotADirectory | ErrorKind::IsADirectory
+                    );
+                    let error = Error::new(fault, format!("cannot {attempt}: {error}{advice}"));
+                    if is_conflict {
+                        error.with_code(CONFLICT)
+                    } else {
+                        error
+                    }
+                })
         })
     }
 
@@ -89,8 +114,11 @@ impl Folder {
                 names.pop();
             }
         };
-        let pending = entries(self.root.join(PENDING)).filter_map(|entry| entry.file_name().into_string().ok());
-        pending.filter(|name| self.layout.is_summary(name)).for_each(&mut keep);
+        let pending = entries(self.root.join(PENDING))
+            .filter_map(|entry| entry.file_name().into_string().ok());
+        pending
+            .filter(|name| self.layout.is_summary(name))
+            .for_each(&mut keep);
         while let Some(folder) = folders.pop() {
             let entries = match fs::read_dir(self.root.join(&folder)) {
                 Err(error) if !folder.is_empty() && is_about_file(&error) => {
@@ -101,12 +129,17 @@ impl Folder {
             };
             for entry in entries {
                 let entry = entry?;
-                let (name, kind) = (format!("{folder}{}", entry.file_name().to_string_lossy()), entry.file_type()?);
+                let (name, kind) = (
+                    format!("{folder}{}", entry.file_name().to_string_lossy()),
+                    entry.file_type()?,
+                );
                 let is_folder = self.layout.has_folder(&name);
                 if kind.is_dir() {
                     let name = name + "/";
-                    folders
-                        .extend((is_folder && (name.starts_with(prefix) || prefix.starts_with(&name))).then_some(name));
+                    folders.extend(
+                        (is_folder && (name.starts_with(prefix) || prefix.starts_with(&name)))
+                            .then_some(name),
+                    );
                 } else if self.layout.has(&name) || (kind.is_symlink() && is_folder) {
                     keep(name);
                 }
@@ -120,17 +153,27 @@ impl Folder {
         let mut names = self.names(prefix, after)?;
         let more = names.last().filter(|_| names.len() == PAGE).cloned();
         names.dedup_by(|one, other| one == other && self.layout.is_summary(one));
-        let mut objects: Vec<Object> =
-            names.into_iter().filter_map(|name| self.object(name).transpose()).collect::<io::Result<_>>()?;
+        let mut objects: Vec<Object> = names
+            .into_iter()
+            .filter_map(|name| self.object(name).transpose())
+            .collect::<io::Result<_>>()?;
         // Check the uploads last. If an upload ended after the listing, its file's tag has changed, so `read` fails.
         let mut uploads = HashMap::<_, Vec<_>>::new();
         for session in entries(self.root.join("multi")).flat_map(|upload| entries(upload.path())) {
-            uploads.entry(format!("{}.tar", session.file_name().to_string_lossy())).or_default().push(session.path());
+            uploads
+                .entry(format!("{}.tar", session.file_name().to_string_lossy()))
+                .or_default()
+                .push(session.path());
         }
-        for object in objects.iter_mut().filter(|object| self.layout == Layout::Recordings && object.obstacle.is_none())
+        for object in objects
+            .iter_mut()
+            .filter(|object| self.layout == Layout::Recordings && object.obstacle.is_none())
         {
-            let is_unfinished =
-                uploads.get(&object.name).into_iter().flatten().any(|parts| self.lacks_parts(object, parts));
+            let is_unfinished = uploads
+                .get(&object.name)
+                .into_iter()
+                .flatten()
+                .any(|parts| self.lacks_parts(object, parts));
             object.obstacle = is_unfinished.then_some(Obstacle::Unfinished);
         }
         Ok((objects, more))
@@ -138,41 +181,84 @@ impl Folder {
 
     /// Describes a name of a listing; `None` if it is gone.
     fn object(&self, name: String) -> io::Result<Option<Object>> {
-        let is_pending = self.layout.is_summary(&name) && self.root.join(&name).symlink_metadata().is_err();
+        let is_pending =
+            self.layout.is_summary(&name) && self.root.join(&name).symlink_metadata().is_err();
         let version = is_pending.then(|| format!("{PENDING}{name}"));
-        let obstacle = match self.root.join(version.as_ref().unwrap_or(&name)).symlink_metadata() {
+        let obstacle = match self
+            .root
+            .join(version.as_ref().unwrap_or(&name))
+            .symlink_metadata()
+        {
             Ok(file) if file.is_file() => {
-                let (size, tag, modified) = (file.len(), tag(&file), file.modified()?.try_into().ok());
-                return Ok(Some(Object { name, size, tag, version, modified, ..Object::default() }));
+                let (size, tag, modified) =
+                    (file.len(), tag(&file), file.modified()?.try_into().ok());
+                return Ok(Some(Object {
+                    name,
+                    size,
+                    tag,
+                    version,
+                    modified,
+                    ..Object::default()
+                }));
             }
             Ok(file) if file.is_dir() => Obstacle::Denied,
             Ok(_) => Obstacle::Special,
             Err(error) if !is_about_file(&error) => return Err(error),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Obstacle::Denied,
             // A name that was not UTF-8 is not found either.
-            Err(error) if error.kind() == ErrorKind::NotFound && !name.contains(char::REPLACEMENT_CHARACTER) => {
+            Err(error)
+                if error.kind() == ErrorKind::NotFound
+                    && !name.contains(char::REPLACEMENT_CHARACTER) =>
+            {
                 return Ok(None);
             }
             Err(_) => Obstacle::Name,
         };
-        Ok(Some(Object { name, obstacle: Some(obstacle), ..Object::default() }))
+        Ok(Some(Object {
+            name,
+            obstacle: Some(obstacle),
+            ..Object::default()
+        }))
     }
 
     /// Whether a recording is only the beginning of the parts in `folder`, from which Teleport assembles it under its
     /// final name. An abandoned upload of the same session may stay there for ever.
     fn lacks_parts(&self, recording: &Object, folder: &Path) -> bool {
         let part = |entry: fs::DirEntry| {
-            let number: u64 = entry.file_name().to_str()?.strip_suffix(".part")?.parse().ok()?;
-            Some((number, entry.metadata().ok()?.len(), entry.file_name().into_string().ok()?))
+            let number: u64 = entry
+                .file_name()
+                .to_str()?
+                .strip_suffix(".part")?
+                .parse()
+                .ok()?;
+            Some((
+                number,
+                entry.metadata().ok()?.len(),
+                entry.file_name().into_string().ok()?,
+            ))
         };
         let parts: Vec<_> = entries(folder.to_owned()).filter_map(part).collect();
-        let Some((_, size, first)) = parts.iter().min() else { return false };
-        let start = |root, name| read_range(&open(root, name).ok()?, 0..recording.size.min(*size).min(4 << 10)).ok();
-        let is_active =
-            [recording.modified.map(Into::into), folder.join(first).metadata().and_then(|part| part.modified()).ok()]
-                .into_iter()
-                .flatten()
-                .all(|at| !is_older(at, ASSEMBLING));
+        let Some((_, size, first)) = parts.iter().min() else {
+            return false;
+        };
+        let start = |root, name| {
+            read_range(
+                &open(root, name).ok()?,
+                0..recording.size.min(*size).min(4 << 10),
+            )
+            .ok()
+        };
+        let is_active = [
+            recording.modified.map(Into::into),
+            folder
+                .join(first)
+                .metadata()
+                .and_then(|part| part.modified())
+                .ok(),
+        ]
+        .into_iter()
+        .flatten()
+        .all(|at| !is_older(at, ASSEMBLING));
         recording.size < parts.iter().map(|(_, size, _)| size).sum()
             && (is_active || start(folder, first) == start(&self.root, &recording.name))
     }
@@ -180,36 +266,70 @@ impl Folder {
     /// Reads a range of a listed object, and its attributes.
     fn fetch(&self, object: &Object, range: Range<u64>) -> Fut<'static, (Bytes, Attributes)> {
         let (listed, is_pending) = (object.tag.clone(), object.version.is_some());
-        self.blocking("read", object.version.as_ref().unwrap_or(&object.name), move |folder, name| {
-            let file = open(&folder.root, name).map_err(|error| gone(error, "the file is gone"))?;
-            if let Some(age) = file.metadata()?.modified()?.elapsed().ok().filter(|age| *age < folder.settle) {
-                std::thread::sleep(folder.settle - age);
-            }
-            let bytes = read_range(&file, range)?;
-            if tag(&file.metadata()?) != listed {
-                return Err(io::Error::other("the file is still being written"));
-            }
-            let mut json = [0; 16 << 10];
-            let length = rustix::fs::fgetxattr(&file, ATTRIBUTES, &mut json).unwrap_or(0);
-            let mut attributes: Attributes = serde_json::from_slice(&json[..length]).unwrap_or_default();
-            attributes.metadata.extend(is_pending.then(|| (OVERWRITABLE.to_owned(), "true".to_owned())));
-            Ok((bytes.into(), attributes))
-        })
+        self.blocking(
+            "read",
+            object.version.as_ref().unwrap_or(&object.name),
+            move |folder, name| {
+                let file =
+                    open(&folder.root, name).map_err(|error| gone(error, "the file is gone"))?;
+                if let Some(age) = file
+                    .metadata()?
+                    .modified()?
+                    .elapsed()
+                    .ok()
+                    .filter(|age| *age < folder.settle)
+                {
+                    std::thread::sleep(folder.settle - age);
+                }
+                let bytes = read_range(&file, range)?;
+                if tag(&file.metadata()?) != listed {
+                    return Err(io::Error::other("the file is still being written"));
+                }
+                let mut json = [0; 16 << 10];
+                let length = rustix::fs::fgetxattr(&file, ATTRIBUTES, &mut json).unwrap_or(0);
+                let mut attributes: Attributes =
+                    serde_json::from_slice(&json[..length]).unwrap_or_default();
+                attributes
+                    .metadata
+                    .extend(is_pending.then(|| (OVERWRITABLE.to_owned(), "true".to_owned())));
+                Ok((bytes.into(), attributes))
+            },
+        )
     }
 
     /// Writes a whole file. Unless it `replaces`, returns false if its name exists.
-    fn write(&self, name: &str, bytes: Bytes, attributes: &Attributes, replaces: bool) -> Fut<'static, bool> {
+    fn write(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        attributes: &Attributes,
+        replaces: bool,
+    ) -> Fut<'static, bool> {
         let attributes = attributes.clone();
         self.blocking("create", name, move |folder, name| {
-            let mut pending = folder.layout.is_summary(name).then(|| format!("{PENDING}{name}"));
-            let name = pending.take_if(|_| attributes.is_pending()).unwrap_or_else(|| name.to_owned());
+            let mut pending = folder
+                .layout
+                .is_summary(name)
+                .then(|| format!("{PENDING}{name}"));
+            let name = pending
+                .take_if(|_| attributes.is_pending())
+                .unwrap_or_else(|| name.to_owned());
             let (id, file) = folder.begin_file(&attributes)?;
-            let published =
-                file.write_all_at(&bytes, 0).and_then(|()| file.sync_data()).and_then(|()| match replaces {
-                    true => folder.unfinished(&id)?.replace(&Entry::make(&folder.root, &name)?).map(|()| true),
+            let published = file
+                .write_all_at(&bytes, 0)
+                .and_then(|()| file.sync_data())
+                .and_then(|()| match replaces {
+                    true => folder
+                        .unfinished(&id)?
+                        .replace(&Entry::make(&folder.root, &name)?)
+                        .map(|()| true),
                     false => folder.publish(&id, &name),
                 });
-            let needless = if published.is_ok() { pending } else { Some(format!("{UNFINISHED}/{id}")) };
+            let needless = if published.is_ok() {
+                pending
+            } else {
+                Some(format!("{UNFINISHED}/{id}"))
+            };
             drop(needless.map(|name| Entry::find(&folder.root, &name)?.remove()));
             published
         })
@@ -222,9 +342,12 @@ impl Folder {
 
     /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
     fn require_made(&self) -> io::Result<()> {
-        let gone =
-            "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
-        self.root.join(UNFINISHED).try_exists()?.then_some(()).ok_or_else(|| io::Error::other(gone))
+        let gone = "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
+        self.root
+            .join(UNFINISHED)
+            .try_exists()?
+            .then_some(())
+            .ok_or_else(|| io::Error::other(gone))
     }
 
     /// Creates an empty unfinished file, and returns its id.
@@ -233,8 +356,13 @@ impl Folder {
         let id = Uuid::new_v4().to_string();
         let file = self.unfinished(&id)?.create(OFlags::WRONLY)?;
         if *attributes != Attributes::default() {
-            rustix::fs::fsetxattr(&file, ATTRIBUTES, &serde_json::to_vec(attributes)?, XattrFlags::empty())
-                .unwrap_or_default();
+            rustix::fs::fsetxattr(
+                &file,
+                ATTRIBUTES,
+                &serde_json::to_vec(attributes)?,
+                XattrFlags::empty(),
+            )
+            .unwrap_or_default();
         }
         Ok((id, file))
     }
@@ -263,7 +391,10 @@ fn entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
 
 /// Whether an error concerns one name, and not the whole disk.
 fn is_about_file(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidFilename)
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidFilename
+    )
 }
 
 fn is_older(time: SystemTime, age: Duration) -> bool {
@@ -278,7 +409,11 @@ fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
 
 /// Converts a `NotFound` error into an error that [`Folder::blocking`] reports as [`Fault::PositionLost`].
 fn gone(error: io::Error, what: &str) -> io::Error {
-    if error.kind() == ErrorKind::NotFound { io::Error::new(ErrorKind::StaleNetworkFileHandle, what) } else { error }
+    if error.kind() == ErrorKind::NotFound {
+        io::Error::new(ErrorKind::StaleNetworkFileHandle, what)
+    } else {
+        error
+    }
 }
 
 fn tag(file: &Metadata) -> String {
@@ -295,10 +430,14 @@ impl Objects for Folder {
         let next = move |after: Option<String>| async move {
             let Some(after) = after else { return Ok(None) };
             let prefix = prefix.to_owned();
-            let (objects, more) = self.blocking("list", "", move |folder, _| folder.page(&prefix, &after)).await?;
+            let (objects, more) = self
+                .blocking("list", "", move |folder, _| folder.page(&prefix, &after))
+                .await?;
             Ok::<_, Error>(Some((stream::iter(objects).map(Ok), more)))
         };
-        stream::try_unfold(Some(after.to_owned()), next).try_flatten().boxed()
+        stream::try_unfold(Some(after.to_owned()), next)
+            .try_flatten()
+            .boxed()
     }
 
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
@@ -309,40 +448,73 @@ impl Objects for Folder {
         self.fetch(object, 0..length)
     }
 
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool> {
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, bool> {
         self.write(name, bytes, attributes, false)
     }
 
     fn is_mutable(&self, name: &str) -> bool {
-        self.layout == Layout::Recordings && [SUMMARY, ".metadata", ".thumbnail"].iter().any(|end| name.ends_with(end))
+        self.layout == Layout::Recordings
+            && [SUMMARY, ".metadata", ".thumbnail"]
+                .iter()
+                .any(|end| name.ends_with(end))
     }
 
-    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()> {
-        Box::pin(async { self.write(&old.name, bytes, attributes, true).await.map(drop) })
+    fn replace<'a>(
+        &'a self,
+        old: &'a Object,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, ()> {
+        Box::pin(async {
+            self.write(&old.name, bytes, attributes, true)
+                .await
+                .map(drop)
+        })
     }
 
     fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
         let attributes = attributes.clone();
-        self.blocking("create", name, move |folder, _| Ok(folder.begin_file(&attributes)?.0))
+        self.blocking("create", name, move |folder, _| {
+            Ok(folder.begin_file(&attributes)?.0)
+        })
     }
 
-    fn put_part<'a>(&'a self, upload: &'a Upload, _: usize, offset: u64, bytes: Bytes) -> Fut<'a, String> {
+    fn put_part<'a>(
+        &'a self,
+        upload: &'a Upload,
+        _: usize,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Fut<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
-            let file = folder.unfinished(&id).and_then(|file| file.open(OFlags::WRONLY));
+            let file = folder
+                .unfinished(&id)
+                .and_then(|file| file.open(OFlags::WRONLY));
             let file = file.map_err(|error| gone(error, "the partly written file is gone"))?;
-            file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()).map(|()| String::new())
+            file.write_all_at(&bytes, offset)
+                .and_then(|()| file.sync_data())
+                .map(|()| String::new())
         })
     }
 
     fn complete<'a>(&'a self, upload: &'a Upload, _: Vec<String>) -> Fut<'a, bool> {
         let id = upload.id.clone();
-        self.blocking("create", &upload.name, move |folder, name| folder.publish(&id, name))
+        self.blocking("create", &upload.name, move |folder, name| {
+            folder.publish(&id, name)
+        })
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
         let id = upload.id.clone();
-        self.blocking("remove the parts of", &upload.name, move |folder, _| folder.unfinished(&id)?.remove())
+        self.blocking("remove the parts of", &upload.name, move |folder, _| {
+            folder.unfinished(&id)?.remove()
+        })
     }
 
     fn verifies_uploads(&self) -> bool {
@@ -350,7 +522,9 @@ impl Objects for Folder {
     }
 
     fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        self.blocking("remove", name, |folder, name| Entry::find(&folder.root, name)?.remove())
+        self.blocking("remove", name, |folder, name| {
+            Entry::find(&folder.root, name)?.remove()
+        })
     }
 
     fn exists(&self) -> Fut<'_, bool> {
@@ -360,17 +534,28 @@ impl Objects for Folder {
     fn make(&self) -> Fut<'_, ()> {
         self.blocking("create", UNFINISHED, |folder, name| {
             Entry::make(&folder.root, &format!("{name}/"))?;
-            let mut abandoned = fs::read_dir(folder.root.join(name))?.flatten().filter(is_abandoned);
-            abandoned.try_for_each(|entry| folder.unfinished(&entry.file_name().to_string_lossy())?.remove())
+            let mut abandoned = fs::read_dir(folder.root.join(name))?
+                .flatten()
+                .filter(is_abandoned);
+            abandoned.try_for_each(|entry| {
+                folder
+                    .unfinished(&entry.file_name().to_string_lossy())?
+                    .remove()
+            })
         })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         self.blocking("write to", "", |folder, _| {
             let path = folder.root.as_path();
-            let nearest = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
+            let nearest = path
+                .ancestors()
+                .find(|ancestor| ancestor.exists())
+                .unwrap_or(path);
             rustix::fs::access(nearest.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
-            Ok(Vec::from_iter((nearest != path).then(|| Finding::note(format!("`run` creates {}", path.display())))))
+            Ok(Vec::from_iter((nearest != path).then(|| {
+                Finding::note(format!("`run` creates {}", path.display()))
+            })))
         })
     }
 }
@@ -382,7 +567,9 @@ mod tests {
     #[tokio::test]
     async fn listing_is_in_order_across_pages_and_folders() {
         let dir = tempfile::tempdir().unwrap();
-        let mut names: Vec<String> = (0..PAGE + 7).map(|n| format!("{}{n}", ["a/", "a-", "b/c/"][n % 3])).collect();
+        let mut names: Vec<String> = (0..PAGE + 7)
+            .map(|n| format!("{}{n}", ["a/", "a-", "b/c/"][n % 3]))
+            .collect();
         for name in &names {
             fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
             File::create(dir.path().join(name)).unwrap();

@@ -31,7 +31,10 @@ pub struct Task {
 
 impl Task {
     /// Brings the destination up to date.
-    pub const COPY: Self = Self { writes: true, contents: false };
+    pub const COPY: Self = Self {
+        writes: true,
+        contents: false,
+    };
 }
 
 /// What a pass has found out about an object.
@@ -58,34 +61,64 @@ pub struct Verdicts {
 
 impl Verdicts {
     fn key(&self, object: &Object, copy: Option<&Object>) -> u64 {
-        self.known.hasher().hash_one((&object.name, &object.tag, object.obstacle, copy.map(|copy| &copy.tag)))
+        self.known.hasher().hash_one((
+            &object.name,
+            &object.tag,
+            object.obstacle,
+            copy.map(|copy| &copy.tag),
+        ))
     }
 }
 
 fn is_recent(object: &Object, now: Timestamp) -> bool {
-    object.modified.is_none_or(|at| now.duration_since(at) < RECENT)
+    object
+        .modified
+        .is_none_or(|at| now.duration_since(at) < RECENT)
 }
 
 impl Copier {
     /// Returns the verdict, unless it needs requests.
-    pub(crate) fn judge(&self, object: &Object, copy: Option<&Object>, task: Task, now: Timestamp) -> Option<Verdict> {
+    pub(crate) fn judge(
+        &self,
+        object: &Object,
+        copy: Option<&Object>,
+        task: Task,
+        now: Timestamp,
+    ) -> Option<Verdict> {
         let mut verdicts = self.verdicts.lock();
-        if now.duration_since(verdicts.since).abs() > RECENT || verdicts.known.len() > MAX_VERDICTS {
-            *verdicts = Verdicts { since: now, ..Verdicts::default() };
+        if now.duration_since(verdicts.since).abs() > RECENT || verdicts.known.len() > MAX_VERDICTS
+        {
+            *verdicts = Verdicts {
+                since: now,
+                ..Verdicts::default()
+            };
         }
-        let obstacle = if is_portable(&object.name) { object.obstacle } else { Some(Obstacle::Name) };
-        let blocking = obstacle.filter(|one| *one != Obstacle::Archived || verdicts.archived >= MAX_ARCHIVED);
+        let obstacle = if is_portable(&object.name) {
+            object.obstacle
+        } else {
+            Some(Obstacle::Name)
+        };
+        let blocking =
+            obstacle.filter(|one| *one != Obstacle::Archived || verdicts.archived >= MAX_ARCHIVED);
         let listed = match (copy, blocking) {
             (Some(copy), Some(Obstacle::Archived)) if copy.size == object.size => {
-                Some(if task.contents { Verdict::Uncompared } else { Verdict::Present })
+                Some(if task.contents {
+                    Verdict::Uncompared
+                } else {
+                    Verdict::Present
+                })
             }
             (_, Some(obstacle)) => Some(Verdict::LeftOut(obstacle)),
             (None, None) => {
-                let is_new = object.modified.is_some_and(|at| now.duration_since(at).as_secs() < 5);
+                let is_new = object
+                    .modified
+                    .is_some_and(|at| now.duration_since(at).as_secs() < 5);
                 (!task.writes && obstacle.is_none() && !is_new).then_some(Verdict::Missing)
             }
             (Some(copy), None) if self.may_change(object, copy) => {
-                let is_settled = copy.size == object.size && object.modified < copy.modified && !is_recent(object, now);
+                let is_settled = copy.size == object.size
+                    && object.modified < copy.modified
+                    && !is_recent(object, now);
                 (is_settled && !task.contents).then_some(Verdict::Present)
             }
             (Some(copy), None) if copy.size != object.size => Some(Verdict::Different),
@@ -100,7 +133,12 @@ impl Copier {
     }
 
     /// Finds the verdict with requests. If `task` writes, an object that was missing or outdated no longer is.
-    pub(crate) async fn examine(&self, object: &Object, copy: Option<&Object>, task: Task) -> Result<Verdict> {
+    pub(crate) async fn examine(
+        &self,
+        object: &Object,
+        copy: Option<&Object>,
+        task: Task,
+    ) -> Result<Verdict> {
         let _turn = self.turn(&object.name).await;
         let found = match copy {
             None if task.writes => self.copy(object).await,
@@ -117,12 +155,16 @@ impl Copier {
             {
                 Verdict::Uncompared
             }
-            Err(Failure::Source(error)) if has(&error, ARCHIVED) => Verdict::LeftOut(Obstacle::Archived),
+            Err(Failure::Source(error)) if has(&error, ARCHIVED) => {
+                Verdict::LeftOut(Obstacle::Archived)
+            }
             // Not remembered: an operator who has granted the permission is waiting.
             Err(Failure::Source(error)) if error.fault() == Fault::Refused => {
                 return Ok(Verdict::LeftOut(Obstacle::Denied));
             }
-            Err(Failure::Sink(error)) if has(&error, CONFLICT) => Verdict::LeftOut(Obstacle::Conflict),
+            Err(Failure::Sink(error)) if has(&error, CONFLICT) => {
+                Verdict::LeftOut(Obstacle::Conflict)
+            }
             Err(Failure::Source(error) | Failure::Sink(error)) => return Err(error),
         };
         let mut verdicts = self.verdicts.lock();
@@ -135,21 +177,37 @@ impl Copier {
     /// The object may be archived, or so new that a running pipeline has copied it since the listing.
     async fn confirm_missing(&self, object: &Object) -> Result<Verdict, Failure> {
         if object.obstacle.is_some() {
-            self.source.read(object, 0..object.size.min(1)).await.map_err(Failure::Source)?;
+            self.source
+                .read(object, 0..object.size.min(1))
+                .await
+                .map_err(Failure::Source)?;
         }
         let has_arrived = matches!(find(&*self.sink, &object.name).await, Ok(Some(copy)) if copy.size == object.size);
-        Ok(if has_arrived { Verdict::Present } else { Verdict::Missing })
+        Ok(if has_arrived {
+            Verdict::Present
+        } else {
+            Verdict::Missing
+        })
     }
 
     /// Compares an object that Teleport overwrites, and replaces an outdated copy.
-    async fn refresh(&self, object: &Object, copy: &Object, task: Task) -> Result<Verdict, Failure> {
+    async fn refresh(
+        &self,
+        object: &Object,
+        copy: &Object,
+        task: Task,
+    ) -> Result<Verdict, Failure> {
         let _memory = self.budget.take(object.size + copy.size).await;
-        let (ours, theirs) = tokio::join!(self.source.open(object, object.size), self.sink.open(copy, copy.size));
+        let (ours, theirs) = tokio::join!(
+            self.source.open(object, object.size),
+            self.sink.open(copy, copy.size)
+        );
         let ((bytes, attributes), (old_bytes, old)) = (ours.map_err(Failure::Source)?, theirs?);
         // A promoted cluster may have written the copy.
-        let is_superseded = copy.modified.map(Timestamp::as_second) > object.modified.map(Timestamp::as_second);
-        let [is_truncated, was_truncated] =
-            [&bytes, &old_bytes].map(|one| bytes != old_bytes && self.layout.is_truncated(&object.name, one));
+        let is_superseded =
+            copy.modified.map(Timestamp::as_second) > object.modified.map(Timestamp::as_second);
+        let [is_truncated, was_truncated] = [&bytes, &old_bytes]
+            .map(|one| bytes != old_bytes && self.layout.is_truncated(&object.name, one));
         let loses_more = is_truncated && (!was_truncated || bytes.len() < old_bytes.len());
         let verdict = match (attributes.is_pending(), old.is_pending()) {
             (true, false) => Verdict::Present,
@@ -159,7 +217,9 @@ impl Copier {
             _ if self.source.is_mutable(&object.name) != self.sink.is_mutable(&object.name) => {
                 Verdict::LeftOut(Obstacle::Overwritten)
             }
-            (false, false) if is_superseded && !was_truncated => Verdict::LeftOut(Obstacle::Superseded),
+            (false, false) if is_superseded && !was_truncated => {
+                Verdict::LeftOut(Obstacle::Superseded)
+            }
             _ => Verdict::Outdated,
         };
         if verdict == Verdict::Outdated && task.writes {

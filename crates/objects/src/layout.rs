@@ -26,8 +26,11 @@ pub enum Layout {
 
 impl Layout {
     /// The values of the key `layout`.
-    pub const WORDS: [(&str, Self); 3] =
-        [("recordings", Self::Recordings), ("athena", Self::Athena), ("raw", Self::Raw)];
+    pub const WORDS: [(&str, Self); 3] = [
+        ("recordings", Self::Recordings),
+        ("athena", Self::Athena),
+        ("raw", Self::Raw),
+    ];
 
     /// Returns whether the folder `name` can hold objects of this layout. `name` has no slash at its end.
     pub(crate) fn has_folder(self, name: &str) -> bool {
@@ -41,7 +44,9 @@ impl Layout {
 
     /// Returns whether the object `name` belongs to this layout.
     pub fn has(self, name: &str) -> bool {
-        let (folder, file) = name.rsplit_once('/').map_or((None, name), |(folder, file)| (Some(folder), file));
+        let (folder, file) = name
+            .rsplit_once('/')
+            .map_or((None, name), |(folder, file)| (Some(folder), file));
         let is_wanted = match self {
             Self::Recordings => !file.starts_with('.') && !file.ends_with(".lock"),
             Self::Athena => file.ends_with(".parquet"),
@@ -57,7 +62,10 @@ impl Layout {
 
     /// Returns whether the object `name` visibly lacks its end: it is empty, or a summary whose JSON breaks off.
     pub(crate) fn is_truncated(self, name: &str, bytes: &[u8]) -> bool {
-        let breaks_off = || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_err_and(|error| error.is_eof());
+        let breaks_off = || {
+            serde_json::from_slice::<serde::de::IgnoredAny>(bytes)
+                .is_err_and(|error| error.is_eof())
+        };
         bytes.is_empty() || self.is_summary(name) && breaks_off()
     }
 
@@ -81,19 +89,28 @@ pub(crate) fn is_portable(name: &str) -> bool {
 /// Returns whether `text` can be the id of a session. Refuses a short text: as a prefix of names, it would match many
 /// recordings.
 pub fn is_session(text: &str) -> bool {
-    (16..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    (16..=128).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Returns the name in Azure of an object of [`Layout::Recordings`]: a recording has no `.tar` there.
 #[cfg(any(feature = "buckets", test))]
 pub(crate) fn in_azure(name: &str) -> &str {
-    name.strip_suffix(".tar").filter(|session| !session.contains('.')).unwrap_or(name)
+    name.strip_suffix(".tar")
+        .filter(|session| !session.contains('.'))
+        .unwrap_or(name)
 }
 
 /// Converts a name in Azure back to the name in other stores. The inverse of [`in_azure`].
 #[cfg(any(feature = "buckets", test))]
 pub(crate) fn from_azure(name: &str) -> String {
-    if name.contains('.') { name.to_owned() } else { format!("{name}.tar") }
+    if name.contains('.') {
+        name.to_owned()
+    } else {
+        format!("{name}.tar")
+    }
 }
 
 #[cfg(test)]
@@ -128,8 +145,15 @@ mod tests {
 
     #[test]
     fn azure_has_recordings_without_their_ending() {
-        for (usual, azure) in [("0b5d.tar", "0b5d"), ("0b5d.metadata", "0b5d.metadata"), ("a.b.tar", "a.b.tar")] {
-            assert_eq!((in_azure(usual), from_azure(azure).as_str()), (azure, usual));
+        for (usual, azure) in [
+            ("0b5d.tar", "0b5d"),
+            ("0b5d.metadata", "0b5d.metadata"),
+            ("a.b.tar", "a.b.tar"),
+        ] {
+            assert_eq!(
+                (in_azure(usual), from_azure(azure).as_str()),
+                (azure, usual)
+            );
         }
     }
 }

@@ -36,9 +36,11 @@ use self::store::Objects;
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
 pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
     match &settings.location {
-        Location::Folder(path) => {
-            Ok(Arc::new(folder::Folder::new(path, settings.layout, settings.timing.periods.settle)))
-        }
+        Location::Folder(path) => Ok(Arc::new(folder::Folder::new(
+            path,
+            settings.layout,
+            settings.timing.periods.settle,
+        ))),
         #[cfg(feature = "buckets")]
         _ => Ok(Arc::new(bucket::Bucket::new(settings))),
         #[cfg(not(feature = "buckets"))]

@@ -44,7 +44,8 @@ impl Count {
 
     /// Returns the first three names, for a message.
     pub fn examples(&self) -> String {
-        self.names[..self.names.len().min(3)].join(", ") + if self.objects > 3 { ", …" } else { "" }
+        self.names[..self.names.len().min(3)].join(", ")
+            + if self.objects > 3 { ", …" } else { "" }
     }
 }
 
@@ -85,7 +86,9 @@ impl Tally {
             Ok(Verdict::Missing) => self.missing.add(object),
             Ok(Verdict::Outdated) => self.outdated.add(object),
             Ok(Verdict::Different) => self.different.add(object),
-            Ok(Verdict::LeftOut(obstacle)) => self.left_out.entry(obstacle).or_default().add(object),
+            Ok(Verdict::LeftOut(obstacle)) => {
+                self.left_out.entry(obstacle).or_default().add(object)
+            }
             Err(error) => {
                 self.failed.add(object);
                 self.error = Some(error);
@@ -96,7 +99,9 @@ impl Tally {
     /// Returns the number of objects that were left out or have failed, and their bytes.
     pub fn uncopied(&self) -> (u64, u64) {
         let all = self.left_out.values().chain([&self.failed]);
-        all.fold((0, 0), |(objects, bytes), count| (objects + count.objects, count.bytes.saturating_add(bytes)))
+        all.fold((0, 0), |(objects, bytes), count| {
+            (objects + count.objects, count.bytes.saturating_add(bytes))
+        })
     }
 }
 
@@ -112,12 +117,21 @@ pub async fn pass(
     tally: &mut Tally,
     progress: &(dyn Fn(&Tally) + Sync),
 ) -> Result<()> {
-    let (Copier { source, sink, .. }, after, now) = (&**copier, tally.done.clone(), Timestamp::now());
-    let copies = if task.writes || sink.exists().await? { sink.list(prefix, &after) } else { stream::empty().boxed() };
+    let (Copier { source, sink, .. }, after, now) =
+        (&**copier, tally.done.clone(), Timestamp::now());
+    let copies = if task.writes || sink.exists().await? {
+        sink.list(prefix, &after)
+    } else {
+        stream::empty().boxed()
+    };
     let mut pairs = pairs(copier.layout, source.list(prefix, &after), copies);
     // `open` maps the number of each running object to the name that was listed before it.
-    let (mut running, mut open) = (JoinSet::<(u64, Object, Result<Verdict>)>::new(), BTreeMap::new());
-    let (mut last, mut number, mut is_listed, mut failures) = (after.clone(), 0, false, Count::default());
+    let (mut running, mut open) = (
+        JoinSet::<(u64, Object, Result<Verdict>)>::new(),
+        BTreeMap::new(),
+    );
+    let (mut last, mut number, mut is_listed, mut failures) =
+        (after.clone(), 0, false, Count::default());
     while !(is_listed && running.is_empty()) {
         tokio::select! {
             biased;

@@ -111,7 +111,9 @@ impl fmt::Display for Settings {
             Location::Folder(folder) => write!(f, "file://{}", folder.display()),
             Location::S3(S3 { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
             Location::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
-            Location::Azure { account, container, .. } => write!(f, "azblob://{account}/{container}{path}"),
+            Location::Azure {
+                account, container, ..
+            } => write!(f, "azblob://{account}/{container}{path}"),
         }
     }
 }
@@ -120,13 +122,16 @@ impl Settings {
     /// Reads the keys of `src` or `dst`.
     pub fn read(keys: Section<'_>) -> Result<Self> {
         keys.accept(&["type"]);
-        if keys
-            .own("layout")
-            .is_some_and(|node| node.value.json().as_str().is_some_and(|word| word.starts_with("audit")))
-        {
-            return Err(
-                keys.wrong("type", "must be `files` for an audit log, with `layout: audit` and `data_dir` or `path`")
-            );
+        if keys.own("layout").is_some_and(|node| {
+            node.value
+                .json()
+                .as_str()
+                .is_some_and(|word| word.starts_with("audit"))
+        }) {
+            return Err(keys.wrong(
+                "type",
+                "must be `files` for an audit log, with `layout: audit` and `data_dir` or `path`",
+            ));
         }
         let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
         Self::read_location(keys, layout)
@@ -134,18 +139,26 @@ impl Settings {
 
     /// Reads `uri` and the credentials, and refuses all keys that are still unread.
     pub fn read_location(keys: Section<'_>, layout: Layout) -> Result<Self> {
-        let mut settings =
-            Self::parse(&keys.required("uri", EXPECTED)?, layout).map_err(|why| keys.wrong("uri", why))?;
+        let mut settings = Self::parse(&keys.required("uri", EXPECTED)?, layout)
+            .map_err(|why| keys.wrong("uri", why))?;
         settings.timing = keys.context.timing;
         let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
-        let names = options.split(['&', '#']).filter_map(|pair| Some(tree::shown(pair.split_once('=')?.0)));
+        let names = options
+            .split(['&', '#'])
+            .filter_map(|pair| Some(tree::shown(pair.split_once('=')?.0)));
         for name in names.filter(|name| !name.is_empty() && !OPTIONS.contains(name)) {
-            keys.context.note(keys.line_of("uri"), format!("driftless ignores the option `{name}` in `uri`"));
+            keys.context.note(
+                keys.line_of("uri"),
+                format!("driftless ignores the option `{name}` in `uri`"),
+            );
         }
         if let Location::S3(s3) = &mut settings.location {
             (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
             s3.keys = match keys.text("access_key")? {
-                Some(id) => Some((id, keys.required_secret("secret_key", "the secret of `access_key`")?)),
+                Some(id) => Some((
+                    id,
+                    keys.required_secret("secret_key", "the secret of `access_key`")?,
+                )),
                 None => None,
             };
         }
@@ -163,13 +176,19 @@ impl Settings {
         // The start of a password can look like a port.
         let has_password = parts.host.contains(':') && uri.contains('@');
         if parts.scheme != "file" && (has_password || !is_host(parts.host)) {
-            return Err("must name a bucket or a host after `://`, without a user or a password".to_owned());
+            return Err(
+                "must name a bucket or a host after `://`, without a user or a password".to_owned(),
+            );
         }
         let (location, prefix) = match parts.scheme {
             "file" if parts.host.is_empty() && parts.path.len() > 1 => {
                 (Location::Folder(parts.path.into()), String::new())
             }
-            "file" => return Err("must have an absolute path, such as file:///var/lib/teleport/log".to_owned()),
+            "file" => {
+                return Err(
+                    "must have an absolute path, such as file:///var/lib/teleport/log".to_owned(),
+                );
+            }
             "s3" => (parts.s3()?, parts.path),
             // Teleport has no URI for a backup, so these take the usual forms.
             "gs" if layout == Layout::Backup && parts.path.len() > 1 => {
@@ -177,23 +196,42 @@ impl Settings {
                 (parts.gcs()?, prefix)
             }
             "azblob" | "azblob-http" if layout == Layout::Backup => {
-                let container = parts.option("container").or(parts.option("session_container"));
-                let expected =
-                    "must name a container, such as azblob://account.blob.core.windows.net?container=backups";
-                (parts.azure(container.ok_or(expected)?)?, parts.option("path").unwrap_or_default())
+                let container = parts
+                    .option("container")
+                    .or(parts.option("session_container"));
+                let expected = "must name a container, such as azblob://account.blob.core.windows.net?container=backups";
+                (
+                    parts.azure(container.ok_or(expected)?)?,
+                    parts.option("path").unwrap_or_default(),
+                )
             }
             "gs" => (parts.gcs()?, parts.option("path").unwrap_or_default()),
-            "azblob" | "azblob-http" => {
-                (parts.azure(parts.option("session_container").unwrap_or_else(|| "session".to_owned()))?, String::new())
-            }
+            "azblob" | "azblob-http" => (
+                parts.azure(
+                    parts
+                        .option("session_container")
+                        .unwrap_or_else(|| "session".to_owned()),
+                )?,
+                String::new(),
+            ),
             _ => return Err(format!("must be {EXPECTED}")),
         };
         let prefix = match prefix.trim_matches('/') {
             "" => String::new(),
             prefix if is_portable(prefix) => format!("{prefix}/"),
-            _ => return Err("has a path with `//`, `.` or `..` in it; remove these parts".to_owned()),
+            _ => {
+                return Err(
+                    "has a path with `//`, `.` or `..` in it; remove these parts".to_owned(),
+                );
+            }
         };
-        Ok(Self { layout, location, prefix, uri: uri.to_owned(), timing: Timing::default() })
+        Ok(Self {
+            layout,
+            location,
+            prefix,
+            uri: uri.to_owned(),
+            timing: Timing::default(),
+        })
     }
 
     /// Returns whether a listing of one side would include the objects of the other.
@@ -203,13 +241,22 @@ impl Settings {
 
     fn contains(&self, other: &Self) -> bool {
         let rest = match (&self.location, &other.location) {
-            (Location::Folder(ours), Location::Folder(theirs)) => theirs.strip_prefix(ours).ok().and_then(Path::to_str),
-            (Location::S3(a), Location::S3(b)) if (&a.bucket, &a.endpoint) == (&b.bucket, &b.endpoint) => {
+            (Location::Folder(ours), Location::Folder(theirs)) => {
+                theirs.strip_prefix(ours).ok().and_then(Path::to_str)
+            }
+            (Location::S3(a), Location::S3(b))
+                if (&a.bucket, &a.endpoint) == (&b.bucket, &b.endpoint) =>
+            {
                 other.prefix.strip_prefix(&self.prefix)
             }
-            (ours, theirs) => other.prefix.strip_prefix(&self.prefix).filter(|_| ours == theirs),
+            (ours, theirs) => other
+                .prefix
+                .strip_prefix(&self.prefix)
+                .filter(|_| ours == theirs),
         };
-        rest.is_some_and(|rest| rest.is_empty() || self.layout.has_folder(rest.trim_end_matches('/')))
+        rest.is_some_and(|rest| {
+            rest.is_empty() || self.layout.has_folder(rest.trim_end_matches('/'))
+        })
     }
 }
 
@@ -227,24 +274,41 @@ impl<'a> Uri<'a> {
         let (scheme, rest) = uri.split_once("://")?;
         let (rest, options) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        Some(Self { scheme, host, path: percent_decode_str(path).decode_utf8().ok()?.into_owned(), options })
+        Some(Self {
+            scheme,
+            host,
+            path: percent_decode_str(path).decode_utf8().ok()?.into_owned(),
+            options,
+        })
     }
 
     fn option(&self, name: &str) -> Option<String> {
-        let value = self.options.split(['&', '#']).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
-        Some(percent_decode_str(value).decode_utf8_lossy().into_owned()).filter(|value| !value.is_empty())
+        let value = self
+            .options
+            .split(['&', '#'])
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+        Some(percent_decode_str(value).decode_utf8_lossy().into_owned())
+            .filter(|value| !value.is_empty())
     }
 
     fn is_set(&self, name: &str) -> bool {
-        self.option(name).is_some_and(|value| ["true", "t", "1"].contains(&value.to_ascii_lowercase().as_str()))
+        self.option(name)
+            .is_some_and(|value| ["true", "t", "1"].contains(&value.to_ascii_lowercase().as_str()))
     }
 
     /// Returns the option `endpoint` as a URL.
     fn endpoint(&self) -> Result<Option<String>, String> {
-        let Some(text) = self.option("endpoint") else { return Ok(None) };
-        let usual = if self.is_set("insecure") { "http" } else { "https" };
+        let Some(text) = self.option("endpoint") else {
+            return Ok(None);
+        };
+        let usual = if self.is_set("insecure") {
+            "http"
+        } else {
+            "https"
+        };
         let (scheme, address) = text.split_once("://").unwrap_or((usual, &text));
-        self.address(scheme, address.trim_end_matches('/')).map(Some)
+        self.address(scheme, address.trim_end_matches('/'))
+            .map(Some)
     }
 
     fn address(&self, scheme: &str, host: &str) -> Result<String, String> {
@@ -252,17 +316,26 @@ impl<'a> Uri<'a> {
             _ if !is_host(host) || !["http", "https"].contains(&scheme) => {
                 Err("must have an `endpoint` such as https://minio.example.com:9000".to_owned())
             }
-            "http" if !is_loopback(host) && !self.is_set("insecure") => {
-                Err("names another machine without TLS; use TLS, or add the option `insecure=true`".to_owned())
-            }
+            "http" if !is_loopback(host) && !self.is_set("insecure") => Err(
+                "names another machine without TLS; use TLS, or add the option `insecure=true`"
+                    .to_owned(),
+            ),
             _ => Ok(format!("{scheme}://{host}")),
         }
     }
 
     fn s3(&self) -> Result<Location, String> {
         let region = self.option("region");
-        if !region.iter().map(String::as_str).chain([self.host]).all(is_name) {
-            return Err("must have only letters, digits, `.`, `-` and `_` in its bucket and its `region`".to_owned());
+        if !region
+            .iter()
+            .map(String::as_str)
+            .chain([self.host])
+            .all(is_name)
+        {
+            return Err(
+                "must have only letters, digits, `.`, `-` and `_` in its bucket and its `region`"
+                    .to_owned(),
+            );
         }
         Ok(Location::S3(S3 {
             bucket: self.host.to_owned(),
@@ -271,42 +344,71 @@ impl<'a> Uri<'a> {
             is_virtual_host: self.is_set("use_s3_virtual_style_addressing"),
             is_fips: self.is_set("use_fips_endpoint"),
             insecure: self.is_set("insecure"),
-            kms_key: self.option("sse_kms_key").filter(|_| !self.is_set("disablesse")),
+            kms_key: self
+                .option("sse_kms_key")
+                .filter(|_| !self.is_set("disablesse")),
             ..S3::default()
         }))
     }
 
     fn gcs(&self) -> Result<Location, String> {
         if self.path.len() > 1 {
-            return Err("has a path, but Teleport takes paths only from an option; use gs://bucket?path=…".to_owned());
+            return Err(
+                "has a path, but Teleport takes paths only from an option; use gs://bucket?path=…"
+                    .to_owned(),
+            );
         }
         let (bucket, credentials) = (self.host.to_owned(), self.option("credentialsPath"));
-        Ok(Location::Gcs { bucket, credentials, endpoint: self.endpoint()? })
+        Ok(Location::Gcs {
+            bucket,
+            credentials,
+            endpoint: self.endpoint()?,
+        })
     }
 
     fn azure(&self, container: String) -> Result<Location, String> {
-        let address = self.address(if self.scheme == "azblob" { "https" } else { "http" }, self.host)?;
+        let address = self.address(
+            if self.scheme == "azblob" {
+                "https"
+            } else {
+                "http"
+            },
+            self.host,
+        )?;
         // An emulator has the account in the path, and Azure has it in the host name.
         let (account, endpoint) = match self.path.trim_matches('/') {
-            "" => (self.host.split(['.', ':']).next().unwrap_or_default(), address),
+            "" => (
+                self.host.split(['.', ':']).next().unwrap_or_default(),
+                address,
+            ),
             account => (account, format!("{address}/{account}")),
         };
         if !is_name(account) || !is_name(&container) {
-            return Err("must name an account, such as azblob://account.blob.core.windows.net".to_owned());
+            return Err(
+                "must name an account, such as azblob://account.blob.core.windows.net".to_owned(),
+            );
         }
-        Ok(Location::Azure { account: account.to_owned(), endpoint, container })
+        Ok(Location::Azure {
+            account: account.to_owned(),
+            endpoint,
+            container,
+        })
     }
 }
 
 fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
 }
 
 /// Returns whether `text` is a host name or an IP address, with or without a port.
 fn is_host(text: &str) -> bool {
     let has_port = |(host, port): (&str, &str)| is_name(host) && port.parse::<u16>().is_ok();
-    is_name(text) || text.split_once(':').is_some_and(has_port) || text.parse::<std::net::SocketAddr>().is_ok()
+    is_name(text)
+        || text.split_once(':').is_some_and(has_port)
+        || text.parse::<std::net::SocketAddr>().is_ok()
 }
 
 #[cfg(test)]
@@ -320,17 +422,35 @@ mod tests {
     #[test]
     fn uris_of_teleport_are_understood() {
         for (uri, name) in [
-            ("s3://bucket/a%20b/c/?region=us-east-1&acl=private", "s3://bucket/a b/c"),
-            ("gs://bucket?projectID=p&path=records", "gs://bucket/records"),
-            ("azblob://account.blob.core.windows.net#session_container=s", "azblob://account/s"),
-            ("azblob-http://127.0.0.1:10000/devstoreaccount1", "azblob://devstoreaccount1/session"),
-            ("file:///var/lib/teleport/log/records", "file:///var/lib/teleport/log/records"),
+            (
+                "s3://bucket/a%20b/c/?region=us-east-1&acl=private",
+                "s3://bucket/a b/c",
+            ),
+            (
+                "gs://bucket?projectID=p&path=records",
+                "gs://bucket/records",
+            ),
+            (
+                "azblob://account.blob.core.windows.net#session_container=s",
+                "azblob://account/s",
+            ),
+            (
+                "azblob-http://127.0.0.1:10000/devstoreaccount1",
+                "azblob://devstoreaccount1/session",
+            ),
+            (
+                "file:///var/lib/teleport/log/records",
+                "file:///var/lib/teleport/log/records",
+            ),
         ] {
             assert_eq!(parsed(uri).to_string(), name);
         }
         let location = parsed("s3://b?endpoint=minio:9000&insecure=true&sse_kms_key=k").location;
         let Location::S3(s3) = location else { panic!() };
-        assert_eq!((s3.endpoint.as_deref(), s3.kms_key.as_deref()), (Some("http://minio:9000"), Some("k")));
+        assert_eq!(
+            (s3.endpoint.as_deref(), s3.kms_key.as_deref()),
+            (Some("http://minio:9000"), Some("k"))
+        );
     }
 
     #[test]
@@ -340,14 +460,20 @@ mod tests {
             ("ftp://host/a", "must be an address"),
             ("s3://user:planted-secret@bucket", "without a user"),
             ("s3://bucket?endpoint=http://minio:9000", "without TLS"),
-            ("s3://bucket?endpoint=https://a:99999", "must have an `endpoint`"),
+            (
+                "s3://bucket?endpoint=https://a:99999",
+                "must have an `endpoint`",
+            ),
             ("s3://bucket?region=a/b", "its `region`"),
             ("s3://bucket/a/../b", "remove these parts"),
             ("gs://bucket/records", "only from an option"),
             ("file://var/lib", "absolute path"),
         ] {
             let said = Settings::parse(uri, Layout::Recordings).unwrap_err();
-            assert!(said.contains(why) && !said.contains("planted"), "{uri}: {said}");
+            assert!(
+                said.contains(why) && !said.contains("planted"),
+                "{uri}: {said}"
+            );
         }
     }
 

@@ -91,7 +91,9 @@ pub struct Attributes {
 impl Attributes {
     /// Whether these belong to a summary that Teleport will still overwrite.
     pub(crate) fn is_pending(&self) -> bool {
-        self.metadata.get(OVERWRITABLE).is_some_and(|value| value == "true")
+        self.metadata
+            .get(OVERWRITABLE)
+            .is_some_and(|value| value == "true")
     }
 }
 
@@ -120,20 +122,36 @@ pub trait Objects: Send + Sync {
     fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)>;
 
     /// Creates an object, unless its name exists. Returns whether it was created.
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool>;
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, bool>;
 
     /// Whether Teleport may overwrite the object `name` in this store, and reads its newest version.
     fn is_mutable(&self, name: &str) -> bool;
 
     /// Overwrites a listed object that [`Objects::is_mutable`].
-    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()>;
+    fn replace<'a>(
+        &'a self,
+        old: &'a Object,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, ()>;
 
     /// Begins an upload in parts, and returns its id.
     fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String>;
 
     /// Writes part number `index` (from 0), which begins at byte `offset`, and returns its id. Idempotent. The error is
     /// [`driftless_core::error::Fault::PositionLost`] if the store no longer has the upload.
-    fn put_part<'a>(&'a self, upload: &'a Upload, index: usize, offset: u64, bytes: Bytes) -> Fut<'a, String>;
+    fn put_part<'a>(
+        &'a self,
+        upload: &'a Upload,
+        index: usize,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Fut<'a, String>;
 
     /// Creates the object from the parts with these ids, unless its name exists. Returns whether it was created.
     fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool>;

@@ -62,13 +62,24 @@ impl Budget {
     /// Allows `memory` bytes in flight, and `rate` bytes a second.
     pub fn new(memory: u64, rate: Option<u64>) -> Self {
         let kibibytes = u32::try_from(memory >> 10).unwrap_or(u32::MAX).max(1);
-        Self { memory: Semaphore::new(kibibytes as usize), kibibytes, rate, next_read: Mutex::new(Instant::now()) }
+        Self {
+            memory: Semaphore::new(kibibytes as usize),
+            kibibytes,
+            rate,
+            next_read: Mutex::new(Instant::now()),
+        }
     }
 
     /// Reserves `bytes` of memory, or all memory if `bytes` exceeds the limit. Then waits for the rate limit.
     pub(crate) async fn take(&self, bytes: u64) -> SemaphorePermit<'_> {
-        let needed = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX).min(self.kibibytes);
-        let permit = self.memory.acquire_many(needed).await.expect("the semaphore is never closed");
+        let needed = u32::try_from(bytes.div_ceil(1 << 10))
+            .unwrap_or(u32::MAX)
+            .min(self.kibibytes);
+        let permit = self
+            .memory
+            .acquire_many(needed)
+            .await
+            .expect("the semaphore is never closed");
         if let Some(rate) = self.rate {
             let due = {
                 let mut next = self.next_read.lock();
@@ -140,7 +151,11 @@ impl Copier {
 
     /// Copies an object of the source, unless the destination already has an object of that name.
     pub(crate) async fn copy(&self, object: &Object) -> Result<Verdict, Failure> {
-        let created = if object.size <= PART_SIZE { self.whole(object).await } else { self.in_parts(object).await };
+        let created = if object.size <= PART_SIZE {
+            self.whole(object).await
+        } else {
+            self.in_parts(object).await
+        };
         if let Some(checksums) = created? {
             self.read_back(object, &checksums).await?;
             (self.created)(object);
@@ -164,7 +179,10 @@ impl Copier {
     pub(crate) async fn compare(&self, object: &Object, copy: &Object) -> Result<Verdict, Failure> {
         for range in parts(object.size) {
             let _memory = self.budget.take(2 * (range.end - range.start)).await;
-            match tokio::try_join!(self.source.read(object, range.clone()), self.sink.read(copy, range)) {
+            match tokio::try_join!(
+                self.source.read(object, range.clone()),
+                self.sink.read(copy, range)
+            ) {
                 Err(error) if error.fault() == Fault::Refused => return Ok(Verdict::Uncompared),
                 Ok((ours, theirs)) if ours != theirs => return Ok(Verdict::Different),
                 read => drop(read?),
@@ -174,15 +192,27 @@ impl Copier {
     }
 
     fn checksum(&self, bytes: &Bytes) -> String {
-        if self.sink.verifies_uploads() { String::new() } else { sha256(bytes) }
+        if self.sink.verifies_uploads() {
+            String::new()
+        } else {
+            sha256(bytes)
+        }
     }
 
     /// Copies a small object. Returns its checksum, or `None` if the name exists already.
     async fn whole(&self, object: &Object) -> Result<Option<Vec<String>>, Failure> {
         let _memory = self.budget.take(object.size).await;
-        let (bytes, attributes) = self.source.open(object, object.size).await.map_err(Failure::Source)?;
+        let (bytes, attributes) = self
+            .source
+            .open(object, object.size)
+            .await
+            .map_err(Failure::Source)?;
         let checksum = self.checksum(&bytes);
-        Ok(self.sink.create(&object.name, bytes, &attributes).await?.then(|| vec![checksum]))
+        Ok(self
+            .sink
+            .create(&object.name, bytes, &attributes)
+            .await?
+            .then(|| vec![checksum]))
     }
 
     /// Copies a large object. Returns the checksums of its parts, or `None` if the name exists already.
@@ -197,7 +227,11 @@ impl Copier {
             // The next attempt continues after the recorded parts.
             Err(error) if error.fault() != Fault::PositionLost => return Err(error.into()),
             Err(error) => Err(error),
-            Ok(()) => self.sink.complete(&upload, done.iter().map(|part| part.id.clone()).collect()).await,
+            Ok(()) => {
+                self.sink
+                    .complete(&upload, done.iter().map(|part| part.id.clone()).collect())
+                    .await
+            }
         };
         if !matches!(completed, Ok(true)) {
             // If this fails, the store's lifecycle rule removes the parts.
@@ -208,12 +242,24 @@ impl Copier {
     }
 
     /// Resumes the upload that the file `record` describes, or begins a new upload. Also returns the finished parts.
-    async fn resume(&self, object: &Object, attributes: &Attributes, record: &Path) -> Result<(Upload, Vec<Part>)> {
-        let upload = |id| Upload { name: object.name.clone(), id, attributes: attributes.clone() };
+    async fn resume(
+        &self,
+        object: &Object,
+        attributes: &Attributes,
+        record: &Path,
+    ) -> Result<(Upload, Vec<Part>)> {
+        let upload = |id| Upload {
+            name: object.name.clone(),
+            id,
+            attributes: attributes.clone(),
+        };
         let text = std::fs::read_to_string(record).unwrap_or_default();
         // A crash may have cut the last line.
         let (first, rest) = text.split_once('\n').unwrap_or_default();
-        let mut done: Vec<Part> = rest.lines().map_while(|line| serde_json::from_str(line).ok()).collect();
+        let mut done: Vec<Part> = rest
+            .lines()
+            .map_while(|line| serde_json::from_str(line).ok())
+            .collect();
         let id = match serde_json::from_str::<UploadHeader>(first) {
             Ok(header) if (header.size, &header.tag) == (object.size, &object.tag) => header.id,
             outdated => {
@@ -224,21 +270,45 @@ impl Copier {
                 self.sink.begin(&object.name, attributes).await?
             }
         };
-        drop(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.uploads));
+        drop(
+            std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.uploads),
+        );
         let new = record.with_extension("new");
         drop(std::fs::remove_file(&new));
-        append(&new, &UploadHeader { size: object.size, tag: object.tag.clone(), id: id.clone() });
+        append(
+            &new,
+            &UploadHeader {
+                size: object.size,
+                tag: object.tag.clone(),
+                id: id.clone(),
+            },
+        );
         done.iter().for_each(|part| append(&new, part));
         drop(std::fs::rename(new, record));
         Ok((upload(id), done))
     }
 
-    async fn put_parts(&self, object: &Object, upload: &Upload, record: &Path, done: &mut Vec<Part>) -> Result<()> {
+    async fn put_parts(
+        &self,
+        object: &Object,
+        upload: &Upload,
+        record: &Path,
+        done: &mut Vec<Part>,
+    ) -> Result<()> {
         let put = |(index, range): (usize, Range<u64>)| async move {
             let _memory = self.budget.take(range.end - range.start).await;
             let bytes = self.source.read(object, range.clone()).await?;
             let checksum = self.checksum(&bytes);
-            Ok::<_, Error>(Part { id: self.sink.put_part(upload, index, range.start, bytes).await?, checksum })
+            Ok::<_, Error>(Part {
+                id: self
+                    .sink
+                    .put_part(upload, index, range.start, bytes)
+                    .await?,
+                checksum,
+            })
         };
         let left = parts(object.size).enumerate().skip(done.len());
         let mut finished = stream::iter(left).map(put).buffered(PARTS_AT_ONCE);
@@ -254,13 +324,21 @@ impl Copier {
         if self.sink.verifies_uploads() {
             return Ok(());
         }
-        let copy = Object { name: object.name.clone(), size: object.size, ..Object::default() };
+        let copy = Object {
+            name: object.name.clone(),
+            size: object.size,
+            ..Object::default()
+        };
         for (range, checksum) in parts(object.size).zip(checksums) {
             let _memory = self.budget.take(range.end - range.start).await;
             if sha256(&self.sink.read(&copy, range).await?) != *checksum {
                 let name = &object.name;
-                let damaged = format!("cannot copy {name}: the checksums of source and copy differ");
-                self.sink.remove_damaged(name).await.map_err(|error| error.about(&damaged))?;
+                let damaged =
+                    format!("cannot copy {name}: the checksums of source and copy differ");
+                self.sink
+                    .remove_damaged(name)
+                    .await
+                    .map_err(|error| error.about(&damaged))?;
                 return Err(Error::transient(damaged));
             }
         }
@@ -271,7 +349,8 @@ impl Copier {
 /// Returns the ranges of the parts of an object of `size` bytes.
 fn parts(size: u64) -> impl Iterator<Item = Range<u64>> {
     let part = PART_SIZE.max(size.div_ceil(MAX_PARTS));
-    (0..size.div_ceil(part)).map(move |index| index * part..size.min((index + 1).saturating_mul(part)))
+    (0..size.div_ceil(part))
+        .map(move |index| index * part..size.min((index + 1).saturating_mul(part)))
 }
 
 /// Returns about how many requests the copy of these objects sends to each side.
@@ -287,8 +366,15 @@ fn sha256(bytes: &[u8]) -> String {
 /// identified by line number, so after a missing line all later parts would get wrong numbers.
 fn append(record: &Path, line: &impl Serialize) {
     let line = serde_json::to_string(line).expect("a record is plain data") + "\n";
-    let file = std::fs::OpenOptions::new().append(true).create(true).mode(0o600).open(record);
-    if file.and_then(|mut file| file.write_all(line.as_bytes())).is_err() {
+    let file = std::fs::OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(record);
+    if file
+        .and_then(|mut file| file.write_all(line.as_bytes()))
+        .is_err()
+    {
         drop(std::fs::remove_file(record));
     }
 }
@@ -301,8 +387,16 @@ mod tests {
     fn parts_cover_an_object_and_are_at_most_ten_thousand() {
         assert_eq!(parts(0).count(), 0);
         let part = PART_SIZE;
-        assert_eq!(parts(2 * part + 1).collect::<Vec<_>>(), [0..part, part..2 * part, 2 * part..2 * part + 1]);
-        for size in [PART_SIZE * MAX_PARTS, PART_SIZE * MAX_PARTS + 1, 5 << 40, u64::MAX] {
+        assert_eq!(
+            parts(2 * part + 1).collect::<Vec<_>>(),
+            [0..part, part..2 * part, 2 * part..2 * part + 1]
+        );
+        for size in [
+            PART_SIZE * MAX_PARTS,
+            PART_SIZE * MAX_PARTS + 1,
+            5 << 40,
+            u64::MAX,
+        ] {
             assert!(parts(size).count() as u64 <= MAX_PARTS);
             assert_eq!(parts(size).last().unwrap().end, size);
         }

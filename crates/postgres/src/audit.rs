@@ -27,26 +27,41 @@ const EARLIEST: Micros = -62_135_596_800_000_000;
 
 /// The name, the type's object id, the type's name and the output function of each column.
 const COLUMNS: [(&str, u32, &str, &str); 6] = [
-    ("event_time", 1184, "timestamp with time zone", "timestamptz_out"),
+    (
+        "event_time",
+        1184,
+        "timestamp with time zone",
+        "timestamptz_out",
+    ),
     ("event_id", 2950, "uuid", "uuid_out"),
     ("event_type", 25, "text", "textout"),
     ("session_id", 2950, "uuid", "uuid_out"),
     ("event_data", 114, "json", "json_out"),
-    ("creation_time", 1184, "timestamp with time zone", "timestamptz_out"),
+    (
+        "creation_time",
+        1184,
+        "timestamp with time zone",
+        "timestamptz_out",
+    ),
 ];
 
 /// Returns the definition of table `events` as Teleport creates it in schema version 1.
 pub(crate) fn shape() -> Shape {
-    let columns = (1..).zip(COLUMNS).map(|(number, (name, type_oid, type_name, output))| Column {
-        default: (name == "creation_time").then(|| "now()".into()),
-        ..Column::built_in(number, name, type_oid, type_name, output)
-    });
+    let columns = (1..)
+        .zip(COLUMNS)
+        .map(|(number, (name, type_oid, type_name, output))| Column {
+            default: (name == "creation_time").then(|| "now()".into()),
+            ..Column::built_in(number, name, type_oid, type_name, output)
+        });
     let index = |name: &str, rest: &str| Index {
         name: name.into(),
         unique: false,
         definition: format!("CREATE INDEX {name} ON {EVENTS} USING {rest}"),
     };
-    let of_sessions = format!("btree (session_id, event_time, event_id) WHERE (session_id <> '{}'::uuid)", Uuid::nil());
+    let of_sessions = format!(
+        "btree (session_id, event_time, event_id) WHERE (session_id <> '{}'::uuid)",
+        Uuid::nil()
+    );
     let definition = "PRIMARY KEY (event_time, event_id)".into();
     Shape {
         schema: "public".into(),
@@ -56,7 +71,11 @@ pub(crate) fn shape() -> Shape {
         columns: columns.collect(),
         key: vec![0, 1],
         key_index: "events_pkey".into(),
-        constraints: vec![Constraint { name: "events_pkey".into(), kind: 'p', definition }],
+        constraints: vec![Constraint {
+            name: "events_pkey".into(),
+            kind: 'p',
+            definition,
+        }],
         indexes: vec![
             index("events_creation_time_idx", "brin (creation_time)"),
             index("events_search_session_events_idx", &of_sessions),
@@ -73,14 +92,21 @@ pub(crate) struct AuditTable {
 
 impl AuditTable {
     pub(crate) fn new() -> Self {
-        Self { table: shape().table(), shapes: Shapes::default() }
+        Self {
+            table: shape().table(),
+            shapes: Shapes::default(),
+        }
     }
 
     /// Returns the values of a row in the order of [`COLUMNS`].
     fn values<'a>(&self, row: Row<'a>) -> Option<[Value<'a>; 6]> {
         let shape = self.shapes.get(row.table).ok()?;
         let mut values = [Value::Null; 6];
-        for (column, value) in shape.columns.iter().zip(Columns::expect(row.body, shape.columns.len()).ok()?) {
+        for (column, value) in shape
+            .columns
+            .iter()
+            .zip(Columns::expect(row.body, shape.columns.len()).ok()?)
+        {
             if let Some(index) = COLUMNS.iter().position(|(name, ..)| *name == column.name) {
                 values[index] = value.ok()?;
             }
@@ -96,7 +122,12 @@ impl Events for AuditTable {
 
     fn refuse_other(&self, table: &Table) -> Result<()> {
         let shape = Shape::of(table)?;
-        let has = |name: &str, oid| shape.columns.iter().any(|column| column.name == name && column.type_oid == oid);
+        let has = |name: &str, oid| {
+            shape
+                .columns
+                .iter()
+                .any(|column| column.name == name && column.type_oid == oid)
+        };
         match COLUMNS.iter().find(|(name, oid, ..)| !has(name, *oid)) {
             None => Ok(()),
             Some((name, _, type_name, _)) => Err(Error::config(format!(
@@ -107,7 +138,8 @@ impl Events for AuditTable {
     }
 
     fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
-        self.values(row).is_some_and(|[_, _, found, ..]| text(found).is_some_and(|kind| kinds.contains(&kind)))
+        self.values(row)
+            .is_some_and(|[_, _, found, ..]| text(found).is_some_and(|kind| kinds.contains(&kind)))
     }
 
     fn decode(&self, row: Row<'_>) -> Option<Event> {
@@ -132,7 +164,9 @@ impl Events for AuditTable {
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
         let stored = |at: Micros| {
             let is_valid = at >= EARLIEST && Timestamp::from_microsecond(at).is_ok();
-            is_valid.then(|| (at - EPOCH_MICROS).to_be_bytes()).ok_or(LeftOut::Malformed)
+            is_valid
+                .then(|| (at - EPOCH_MICROS).to_be_bytes())
+                .ok_or(LeftOut::Malformed)
         };
         let (time, created) = (stored(event.time)?, stored(event.created)?);
         // A text column cannot hold a zero byte. Only `kind` can have one, because JSON escapes it in the event's data.
@@ -140,21 +174,35 @@ impl Events for AuditTable {
             return Err(LeftOut::Malformed);
         }
         let session = event.session.as_deref().map_or(Uuid::nil(), session_id);
-        let data = event.text.clone().map_or_else(|| serde_json::to_string(&event.fields), Ok);
+        let data = event
+            .text
+            .clone()
+            .map_or_else(|| serde_json::to_string(&event.fields), Ok);
         let data = data.map_err(|_| LeftOut::Malformed)?;
-        let values: [&[u8]; 6] =
-            [&time, event.id.as_bytes(), event.kind.as_bytes(), session.as_bytes(), data.as_bytes(), &created];
+        let values: [&[u8]; 6] = [
+            &time,
+            event.id.as_bytes(),
+            event.kind.as_bytes(),
+            session.as_bytes(),
+            data.as_bytes(),
+            &created,
+        ];
         let (mut key, mut body) = (Vec::new(), Vec::new());
-        values[..2].iter().for_each(|value| rowcodec::push_bytes(&mut key, value));
+        values[..2]
+            .iter()
+            .for_each(|value| rowcodec::push_bytes(&mut key, value));
         rowcodec::begin(&mut body, values.len());
-        values.iter().for_each(|value| rowcodec::push(&mut body, Value::Binary(value)));
+        values
+            .iter()
+            .for_each(|value| rowcodec::push(&mut body, Value::Binary(value)));
         Ok((key, body))
     }
 }
 
 /// Returns the UUID under which Teleport stores the events of a session.
 fn session_id(session: &str) -> Uuid {
-    Uuid::try_parse(session).unwrap_or_else(|_| Uuid::new_v5(&SESSION_NAMESPACE, session.as_bytes()))
+    Uuid::try_parse(session)
+        .unwrap_or_else(|_| Uuid::new_v5(&SESSION_NAMESPACE, session.as_bytes()))
 }
 
 /// Reads a `text` or `json` value. For both types, the binary form equals the text form.
@@ -171,7 +219,9 @@ fn uuid(value: Value<'_>) -> Option<Uuid> {
 
 fn instant(value: Value<'_>) -> Option<Micros> {
     match value {
-        Value::Binary(bytes) => i64::from_be_bytes(bytes.try_into().ok()?).checked_add(EPOCH_MICROS),
+        Value::Binary(bytes) => {
+            i64::from_be_bytes(bytes.try_into().ok()?).checked_add(EPOCH_MICROS)
+        }
         _ => text(value)?.parse().ok().map(Timestamp::as_microsecond),
     }
 }
@@ -187,14 +237,29 @@ mod tests {
 
     fn decode(body: &[u8]) -> Option<Event> {
         let codec = AuditTable::new();
-        codec.decode(Row { op: Op::Put, fresh: false, table: codec.table(), key: &[], body, from: None, at: 0 })
+        codec.decode(Row {
+            op: Op::Put,
+            fresh: false,
+            table: codec.table(),
+            key: &[],
+            body,
+            from: None,
+            at: 0,
+        })
     }
 
     /// Reads a row as a server before version 14 streams it.
     fn streamed(time: &str, session: &str, data: &str) -> Option<Event> {
         let mut body = Vec::new();
         rowcodec::begin(&mut body, 6);
-        for text in [time, ID, "app.session.start", session, data, "2026-04-01 12:00:01+00"] {
+        for text in [
+            time,
+            ID,
+            "app.session.start",
+            session,
+            data,
+            "2026-04-01 12:00:01+00",
+        ] {
             rowcodec::push(&mut body, Value::Text(text.as_bytes()));
         }
         decode(&body)
@@ -202,7 +267,10 @@ mod tests {
 
     #[test]
     fn session_ids_become_the_uuids_that_teleport_derives() {
-        assert_eq!(session_id(&"5ad1a2d0".repeat(8)).to_string(), "16c9f275-a1d3-5a7a-b41f-5a8c3321f34f");
+        assert_eq!(
+            session_id(&"5ad1a2d0".repeat(8)).to_string(),
+            "16c9f275-a1d3-5a7a-b41f-5a8c3321f34f"
+        );
         assert_eq!(session_id("not-a-uuid").to_string(), DERIVED);
         assert_eq!(session_id(ID).to_string(), ID);
     }
@@ -213,19 +281,39 @@ mod tests {
         let data = r#"{"sid":  "not-a-uuid"}"#;
         for (stored, session) in [(DERIVED, Some("not-a-uuid")), (ID, Some(ID)), (&nil, None)] {
             let event = streamed("2026-04-01 12:00:00.123456+00", stored, data).unwrap();
-            assert_eq!((event.time, event.session.as_deref()), (1_775_044_800_123_456, session));
+            assert_eq!(
+                (event.time, event.session.as_deref()),
+                (1_775_044_800_123_456, session)
+            );
             let again = decode(&AuditTable::new().encode(&event).unwrap().1).unwrap();
             assert!(again.is_same(&event));
-            assert_eq!((again.text.as_deref(), again.created), (Some(data), 1_775_044_801_000_000));
+            assert_eq!(
+                (again.text.as_deref(), again.created),
+                (Some(data), 1_775_044_801_000_000)
+            );
         }
     }
 
     #[test]
     fn malformed_rows_and_events_are_left_out() {
         let time = "2026-04-01 12:00:00+00";
-        assert!(streamed("infinity", ID, "{}").or(streamed(time, ID, "[]")).or(decode(&[0, 6, b'x'])).is_none());
+        assert!(
+            streamed("infinity", ID, "{}")
+                .or(streamed(time, ID, "[]"))
+                .or(decode(&[0, 6, b'x']))
+                .is_none()
+        );
         let event = streamed(time, ID, "{}").unwrap();
-        for wrong in [Event { time: i64::MIN, ..event.clone() }, Event { kind: "a\0".into(), ..event }] {
+        for wrong in [
+            Event {
+                time: i64::MIN,
+                ..event.clone()
+            },
+            Event {
+                kind: "a\0".into(),
+                ..event
+            },
+        ] {
             assert_eq!(AuditTable::new().encode(&wrong), Err(LeftOut::Malformed));
         }
     }

@@ -21,7 +21,10 @@ pub(crate) struct Postgresql {
 
 impl Postgresql {
     pub(crate) fn new() -> Result<Self> {
-        Ok(Self { shapes: Shapes::default(), teleport_kv: Kv::of(&kvrow::shape("public"))? })
+        Ok(Self {
+            shapes: Shapes::default(),
+            teleport_kv: Kv::of(&kvrow::shape("public"))?,
+        })
     }
 
     fn columns(&self, row: Row<'_>) -> Result<Kv> {
@@ -45,7 +48,12 @@ impl Codec for Postgresql {
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
         // Compare the rows as items, because one side may hold text and the other binary: old servers stream text.
-        Ok(same_item(&self.item(source)?, &self.item(sink)?, self.unit(), true))
+        Ok(same_item(
+            &self.item(source)?,
+            &self.item(sink)?,
+            self.unit(),
+            true,
+        ))
     }
 
     fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
@@ -74,12 +82,25 @@ impl Bodies for Postgresql {
         self.columns(row)?.value(row.body)
     }
 
-    fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
-        self.columns(row)?.rewrite(row.body, key, value, out).map(|()| true)
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
+        self.columns(row)?
+            .rewrite(row.body, key, value, out)
+            .map(|()| true)
     }
 }
 
-pub(crate) fn fill(shapes: &Shapes, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+pub(crate) fn fill(
+    shapes: &Shapes,
+    older: Row<'_>,
+    patch: Row<'_>,
+    out: &mut Vec<u8>,
+) -> Result<bool> {
     let (old, new) = (shapes.get(older.table)?, shapes.get(patch.table)?);
     rowcodec::fill((&old, older.body), (&new, patch.body), out)
 }

@@ -45,20 +45,39 @@ pub(crate) fn of(shape: &Shape) -> String {
         let attnum = usize::try_from(column.number).unwrap_or_default();
         columns.resize(columns.len().max(attnum + 1), String::new());
         let kept = if column.older.is_some() { "+" } else { "" };
-        columns[attnum] = format!("{}={}.{}{kept}", hash(&column.name), column.type_oid, column.typmod);
+        columns[attnum] = format!(
+            "{}={}.{}{kept}",
+            hash(&column.name),
+            column.type_oid,
+            column.typmod
+        );
     }
     let altered = shape.columns.iter().map(|column| column.altered);
-    let altered = altered.reduce(|newest, one| if precedes(newest, one) { one } else { newest }).unwrap_or_default();
+    let altered = altered
+        .reduce(|newest, one| if precedes(newest, one) { one } else { newest })
+        .unwrap_or_default();
     let parts_of = |one: &UserType| match &one.kind {
         UserTypeKind::Enum(labels) => Vec::from_iter(labels.iter().map(|label| hash(label))),
         UserTypeKind::Composite(fields) => fields.iter().map(|(name, ..)| hash(name)).collect(),
     };
-    let enums =
-        Vec::from_iter(shape.types.iter().map(|one| format!("{}={}", one.oid, parts_of(one).join(".")))).join(",");
+    let enums = Vec::from_iter(
+        shape
+            .types
+            .iter()
+            .map(|one| format!("{}={}", one.oid, parts_of(one).join("."))),
+    )
+    .join(",");
     let heap = shape.heap.map(|number| number.to_string()).join(".");
     let partitions = shape.partitions.join(",") + ",";
-    let key = shape.key.iter().map(|&index| shape.columns[index].number.to_string());
-    let identity = [hash(&shape.full_name())].into_iter().chain(key).collect::<Vec<_>>().join(".");
+    let key = shape
+        .key
+        .iter()
+        .map(|&index| shape.columns[index].number.to_string());
+    let identity = [hash(&shape.full_name())]
+        .into_iter()
+        .chain(key)
+        .collect::<Vec<_>>()
+        .join(".");
     let parts = [
         ("p", &shape.published),
         ("n", &identity),
@@ -69,7 +88,10 @@ pub(crate) fn of(shape: &Shape) -> String {
         ("e", &enums),
     ];
     let parts = parts.iter().filter(|(_, value)| !value.is_empty());
-    parts.map(|(letter, value)| format!("{letter}:{value}")).collect::<Vec<_>>().join(";")
+    parts
+        .map(|(letter, value)| format!("{letter}:{value}"))
+        .collect::<Vec<_>>()
+        .join(";")
 }
 
 /// Returns a digest of what creates the table again; `None` if it has no script. Rewrites do not change it.
@@ -77,8 +99,17 @@ pub(crate) fn definition(shape: &Shape) -> Option<String> {
     if shape.script.table.is_empty() {
         return None;
     }
-    let Shape { script, constraints, indexes, identity, identity_index, .. } = shape;
-    serde_json::to_string(&(script, constraints, indexes, identity, identity_index)).ok().map(|text| hash(&text))
+    let Shape {
+        script,
+        constraints,
+        indexes,
+        identity,
+        identity_index,
+        ..
+    } = shape;
+    serde_json::to_string(&(script, constraints, indexes, identity, identity_index))
+        .ok()
+        .map(|text| hash(&text))
 }
 
 fn hash(name: &str) -> String {
@@ -93,7 +124,10 @@ fn precedes(first: u32, second: u32) -> bool {
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
 /// [`driftless_core::store::Stamp::is_continuous`].
 pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
-    let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (part(before, letter), part(now, letter)) {
+    let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (
+        part(before, letter),
+        part(now, letter),
+    ) {
         (Some(before), Some(now)) => differs(before, now),
         _ => false,
     };
@@ -114,7 +148,8 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
 }
 
 fn part<'t>(text: &'t str, letter: &str) -> Option<&'t str> {
-    text.split(';').find_map(|part| part.strip_prefix(letter)?.strip_prefix(':'))
+    text.split(';')
+        .find_map(|part| part.strip_prefix(letter)?.strip_prefix(':'))
 }
 
 /// The kind of statement that has rewritten all rows of a table between two fingerprints.
@@ -130,8 +165,13 @@ enum Rewrite {
 
 impl Rewrite {
     fn between(before: &str, now: &str) -> Self {
-        let numbers =
-            |text: &str| <[u32; 3]>::try_from(text.split('.').flat_map(str::parse::<u32>).collect::<Vec<_>>());
+        let numbers = |text: &str| {
+            <[u32; 3]>::try_from(
+                text.split('.')
+                    .flat_map(str::parse::<u32>)
+                    .collect::<Vec<_>>(),
+            )
+        };
         match (numbers(before), numbers(now)) {
             // Another partition is now the first, so the file numbers cannot be compared.
             (Ok([table, ..]), Ok([other, ..])) if table != other => Self::None,
@@ -145,9 +185,15 @@ impl Rewrite {
 
 /// Whether a partition has left with its rows, was rewritten, or has come with rows.
 fn has_regrouped_rows(before: &str, now: &str) -> bool {
-    let [old, new] =
-        [before, now].map(|all| all.split(',').map(|one| one.trim_end_matches('+')).collect::<BTreeSet<_>>());
-    !old.is_subset(&new) || now.split(',').any(|one| !one.ends_with('+') && !old.contains(one))
+    let [old, new] = [before, now].map(|all| {
+        all.split(',')
+            .map(|one| one.trim_end_matches('+'))
+            .collect::<BTreeSet<_>>()
+    });
+    !old.is_subset(&new)
+        || now
+            .split(',')
+            .any(|one| !one.ends_with('+') && !old.contains(one))
 }
 
 fn is_newer(before: &str, now: &str) -> bool {
@@ -167,7 +213,10 @@ fn columns(part: &str) -> Vec<(&str, &str, bool)> {
 /// Whether a column no longer has its number (`attnum`), name and type.
 fn has_lost_column(before: &str, now: &str) -> bool {
     let now = columns(now);
-    let is_kept = |attnum: usize, name, kind| now.get(attnum).is_some_and(|one| (one.0, one.1) == (name, kind));
+    let is_kept = |attnum: usize, name, kind| {
+        now.get(attnum)
+            .is_some_and(|one| (one.0, one.1) == (name, kind))
+    };
     columns(before)
         .into_iter()
         .enumerate()
@@ -178,7 +227,11 @@ fn has_lost_column(before: &str, now: &str) -> bool {
 /// in `now`, and either is new or had the flag in `before`. [`columns`] explains the flag.
 fn has_backfilled_column(before: &str, now: &str) -> bool {
     let before = columns(before);
-    let was_filled = |attnum: usize, name| before.get(attnum).is_some_and(|(old, _, kept)| *old == name && !kept);
+    let was_filled = |attnum: usize, name| {
+        before
+            .get(attnum)
+            .is_some_and(|(old, _, kept)| *old == name && !kept)
+    };
     columns(now)
         .iter()
         .enumerate()
@@ -188,12 +241,20 @@ fn has_backfilled_column(before: &str, now: &str) -> bool {
 /// Whether an enum label was renamed. PostgreSQL cannot drop or reorder labels, so a missing or moved label means a
 /// rename. The same finds a composite type that has lost an attribute.
 fn has_renamed_label(before: &str, now: &str) -> bool {
-    before.split(',').filter_map(|one| one.split_once('=')).any(|(name, labels)| {
-        let same = now.split(',').filter_map(|one| one.split_once('=')).find(|(other, _)| *other == name);
-        let Some((_, now)) = same else { return false };
-        let mut now = now.split('.');
-        !labels.split('.').all(|label| now.any(|other| other == label))
-    })
+    before
+        .split(',')
+        .filter_map(|one| one.split_once('='))
+        .any(|(name, labels)| {
+            let same = now
+                .split(',')
+                .filter_map(|one| one.split_once('='))
+                .find(|(other, _)| *other == name);
+            let Some((_, now)) = same else { return false };
+            let mut now = now.split('.');
+            !labels
+                .split('.')
+                .all(|label| now.any(|other| other == label))
+        })
 }
 
 #[cfg(test)]
@@ -205,7 +266,13 @@ mod tests {
     fn table(columns: &[(&str, i16, u32)]) -> Shape {
         let column = |&(name, number, altered): &(&str, i16, u32)| {
             let older = name.ends_with('+').then(|| "5".to_owned());
-            Column { name: name.trim_end_matches('+').into(), number, altered, older, ..Column::default() }
+            Column {
+                name: name.trim_end_matches('+').into(),
+                number,
+                altered,
+                older,
+                ..Column::default()
+            }
         };
         Shape {
             published: "1.2.3".into(),
@@ -221,7 +288,14 @@ mod tests {
 
     fn with_labels(labels: &[&str]) -> Shape {
         let kind = UserTypeKind::Enum(labels.iter().map(|label| (*label).to_owned()).collect());
-        Shape { types: vec![UserType { name: "mood".into(), kind, ..UserType::default() }], ..table(&[("a", 1, 7)]) }
+        Shape {
+            types: vec![UserType {
+                name: "mood".into(),
+                kind,
+                ..UserType::default()
+            }],
+            ..table(&[("a", 1, 7)])
+        }
     }
 
     #[test]
@@ -236,40 +310,146 @@ mod tests {
             (
                 "removed from the publication and added again",
                 plain(),
-                Shape { published: "1.2.4".into(), ..plain() },
+                Shape {
+                    published: "1.2.4".into(),
+                    ..plain()
+                },
                 true,
             ),
-            ("names swapped", plain(), table(&[("b", 1, 9), ("a", 2, 9)]), true),
-            ("a column dropped and added again", plain(), table(&[("a", 1, 7), ("b", 3, 9)]), true),
-            ("a column renamed", plain(), table(&[("a", 1, 7), ("c", 2, 9)]), true),
+            (
+                "names swapped",
+                plain(),
+                table(&[("b", 1, 9), ("a", 2, 9)]),
+                true,
+            ),
+            (
+                "a column dropped and added again",
+                plain(),
+                table(&[("a", 1, 7), ("b", 3, 9)]),
+                true,
+            ),
+            (
+                "a column renamed",
+                plain(),
+                table(&[("a", 1, 7), ("c", 2, 9)]),
+                true,
+            ),
             ("a column dropped", plain(), table(&[("b", 2, 7)]), true),
-            ("another name", plain(), Shape { name: "u".into(), ..plain() }, true),
-            ("another key", plain(), Shape { key: vec![1], ..plain() }, true),
+            (
+                "another name",
+                plain(),
+                Shape {
+                    name: "u".into(),
+                    ..plain()
+                },
+                true,
+            ),
+            (
+                "another key",
+                plain(),
+                Shape {
+                    key: vec![1],
+                    ..plain()
+                },
+                true,
+            ),
             ("a column added", plain(), wider("c"), false),
-            ("a new column replaced", plain(), table(&[("a", 1, 7), ("b", 2, 7), ("c", 4, 9)]), true),
+            (
+                "a new column replaced",
+                plain(),
+                table(&[("a", 1, 7), ("b", 2, 7), ("c", 4, 9)]),
+                true,
+            ),
             ("another type", plain(), retyped, true),
-            ("another default", plain(), table(&[("a", 1, 7), ("b", 2, 9)]), false),
-            ("vacuum full", plain(), with_heap(plain(), [10, 13, 12]), false),
-            ("pg_repack", plain(), with_heap(plain(), [10, 13, 14]), false),
-            ("truncated, without a TOAST table", flat(), with_heap(flat(), [10, 13, 0]), false),
-            ("another first partition", plain(), with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [20, 21, 22]), false),
-            ("altered in place", plain(), with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 14]), true),
+            (
+                "another default",
+                plain(),
+                table(&[("a", 1, 7), ("b", 2, 9)]),
+                false,
+            ),
+            (
+                "vacuum full",
+                plain(),
+                with_heap(plain(), [10, 13, 12]),
+                false,
+            ),
+            (
+                "pg_repack",
+                plain(),
+                with_heap(plain(), [10, 13, 14]),
+                false,
+            ),
+            (
+                "truncated, without a TOAST table",
+                flat(),
+                with_heap(flat(), [10, 13, 0]),
+                false,
+            ),
+            (
+                "another first partition",
+                plain(),
+                with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [20, 21, 22]),
+                false,
+            ),
+            (
+                "altered in place",
+                plain(),
+                with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 14]),
+                true,
+            ),
             (
                 "altered in place, without a TOAST table",
                 flat(),
                 with_heap(table(&[("a", 1, 7), ("b", 2, 9)]), [10, 13, 0]),
                 true,
             ),
-            ("a column added, then rewritten", plain(), with_heap(wider("c"), [10, 13, 12]), true),
-            ("a column added, then truncated", plain(), with_heap(wider("c+"), [10, 13, 12]), false),
-            ("rewritten after a column was added", wider("c+"), with_heap(wider("c"), [10, 13, 12]), true),
-            ("a label added", with_labels(&["x", "y"]), with_labels(&["x", "new", "y"]), false),
-            ("a label renamed", with_labels(&["x", "y"]), with_labels(&["x", "new"]), true),
-            ("labels swapped", with_labels(&["x", "y"]), with_labels(&["y", "x"]), true),
+            (
+                "a column added, then rewritten",
+                plain(),
+                with_heap(wider("c"), [10, 13, 12]),
+                true,
+            ),
+            (
+                "a column added, then truncated",
+                plain(),
+                with_heap(wider("c+"), [10, 13, 12]),
+                false,
+            ),
+            (
+                "rewritten after a column was added",
+                wider("c+"),
+                with_heap(wider("c"), [10, 13, 12]),
+                true,
+            ),
+            (
+                "a label added",
+                with_labels(&["x", "y"]),
+                with_labels(&["x", "new", "y"]),
+                false,
+            ),
+            (
+                "a label renamed",
+                with_labels(&["x", "y"]),
+                with_labels(&["x", "new"]),
+                true,
+            ),
+            (
+                "labels swapped",
+                with_labels(&["x", "y"]),
+                with_labels(&["y", "x"]),
+                true,
+            ),
         ] {
             let (before, now) = (of(&before), of(&now));
-            assert_eq!(is_gapless(&before, &now), !is_gap, "{what}: {before} and {now}");
-            assert!(is_gapless("", &now) && is_gapless(&before, ""), "{what}: another release wrote no fingerprint");
+            assert_eq!(
+                is_gapless(&before, &now),
+                !is_gap,
+                "{what}: {before} and {now}"
+            );
+            assert!(
+                is_gapless("", &now) && is_gapless(&before, ""),
+                "{what}: another release wrote no fingerprint"
+            );
         }
     }
 

@@ -46,13 +46,21 @@ pub fn shape(schema: &str) -> Shape {
     let columns = [
         ("key", BYTEA, "bytea", "byteaout", true),
         ("value", BYTEA, "bytea", "byteaout", true),
-        ("expires", TIMESTAMPTZ, "timestamp with time zone", "timestamptz_out", false),
+        (
+            "expires",
+            TIMESTAMPTZ,
+            "timestamp with time zone",
+            "timestamptz_out",
+            false,
+        ),
         ("revision", UUID, "uuid", "uuid_out", true),
     ];
-    let columns = (1..).zip(columns).map(|(number, (name, type_oid, type_name, output, not_null))| Column {
-        not_null,
-        ..Column::built_in(number, name, type_oid, type_name, output)
-    });
+    let columns = (1..).zip(columns).map(
+        |(number, (name, type_oid, type_name, output, not_null))| Column {
+            not_null,
+            ..Column::built_in(number, name, type_oid, type_name, output)
+        },
+    );
     Shape {
         schema: schema.into(),
         name: "kv".into(),
@@ -63,7 +71,11 @@ pub fn shape(schema: &str) -> Shape {
         key_index: "kv_pkey".into(),
         portable: true,
         identity: Identity::Full,
-        constraints: vec![Constraint { name: "kv_pkey".into(), kind: 'p', definition: "PRIMARY KEY (key)".into() }],
+        constraints: vec![Constraint {
+            name: "kv_pkey".into(),
+            kind: 'p',
+            definition: "PRIMARY KEY (key)".into(),
+        }],
         indexes: vec![Index {
             name: "kv_expires_idx".into(),
             unique: false,
@@ -83,8 +95,16 @@ impl Kv {
     /// Config if the table is not Teleport's: a column is missing or has another type, or there are more columns.
     pub fn of(shape: &Shape) -> Result<Self> {
         let find = |name: &str, oid: u32| {
-            let index = shape.columns.iter().position(|column| column.name == name && column.type_oid == oid);
-            index.ok_or_else(|| not_teleports(shape, &format!("column {name} is missing or has another type")))
+            let index = shape
+                .columns
+                .iter()
+                .position(|column| column.name == name && column.type_oid == oid);
+            index.ok_or_else(|| {
+                not_teleports(
+                    shape,
+                    &format!("column {name} is missing or has another type"),
+                )
+            })
         };
         let kv = Self {
             key: find("key", BYTEA)?,
@@ -94,7 +114,10 @@ impl Kv {
         };
         match shape.columns.len() {
             4 => Ok(kv),
-            count => Err(not_teleports(shape, &format!("it has {count} columns instead of 4"))),
+            count => Err(not_teleports(
+                shape,
+                &format!("it has {count} columns instead of 4"),
+            )),
         }
     }
 
@@ -107,8 +130,13 @@ impl Kv {
         let revision = revision_of(columns[self.revision])?;
         Ok(Item {
             value: bytea(columns[self.value])?.into_owned(),
-            expires: expires_of(columns[self.expires])?.map(|at| (i128::from(at) + i128::from(EPOCH_MICROS)) * 1_000),
-            revision: if revision.is_nil() { Vec::new() } else { revision.hyphenated().to_string().into_bytes() },
+            expires: expires_of(columns[self.expires])?
+                .map(|at| (i128::from(at) + i128::from(EPOCH_MICROS)) * 1_000),
+            revision: if revision.is_nil() {
+                Vec::new()
+            } else {
+                revision.hyphenated().to_string().into_bytes()
+            },
         })
     }
 
@@ -122,7 +150,9 @@ impl Kv {
         columns[self.expires] = expires.as_ref().map_or(Value::Null, |at| Value::Binary(at));
         columns[self.revision] = Value::Binary(revision.as_bytes());
         rowcodec::begin(out, 4);
-        columns.into_iter().for_each(|value| rowcodec::push(out, value));
+        columns
+            .into_iter()
+            .for_each(|value| rowcodec::push(out, value));
     }
 
     /// Converts the row `body` to binary form and appends it to `out`. Servers before version 14 stream text. Omitted
@@ -163,7 +193,8 @@ impl Kv {
     /// Corrupt if `body` is not a row of `kv`.
     pub fn expired(&self, body: &[u8], now: Micros) -> Result<bool> {
         let expires = columns_of(body)?[self.expires];
-        Ok(expires != Value::Unchanged && expires_of(expires)?.is_some_and(|at| at <= now.saturating_sub(EPOCH_MICROS)))
+        Ok(expires != Value::Unchanged
+            && expires_of(expires)?.is_some_and(|at| at <= now.saturating_sub(EPOCH_MICROS)))
     }
 
     /// Whether the row `body` ever expires; `None` if the stream omitted its expiry.
@@ -193,13 +224,25 @@ impl Kv {
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
-    pub fn rewrite(&self, body: &[u8], key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<()> {
+    pub fn rewrite(
+        &self,
+        body: &[u8],
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         rowcodec::begin(out, 4);
         for (index, column) in Columns::expect(body, 4)?.enumerate() {
-            let other = if index == self.key { key } else { value.filter(|_| index == self.value) };
+            let other = if index == self.key {
+                key
+            } else {
+                value.filter(|_| index == self.value)
+            };
             match (column?, other) {
                 (Value::Text(_), Some(bytes)) => rowcodec::push(out, Value::Text(&hex(bytes))),
-                (Value::Binary(_) | Value::Null, Some(bytes)) => rowcodec::push(out, Value::Binary(bytes)),
+                (Value::Binary(_) | Value::Null, Some(bytes)) => {
+                    rowcodec::push(out, Value::Binary(bytes))
+                }
                 (column, _) => rowcodec::push(out, column),
             }
         }
@@ -242,15 +285,22 @@ fn bytea(value: Value<'_>) -> Result<Cow<'_, [u8]>> {
 
 /// Returns bytes in the text form of a `bytea`, as a server prints them: `\x` and hexadecimal digits.
 fn hex(bytes: &[u8]) -> Vec<u8> {
-    let digit = |nibble: u8| char::from_digit(u32::from(nibble), 16).map_or(b'?', |digit| digit as u8);
-    let digits = bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]);
+    let digit =
+        |nibble: u8| char::from_digit(u32::from(nibble), 16).map_or(b'?', |digit| digit as u8);
+    let digits = bytes
+        .iter()
+        .flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]);
     b"\\x".iter().copied().chain(digits).collect()
 }
 
 fn revision_of(value: Value<'_>) -> Result<Uuid> {
     match value {
-        Value::Binary(bytes) => Uuid::from_slice(bytes).map_err(|_| broken("its revision does not have 16 bytes")),
-        Value::Text(text) => Uuid::try_parse_ascii(text).map_err(|_| broken("its revision is not a UUID")),
+        Value::Binary(bytes) => {
+            Uuid::from_slice(bytes).map_err(|_| broken("its revision does not have 16 bytes"))
+        }
+        Value::Text(text) => {
+            Uuid::try_parse_ascii(text).map_err(|_| broken("its revision is not a UUID"))
+        }
         Value::Null | Value::Unchanged => Err(broken("its revision is missing")),
     }
 }
@@ -271,9 +321,11 @@ fn expires_of(value: Value<'_>) -> Result<Option<i64>> {
     let at = match value {
         Value::Null => return Ok(None),
         Value::Unchanged => return Err(broken("its expiry is missing")),
-        Value::Binary(bytes) => {
-            i64::from_be_bytes(bytes.try_into().map_err(|_| broken("its expiry does not have 8 bytes"))?)
-        }
+        Value::Binary(bytes) => i64::from_be_bytes(
+            bytes
+                .try_into()
+                .map_err(|_| broken("its expiry does not have 8 bytes"))?,
+        ),
         Value::Text(b"infinity") => i64::MAX,
         Value::Text(b"-infinity") => i64::MIN,
         Value::Text(text) => std::str::from_utf8(text)
@@ -288,7 +340,8 @@ fn expires_of(value: Value<'_>) -> Result<Option<i64>> {
 /// Converts nanoseconds since 1970 to microseconds since 2000, rounded up. An instant that is too late for PostgreSQL
 /// becomes `infinity`. One that is too early becomes the earliest instant that PostgreSQL can hold.
 fn to_postgres(nanos: i128) -> i64 {
-    let micros = nanos.div_euclid(1_000) + i128::from(nanos.rem_euclid(1_000) != 0) - i128::from(EPOCH_MICROS);
+    let micros = nanos.div_euclid(1_000) + i128::from(nanos.rem_euclid(1_000) != 0)
+        - i128::from(EPOCH_MICROS);
     match i64::try_from(micros) {
         Ok(at) if at < TOO_LATE => at.max(EARLIEST),
         _ if micros > 0 => i64::MAX,
@@ -318,13 +371,19 @@ mod tests {
     }
 
     fn item(expires: Option<i128>, revision: &str) -> Item {
-        Item { value: b"{}".to_vec(), expires, revision: revision.as_bytes().to_vec() }
+        Item {
+            value: b"{}".to_vec(),
+            expires,
+            revision: revision.as_bytes().to_vec(),
+        }
     }
 
     fn text(values: [Value<'_>; 4]) -> Vec<u8> {
         let mut out = Vec::new();
         rowcodec::begin(&mut out, 4);
-        values.into_iter().for_each(|value| rowcodec::push(&mut out, value));
+        values
+            .into_iter()
+            .for_each(|value| rowcodec::push(&mut out, value));
         out
     }
 
@@ -353,10 +412,20 @@ mod tests {
                 "2f73656d6170686f7265732f636f6e6e656374696f6e2f616c6963652f6c6f636b31",
                 "00ff10",
             ),
-            (b".locks/athena_lock", b"hello", Some(E), "2e6c6f636b732f617468656e615f6c6f636b", "68656c6c6f"),
+            (
+                b".locks/athena_lock",
+                b"hello",
+                Some(E),
+                "2e6c6f636b732f617468656e615f6c6f636b",
+                "68656c6c6f",
+            ),
         ];
         for (key, value, expires, key_hex, value_hex) in cases {
-            let item = Item { value: value.to_vec(), expires, revision: REVISION.into() };
+            let item = Item {
+                value: value.to_vec(),
+                expires,
+                revision: REVISION.into(),
+            };
             let made = body(key, &item);
             let (key_text, value_text) = (format!("\\x{key_hex}"), format!("\\x{value_hex}"));
             let streamed = text([
@@ -376,7 +445,13 @@ mod tests {
 
     #[test]
     fn expiry_is_rounded_up_to_microseconds() {
-        for (nanos, expected) in [(E + 1, E + 1_000), (E, E), (E + 999, E + 1_000), (-1, 0), (-1_000, -1_000)] {
+        for (nanos, expected) in [
+            (E + 1, E + 1_000),
+            (E, E),
+            (E + 999, E + 1_000),
+            (-1, 0),
+            (-1_000, -1_000),
+        ] {
             let read = kv().to_item(&body(b"k", &item(Some(nanos), ""))).unwrap();
             assert_eq!(read.expires, Some(expected), "{nanos}");
         }
@@ -384,11 +459,24 @@ mod tests {
 
     #[test]
     fn expiry_out_of_range_becomes_never_or_long_ago() {
-        assert_eq!(kv().to_item(&body(b"k", &item(Some(i128::MAX), ""))).unwrap().expires, None);
-        let early = kv().to_item(&body(b"k", &item(Some(i128::MIN), ""))).unwrap().expires.unwrap();
+        assert_eq!(
+            kv().to_item(&body(b"k", &item(Some(i128::MAX), "")))
+                .unwrap()
+                .expires,
+            None
+        );
+        let early = kv()
+            .to_item(&body(b"k", &item(Some(i128::MIN), "")))
+            .unwrap()
+            .expires
+            .unwrap();
         assert!(early < -200_000_000_000_000_000_000);
-        let infinite =
-            text([Value::Text(b"\\x6b"), Value::Text(b"\\x"), Value::Text(b"infinity"), Value::Binary(&[0; 16])]);
+        let infinite = text([
+            Value::Text(b"\\x6b"),
+            Value::Text(b"\\x"),
+            Value::Text(b"infinity"),
+            Value::Binary(&[0; 16]),
+        ]);
         assert_eq!(kv().to_item(&infinite).unwrap().expires, None);
     }
 
@@ -398,7 +486,11 @@ mod tests {
         let at = i64::try_from(E / 1_000).unwrap();
         assert!(!kv().expired(&row, at - 1).unwrap());
         assert!(kv().expired(&row, at).unwrap());
-        assert!(!kv().expired(&body(b"k", &item(None, "")), i64::MAX).unwrap());
+        assert!(
+            !kv()
+                .expired(&body(b"k", &item(None, "")), i64::MAX)
+                .unwrap()
+        );
     }
 
     #[test]
@@ -411,9 +503,17 @@ mod tests {
         assert_eq!(revision(REVISION), REVISION);
         assert_eq!(revision("4711"), revision("4711"));
         assert_ne!(revision("4711"), revision("4712"));
-        assert_ne!(revision(&REVISION.to_uppercase()), REVISION, "another text is another revision");
+        assert_ne!(
+            revision(&REVISION.to_uppercase()),
+            REVISION,
+            "another text is another revision"
+        );
         assert_eq!(revision("4711"), "916ed100-9279-53b7-9ced-b951f0a9c5ba");
-        assert_eq!(revision(&Uuid::nil().to_string()), "", "the nil UUID means a blank revision");
+        assert_eq!(
+            revision(&Uuid::nil().to_string()),
+            "",
+            "the nil UUID means a blank revision"
+        );
     }
 
     #[test]

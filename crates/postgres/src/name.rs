@@ -20,7 +20,10 @@ pub struct TableName {
 impl TableName {
     /// Creates a name from its parts.
     pub fn new(schema: impl Into<String>, name: impl Into<String>) -> Self {
-        Self { schema: schema.into(), name: name.into() }
+        Self {
+            schema: schema.into(),
+            name: name.into(),
+        }
     }
 
     /// Returns the name as text, see `text`.
@@ -42,13 +45,23 @@ impl FromStr for TableName {
     fn from_str(text: &str) -> Result<Self, ()> {
         let (schema, rest) = part(text).ok_or(())?;
         let (name, rest) = rest.strip_prefix('.').and_then(part).ok_or(())?;
-        if rest.is_empty() { Ok(Self { schema, name }) } else { Err(()) }
+        if rest.is_empty() {
+            Ok(Self { schema, name })
+        } else {
+            Err(())
+        }
     }
 }
 
 /// Returns a name as text: `schema.name`. A part is quoted only if it could be misread without quotes.
 pub(crate) fn text(schema: &str, name: &str) -> String {
-    let part = |part: &str| if part.contains(['.', '"']) { quoted(part) } else { part.to_owned() };
+    let part = |part: &str| {
+        if part.contains(['.', '"']) {
+            quoted(part)
+        } else {
+            part.to_owned()
+        }
+    };
     format!("{}.{}", part(schema), part(name))
 }
 
@@ -64,17 +77,26 @@ pub(crate) fn qualified(schema: &str, name: &str) -> String {
 
 /// Quotes a text as an SQL literal that is valid for any `standard_conforming_strings`.
 pub(crate) fn literal(text: &str) -> String {
-    postgres_protocol::escape::escape_literal(text).trim_start().to_owned()
+    postgres_protocol::escape::escape_literal(text)
+        .trim_start()
+        .to_owned()
 }
 
 /// Returns SQL that runs a `statement` of PL/pgSQL, unless `condition` holds.
 pub(crate) fn unless(condition: &str, statement: &str) -> String {
-    format!("do {}", literal(&format!("begin if not ({condition}) then {statement}; end if; end")))
+    format!(
+        "do {}",
+        literal(&format!(
+            "begin if not ({condition}) then {statement}; end if; end"
+        ))
+    )
 }
 
 /// Returns a `collate` clause with a leading space, or nothing if there is no collation.
 pub(crate) fn collate(collation: Option<&str>) -> String {
-    collation.map(|name| format!(" collate {name}")).unwrap_or_default()
+    collation
+        .map(|name| format!(" collate {name}"))
+        .unwrap_or_default()
 }
 
 /// Reads one identifier, quoted or not, from the start of `text`. Returns it, and the text after it.

@@ -112,7 +112,11 @@ impl Options {
     /// Returns the layout that decides the settings for creating a missing database. For an audit database, returns the
     /// Teleport layout: Teleport creates its audit database with the same settings as its backend database.
     pub fn database_layout(&self) -> Layout {
-        if self.is_audit { Layout::Cluster } else { self.layout }
+        if self.is_audit {
+            Layout::Cluster
+        } else {
+            self.layout
+        }
     }
 
     /// Whether the rows are Teleport's, so that they must stay out of the server's log.
@@ -139,8 +143,11 @@ fn object_name(pipeline: &str) -> String {
     if plain.len() <= NAME_MAX && plain.chars().all(fits) {
         return plain;
     }
-    let mut name: String =
-        plain.chars().map(|c| c.to_ascii_lowercase()).map(|c| if fits(c) { c } else { '_' }).collect();
+    let mut name: String = plain
+        .chars()
+        .map(|c| c.to_ascii_lowercase())
+        .map(|c| if fits(c) { c } else { '_' })
+        .collect();
     name.truncate(NAME_MAX - HASH_DIGITS - 1);
     let digest = Sha256::digest(pipeline.as_bytes());
     name.push('_');
@@ -174,8 +181,14 @@ mod tests {
     #[test]
     fn unsuitable_pipeline_name_adds_a_hash_to_the_slot_name() {
         assert_eq!(Options::new("cluster_1", "").slot(), "driftless_cluster_1");
-        assert_eq!(Options::new("postgresql-to-sqlite", "").slot(), "driftless_postgresql_to_sqlite_e6a27856");
-        assert_ne!(Options::new("a-b", "").slot(), Options::new("a.b", "").slot());
+        assert_eq!(
+            Options::new("postgresql-to-sqlite", "").slot(),
+            "driftless_postgresql_to_sqlite_e6a27856"
+        );
+        assert_ne!(
+            Options::new("a-b", "").slot(),
+            Options::new("a.b", "").slot()
+        );
         assert_ne!(Options::new("A", "").slot(), Options::new("a", "").slot());
     }
 

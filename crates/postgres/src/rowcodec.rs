@@ -57,8 +57,13 @@ impl<'a> Columns<'a> {
     /// # Errors
     /// Corrupt if `body` is too short for a column count.
     pub fn of(body: &'a [u8]) -> Result<Self> {
-        let (count, rest) = body.split_first_chunk().ok_or_else(|| broken("it has no column count"))?;
-        Ok(Self { left: u16::from_be_bytes(*count), rest })
+        let (count, rest) = body
+            .split_first_chunk()
+            .ok_or_else(|| broken("it has no column count"))?;
+        Ok(Self {
+            left: u16::from_be_bytes(*count),
+            rest,
+        })
     }
 
     /// Begins to read the columns of `body`, which must have `count` columns.
@@ -70,11 +75,17 @@ impl<'a> Columns<'a> {
         if usize::from(columns.left) == count {
             return Ok(columns);
         }
-        Err(broken(&format!("it has {} columns, but its table has {count}", columns.left)))
+        Err(broken(&format!(
+            "it has {} columns, but its table has {count}",
+            columns.left
+        )))
     }
 
     fn step(&mut self) -> Result<Value<'a>> {
-        let (&tag, rest) = self.rest.split_first().ok_or_else(|| broken("it ends within its columns"))?;
+        let (&tag, rest) = self
+            .rest
+            .split_first()
+            .ok_or_else(|| broken("it ends within its columns"))?;
         self.rest = rest;
         match tag {
             b'n' => Ok(Value::Null),
@@ -107,9 +118,12 @@ impl ExactSizeIterator for Columns<'_> {}
 
 /// Removes a length, and then that many bytes, from the start of `rest`. Returns these bytes.
 fn take<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
-    let (len, tail) = rest.split_first_chunk().ok_or_else(|| broken("it ends within a length"))?;
-    let (bytes, tail) =
-        tail.split_at_checked(u32::from_be_bytes(*len) as usize).ok_or_else(|| broken("it ends within a value"))?;
+    let (len, tail) = rest
+        .split_first_chunk()
+        .ok_or_else(|| broken("it ends within a length"))?;
+    let (bytes, tail) = tail
+        .split_at_checked(u32::from_be_bytes(*len) as usize)
+        .ok_or_else(|| broken("it ends within a value"))?;
     *rest = tail;
     Ok(bytes)
 }
@@ -166,14 +180,21 @@ pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
         return Ok(());
     }
     for &index in &shape.key {
-        let value = columns.clone().nth(index).ok_or_else(|| broken("the key names a missing column"))??;
+        let value = columns
+            .clone()
+            .nth(index)
+            .ok_or_else(|| broken("the key names a missing column"))??;
         push_key(shape, value, out)?;
     }
     Ok(())
 }
 
 fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
-    let why = if value == Value::Null { "a key column is null" } else { "a key column is missing" };
+    let why = if value == Value::Null {
+        "a key column is null"
+    } else {
+        "a key column is missing"
+    };
     let bytes = value.bytes().ok_or_else(|| broken(why))?;
     if shape.flat_key {
         out.extend_from_slice(bytes);
@@ -187,7 +208,10 @@ fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
 ///
 /// # Errors
 /// The iterator yields Corrupt if `key` is not a key of a table with this `shape`.
-pub fn key_columns<'a>(shape: &Shape, key: &'a [u8]) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
+pub fn key_columns<'a>(
+    shape: &Shape,
+    key: &'a [u8],
+) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
     let (flat, mut left, mut rest) = (shape.flat_key, shape.key.len(), key);
     std::iter::from_fn(move || {
         left = left.checked_sub(1)?;
@@ -195,7 +219,11 @@ pub fn key_columns<'a>(shape: &Shape, key: &'a [u8]) -> impl Iterator<Item = Res
             return Some(Ok(rest));
         }
         let column = take(&mut rest).and_then(|bytes| {
-            if left > 0 || rest.is_empty() { Ok(bytes) } else { Err(broken("extra bytes follow its key")) }
+            if left > 0 || rest.is_empty() {
+                Ok(bytes)
+            } else {
+                Err(broken("extra bytes follow its key"))
+            }
         });
         if column.is_err() {
             left = 0;
@@ -219,7 +247,11 @@ pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -
     if std::ptr::eq(shape, older_shape) || shape.aligned(older_shape) {
         for (value, older) in columns.zip(older_columns) {
             let (value, older) = (value?, older?);
-            let value = if value == Value::Unchanged { older } else { value };
+            let value = if value == Value::Unchanged {
+                older
+            } else {
+                value
+            };
             whole &= value != Value::Unchanged;
             push(out, value);
         }
@@ -230,7 +262,10 @@ pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -
         if value == Value::Unchanged
             && let Some(index) = older_shape.column(&column.name)
         {
-            value = older_columns.clone().nth(index).ok_or_else(|| broken("it ends within its columns"))??;
+            value = older_columns
+                .clone()
+                .nth(index)
+                .ok_or_else(|| broken("it ends within its columns"))??;
         }
         whole &= value != Value::Unchanged;
         push(out, value);
@@ -261,8 +296,13 @@ pub fn same(source: (&Shape, &[u8]), sink: (&Shape, &[u8])) -> Result<bool> {
         return Ok(true);
     }
     for (value, column) in columns.zip(&shape.columns) {
-        let Some(index) = other_shape.column(&column.name) else { return Ok(false) };
-        let other = others.clone().nth(index).ok_or_else(|| broken("it ends within its columns"))??;
+        let Some(index) = other_shape.column(&column.name) else {
+            return Ok(false);
+        };
+        let other = others
+            .clone()
+            .nth(index)
+            .ok_or_else(|| broken("it ends within its columns"))??;
         if !same_value(value?, other)? {
             return Ok(false);
         }
@@ -273,12 +313,14 @@ pub fn same(source: (&Shape, &[u8]), sink: (&Shape, &[u8])) -> Result<bool> {
 fn same_value(value: Value<'_>, other: Value<'_>) -> Result<bool> {
     match (value, other) {
         (Value::Null, Value::Null) => Ok(true),
-        (Value::Unchanged, _) | (_, Value::Unchanged) => Err(broken("a row to compare lacks a value")),
+        (Value::Unchanged, _) | (_, Value::Unchanged) => {
+            Err(broken("a row to compare lacks a value"))
+        }
         (Value::Null, _) | (_, Value::Null) => Ok(false),
         (Value::Text(a), Value::Text(b)) | (Value::Binary(a), Value::Binary(b)) => Ok(a == b),
-        (Value::Text(_), Value::Binary(_)) | (Value::Binary(_), Value::Text(_)) => {
-            Err(broken("a column is text on one side and binary on the other"))
-        }
+        (Value::Text(_), Value::Binary(_)) | (Value::Binary(_), Value::Text(_)) => Err(broken(
+            "a column is text on one side and binary on the other",
+        )),
     }
 }
 
@@ -289,7 +331,11 @@ pub(crate) fn check(shape: &Shape, body: &[u8]) -> Result<()> {
     for value in columns.by_ref() {
         value?;
     }
-    if columns.rest.is_empty() { Ok(()) } else { Err(broken("extra bytes follow its last column")) }
+    if columns.rest.is_empty() {
+        Ok(())
+    } else {
+        Err(broken("extra bytes follow its last column"))
+    }
 }
 
 #[cfg(test)]
@@ -301,8 +347,16 @@ mod tests {
     use crate::shape::Column;
 
     fn shape(names: &[&str], key: &[usize]) -> Shape {
-        let column = |name: &&str| Column { name: (*name).to_owned(), ..Column::default() };
-        Shape { columns: names.iter().map(column).collect(), key: key.to_vec(), binary: true, ..Shape::default() }
+        let column = |name: &&str| Column {
+            name: (*name).to_owned(),
+            ..Column::default()
+        };
+        Shape {
+            columns: names.iter().map(column).collect(),
+            key: key.to_vec(),
+            binary: true,
+            ..Shape::default()
+        }
     }
 
     fn body(values: &[Value<'_>]) -> Vec<u8> {
@@ -405,16 +459,29 @@ mod tests {
         shape.flat_key = true;
         let key = key(&shape, &body(&[Value::Null, Value::Binary(b"/a")])).unwrap();
         assert_eq!(key, b"/a");
-        assert_eq!(key_columns(&shape, &key).map(Result::unwrap).collect::<Vec<_>>(), [b"/a"]);
+        assert_eq!(
+            key_columns(&shape, &key)
+                .map(Result::unwrap)
+                .collect::<Vec<_>>(),
+            [b"/a"]
+        );
     }
 
     #[test]
     fn a_key_that_is_null_or_missing_is_corrupt() {
         let shape = shape(&["a", "b"], &[1]);
         for value in [Value::Null, Value::Unchanged] {
-            assert_eq!(key(&shape, &body(&[Value::Null, value])).unwrap_err().fault(), Fault::Corrupt);
+            assert_eq!(
+                key(&shape, &body(&[Value::Null, value]))
+                    .unwrap_err()
+                    .fault(),
+                Fault::Corrupt
+            );
         }
-        assert_eq!(key(&shape, &body(&[Value::Null])).unwrap_err().fault(), Fault::Corrupt);
+        assert_eq!(
+            key(&shape, &body(&[Value::Null])).unwrap_err().fault(),
+            Fault::Corrupt
+        );
     }
 
     #[test]
@@ -424,9 +491,18 @@ mod tests {
         let patch = body(&[Value::Binary(b"A"), Value::Unchanged, Value::Null]);
         let mut out = Vec::new();
         assert!(fill((&old, &older), (&new, &patch), &mut out).unwrap());
-        assert_eq!(out, body(&[Value::Binary(b"A"), Value::Binary(b"B"), Value::Null]));
-        assert!(same((&old, &older), (&new, &out)).unwrap(), "a column that only the sink has is ignored");
-        assert!(!same((&new, &out), (&old, &older)).unwrap(), "the sink lacks a column of the source");
+        assert_eq!(
+            out,
+            body(&[Value::Binary(b"A"), Value::Binary(b"B"), Value::Null])
+        );
+        assert!(
+            same((&old, &older), (&new, &out)).unwrap(),
+            "a column that only the sink has is ignored"
+        );
+        assert!(
+            !same((&new, &out), (&old, &older)).unwrap(),
+            "the sink lacks a column of the source"
+        );
 
         let hole = body(&[Value::Binary(b"A"), Value::Null, Value::Unchanged]);
         assert!(
@@ -439,7 +515,12 @@ mod tests {
     fn text_and_binary_are_never_compared() {
         let shape = shape(&["a"], &[0]);
         let (text, binary) = (body(&[Value::Text(b"1")]), body(&[Value::Binary(b"1")]));
-        assert_eq!(same((&shape, &text), (&shape, &binary)).unwrap_err().fault(), Fault::Corrupt);
+        assert_eq!(
+            same((&shape, &text), (&shape, &binary))
+                .unwrap_err()
+                .fault(),
+            Fault::Corrupt
+        );
         assert!(same((&shape, &text), (&shape, &text)).unwrap());
         assert!(!same((&shape, &text), (&shape, &body(&[Value::Null]))).unwrap());
         assert!(!same((&shape, &text), (&shape, &body(&[Value::Text(b"2")]))).unwrap());

@@ -22,7 +22,10 @@ pub(crate) const TABLE: &str = "!sequences";
 
 /// Returns the table of sequences.
 pub(crate) fn table() -> Arc<Table> {
-    Arc::new(Table { name: TABLE.to_owned(), shape: Vec::new() })
+    Arc::new(Table {
+        name: TABLE.to_owned(),
+        shape: Vec::new(),
+    })
 }
 
 /// The state of a sequence at a server.
@@ -47,7 +50,10 @@ impl SequenceState {
 
 /// Reads the state of the sequences `names` in at most two round trips. Leaves out sequences that do not exist or that
 /// the role may not read.
-pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<Vec<SequenceState>> {
+pub(crate) async fn read_states(
+    client: &Client,
+    names: &[TableName],
+) -> Result<Vec<SequenceState>> {
     const SQL: &str = "select s, t, pg_catalog.pg_sequence_last_value(o), i from (
           select u.s, u.t, c.oid::pg_catalog.regclass as o, q.seqincrement as i
           from unnest($1::text[], $2::text[]) u(s, t) join pg_catalog.pg_namespace n on n.nspname = u.s
@@ -55,25 +61,45 @@ pub(crate) async fn read_states(client: &Client, names: &[TableName]) -> Result<
             join pg_catalog.pg_sequence q on q.seqrelid = c.oid
           where pg_catalog.has_schema_privilege(n.oid, 'usage') and pg_catalog.has_sequence_privilege(c.oid, 'select')
           offset 0) readable";
-    let (schemas, all): (Vec<&str>, Vec<&str>) = names.iter().map(|name| (&*name.schema, &*name.name)).unzip();
+    let (schemas, all): (Vec<&str>, Vec<&str>) = names
+        .iter()
+        .map(|name| (&*name.schema, &*name.name))
+        .unzip();
     let read = async {
-        let rows = client.query_typed(SQL, &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)]).await?;
+        let rows = client
+            .query_typed(
+                SQL,
+                &[(&schemas, Type::TEXT_ARRAY), (&all, Type::TEXT_ARRAY)],
+            )
+            .await?;
         let one = |row: tokio_postgres::Row| async move {
-            let name = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
+            let name = TableName {
+                schema: row.try_get(0)?,
+                name: row.try_get(1)?,
+            };
             let (last, first) = match row.try_get(2)? {
                 None => read_uncalled(client, &name).await?,
                 last => (last, None),
             };
-            Ok(SequenceState { name, last, first, increment: row.try_get(3)? })
+            Ok(SequenceState {
+                name,
+                last,
+                first,
+                increment: row.try_get(3)?,
+            })
         };
         try_join_all(rows.into_iter().map(one)).await
     };
-    read.await.map_err(|error| translate(&error, "read the values of sequences"))
+    read.await
+        .map_err(|error| translate(&error, "read the values of sequences"))
 }
 
 /// Reads [`SequenceState::last`] and [`SequenceState::first`] from the sequence itself. After `RESTART` or
 /// `setval(…, false)`, `pg_sequence_last_value` is as null as for a new sequence.
-async fn read_uncalled(client: &Client, name: &TableName) -> Result<(Option<i64>, Option<i64>), tokio_postgres::Error> {
+async fn read_uncalled(
+    client: &Client,
+    name: &TableName,
+) -> Result<(Option<i64>, Option<i64>), tokio_postgres::Error> {
     let sql = format!(
         "select case when v between seqmin and seqmax then v::int8 end, case when not is_called then last_value end \
          from {name} s join pg_catalog.pg_sequence on seqrelid = s.tableoid, \
@@ -81,10 +107,17 @@ async fn read_uncalled(client: &Client, name: &TableName) -> Result<(Option<i64>
     );
     match client.first_row(&sql, &[]).await {
         // It was just dropped, or it is unlogged and the server is a standby.
-        Err(error) if matches!(error.code(), Some(&SqlState::UNDEFINED_TABLE | &SqlState::FEATURE_NOT_SUPPORTED)) => {
+        Err(error)
+            if matches!(
+                error.code(),
+                Some(&SqlState::UNDEFINED_TABLE | &SqlState::FEATURE_NOT_SUPPORTED)
+            ) =>
+        {
             Ok((None, None))
         }
-        found => found?.map_or(Ok((None, None)), |row| Ok((row.try_get(0)?, row.try_get(1)?))),
+        found => found?.map_or(Ok((None, None)), |row| {
+            Ok((row.try_get(0)?, row.try_get(1)?))
+        }),
     }
 }
 
@@ -103,11 +136,19 @@ pub(crate) fn is_covered(source: &[u8], sink: &[u8]) -> Result<bool> {
         // Rows from a Kafka topic have no increment, so use the value's sign: by default, only descending sequences are
         // negative.
         let (last, increment) = sink.split_once(' ').unwrap_or((sink, sink));
-        Some((number(std::str::from_utf8(source).ok()?)?, number(last)?, number(increment)?))
+        Some((
+            number(std::str::from_utf8(source).ok()?)?,
+            number(last)?,
+            number(increment)?,
+        ))
     };
-    let (source, sink, increment) =
-        read().ok_or_else(|| Error::corrupt("cannot compare sequences: a value is not a number"))?;
-    Ok(if increment < 0 { sink <= source } else { sink >= source })
+    let (source, sink, increment) = read()
+        .ok_or_else(|| Error::corrupt("cannot compare sequences: a value is not a number"))?;
+    Ok(if increment < 0 {
+        sink <= source
+    } else {
+        sink >= source
+    })
 }
 
 #[cfg(test)]
@@ -126,7 +167,11 @@ mod tests {
             ("5", "37", true),
             ("-5", "-3", false),
         ] {
-            assert_eq!(is_covered(source.as_bytes(), sink.as_bytes()).unwrap(), covered, "{source} {sink}");
+            assert_eq!(
+                is_covered(source.as_bytes(), sink.as_bytes()).unwrap(),
+                covered,
+                "{source} {sink}"
+            );
         }
         assert!(is_covered(b"x", b"1 1").is_err());
     }

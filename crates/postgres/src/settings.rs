@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::columns::Columns;
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Dataset, Layout, Retention};
@@ -16,8 +17,11 @@ use crate::conn::text;
 use crate::{AuthMode, Options, audit, endpoint};
 
 /// The values of `auth_mode`.
-const AUTH_MODES: [(&str, AuthMode); 3] =
-    [("", AuthMode::Password), ("azure", AuthMode::Azure), ("gcp-cloudsql", AuthMode::GcpCloudSql)];
+const AUTH_MODES: [(&str, AuthMode); 3] = [
+    ("", AuthMode::Password),
+    ("azure", AuthMode::Azure),
+    ("gcp-cloudsql", AuthMode::GcpCloudSql),
+];
 
 pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     keys.accept(&[
@@ -36,19 +40,30 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     let (layout, is_audit) = (dataset.layout(), dataset == Dataset::Audit);
     const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
     let own = keys.required_secret("conn_string", MEANING)?;
-    let feed = keys.secret("change_feed_conn_string")?.filter(|feed| !feed.reveal().is_empty());
+    let feed = keys
+        .secret("change_feed_conn_string")?
+        .filter(|feed| !feed.reveal().is_empty());
     let mut options = Options::new("", own.reveal());
     options.timing = keys.context.timing;
     options.change_feed_conn_string = feed.as_ref().map(|feed| feed.reveal().to_owned());
     options.secrets = [own].into_iter().chain(feed).collect();
-    options.tables = if is_audit { audit_tables(&keys)? } else { tables(&keys, layout, side)? };
+    options.tables = if is_audit {
+        audit_tables(&keys)?
+    } else {
+        tables(&keys, layout, side)?
+    };
     (options.auth_mode, options.layout, options.is_audit) = (auth_mode, layout, is_audit);
     if is_audit {
         options.retention = keys.retention()?;
     }
-    options.is_schema_manual = keys.choice("schema", &[("auto", false), ("manual", true)])?.unwrap_or_default();
+    options.is_schema_manual = keys
+        .choice("schema", &[("auto", false), ("manual", true)])?
+        .unwrap_or_default();
     if options.is_schema_manual && options.has_secrets() {
-        return Err(keys.wrong("schema", "works only with `layout: raw`; driftless creates Teleport's tables itself"));
+        return Err(keys.wrong(
+            "schema",
+            "works only with `layout: raw`; driftless creates Teleport's tables itself",
+        ));
     }
     keys.finish()?;
     Ok(Arc::new(options))
@@ -72,12 +87,19 @@ impl Settings for Options {
     }
 
     fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
-        Some(Arc::new(Self { tables: settings_of::<Self>(source)?.tables.clone(), ..self.clone() }))
+        Some(Arc::new(Self {
+            tables: settings_of::<Self>(source)?.tables.clone(),
+            ..self.clone()
+        }))
     }
 
     fn audit_uri(&self) -> Option<String> {
-        let mode = mode_name(self.auth_mode).map(|name| format!("#auth_mode={name}")).unwrap_or_default();
-        text::url_without_passwords(&self.conn_string).filter(|_| self.is_audit).map(|url| url + &mode)
+        let mode = mode_name(self.auth_mode)
+            .map(|name| format!("#auth_mode={name}"))
+            .unwrap_or_default();
+        text::url_without_passwords(&self.conn_string)
+            .filter(|_| self.is_audit)
+            .map(|url| url + &mode)
     }
 
     fn columns(&self) -> Option<Arc<dyn Columns>> {
@@ -86,7 +108,13 @@ impl Settings for Options {
 
     fn equals(&self, other: &dyn Settings) -> bool {
         // The pool is no setting.
-        settings_of::<Self>(other).is_some_and(|other| *self == Self { pool: self.pool.clone(), ..other.clone() })
+        settings_of::<Self>(other).is_some_and(|other| {
+            *self
+                == Self {
+                    pool: self.pool.clone(),
+                    ..other.clone()
+                }
+        })
     }
 
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
@@ -97,16 +125,32 @@ impl Settings for Options {
     /// a row's key and omit its large values. The sink then reads these values from the row with the old key, which
     /// could belong to another lane.
     fn traits(&self) -> SourceTraits {
-        let one_lane = Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
-        let extent = self.tables.iter().map(|table| format!("table {table:?}")).collect();
-        SourceTraits { one_lane, extent, ..SourceTraits::default() }
+        let one_lane =
+            Some("must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once");
+        let extent = self
+            .tables
+            .iter()
+            .map(|table| format!("table {table:?}"))
+            .collect();
+        SourceTraits {
+            one_lane,
+            extent,
+            ..SourceTraits::default()
+        }
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        let feed = self.change_feed_conn_string.as_deref().map(|feed| ("change_feed_conn_string", feed));
-        let texts = [("conn_string", self.conn_string.as_str())].into_iter().chain(feed);
+        let feed = self
+            .change_feed_conn_string
+            .as_deref()
+            .map(|feed| ("change_feed_conn_string", feed));
+        let texts = [("conn_string", self.conn_string.as_str())]
+            .into_iter()
+            .chain(feed);
         let texts = texts.map(|(key, text)| (key, text::without_passwords(text).into()));
-        texts.chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into()))).collect()
+        texts
+            .chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into())))
+            .collect()
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
@@ -120,12 +164,21 @@ impl Settings for Options {
 
 /// Returns the name of a mode as written in `auth_mode`; `None` for the default.
 fn mode_name(auth_mode: AuthMode) -> Option<&'static str> {
-    AUTH_MODES.iter().find(|(name, mode)| *mode == auth_mode && !name.is_empty()).map(|(name, _)| *name)
+    AUTH_MODES
+        .iter()
+        .find(|(name, mode)| *mode == auth_mode && !name.is_empty())
+        .map(|(name, _)| *name)
 }
 
 fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
-    if keys.texts("tables")?.is_some_and(|tables| !tables.is_empty()) {
-        return Err(keys.wrong("tables", "works only with `layout: raw`; `layout: audit` has fixed tables"));
+    if keys
+        .texts("tables")?
+        .is_some_and(|tables| !tables.is_empty())
+    {
+        return Err(keys.wrong(
+            "tables",
+            "works only with `layout: raw`; `layout: audit` has fixed tables",
+        ));
     }
     Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
 }
@@ -141,17 +194,27 @@ fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>>
             return Err(keys.context.error(keys.line_of("layout"), what));
         }
         (Layout::Raw, Side::Sink) if !tables.is_empty() => {
-            return Err(keys.wrong("tables", "belongs in `src`; driftless uses the same tables in the destination"));
+            return Err(keys.wrong(
+                "tables",
+                "belongs in `src`; driftless uses the same tables in the destination",
+            ));
         }
         _ => {}
     }
-    if tables.iter().any(|table| !table.contains('.') || table.starts_with('.') || table.ends_with('.')) {
-        return Err(
-            keys.wrong("tables", "must name tables with their schema, such as \"public.accounts\" or \"public.*\"")
-        );
+    if tables
+        .iter()
+        .any(|table| !table.contains('.') || table.starts_with('.') || table.ends_with('.'))
+    {
+        return Err(keys.wrong(
+            "tables",
+            "must name tables with their schema, such as \"public.accounts\" or \"public.*\"",
+        ));
     }
     if !tables.is_empty() && tables.iter().all(|table| table.starts_with('!')) {
-        return Err(keys.wrong("tables", "has only exclusions; also name the tables to copy, such as \"public.*\""));
+        return Err(keys.wrong(
+            "tables",
+            "has only exclusions; also name the tables to copy, such as \"public.*\"",
+        ));
     }
     Ok(tables)
 }

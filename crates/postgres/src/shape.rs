@@ -252,13 +252,23 @@ impl Default for UserTypeKind {
 impl Constraint {
     /// Returns the statement that adds the constraint to `table`.
     pub(crate) fn addition(&self, table: &TableName) -> String {
-        format!("alter table {table} add constraint {} {}", quoted(&self.name), self.definition)
+        format!(
+            "alter table {table} add constraint {} {}",
+            quoted(&self.name),
+            self.definition
+        )
     }
 }
 
 impl Column {
     /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
-    pub(crate) fn built_in(number: i16, name: &str, type_oid: u32, type_name: &str, output: &str) -> Self {
+    pub(crate) fn built_in(
+        number: i16,
+        name: &str,
+        type_oid: u32,
+        type_name: &str,
+        output: &str,
+    ) -> Self {
         Self {
             name: name.into(),
             number,
@@ -283,7 +293,11 @@ impl Column {
     /// Returns an SQL expression for the column. If the column's type is a domain, casts it to the base type:
     /// `enum_out` and `enum_send` refuse a domain that is based on an enum.
     pub fn plain(&self) -> String {
-        let base = self.domain_over.as_ref().map(|base| format!("::{base}")).unwrap_or_default();
+        let base = self
+            .domain_over
+            .as_ref()
+            .map(|base| format!("::{base}"))
+            .unwrap_or_default();
         quoted(&self.name) + &base
     }
 }
@@ -297,8 +311,11 @@ struct Versioned<S> {
 impl Shape {
     /// Encodes the shape as the contents of [`Table::shape`].
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&Versioned { v: VERSION, shape: self })
-            .expect("a shape must have only text keys and finite numbers")
+        serde_json::to_vec(&Versioned {
+            v: VERSION,
+            shape: self,
+        })
+        .expect("a shape must have only text keys and finite numbers")
     }
 
     /// Decodes the contents of [`Table::shape`].
@@ -307,13 +324,23 @@ impl Shape {
     /// Corrupt for invalid bytes, an unknown version, or a key that names a missing column.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         // The parser's own message is left out: it could quote a default, which may be a user's value.
-        let broken = |what: &str| Error::corrupt(format!("cannot read the stored definition of a table: {what}"));
-        let Versioned { v, shape } =
-            serde_json::from_slice::<Versioned<Self>>(bytes).map_err(|_| broken("it is malformed"))?;
+        let broken = |what: &str| {
+            Error::corrupt(format!(
+                "cannot read the stored definition of a table: {what}"
+            ))
+        };
+        let Versioned { v, shape } = serde_json::from_slice::<Versioned<Self>>(bytes)
+            .map_err(|_| broken("it is malformed"))?;
         if v != VERSION {
-            return Err(broken(&format!("it has version {v}, but this driftless knows only version {VERSION}")));
+            return Err(broken(&format!(
+                "it has version {v}, but this driftless knows only version {VERSION}"
+            )));
         }
-        if shape.columns.len() > usize::from(u16::MAX) || shape.key.iter().any(|&column| column >= shape.columns.len())
+        if shape.columns.len() > usize::from(u16::MAX)
+            || shape
+                .key
+                .iter()
+                .any(|&column| column >= shape.columns.len())
         {
             return Err(broken("the key names a missing column"));
         }
@@ -328,14 +355,23 @@ impl Shape {
     /// # Errors
     /// The errors of [`Shape::decode`].
     pub fn of(table: &Table) -> Result<Arc<Self>> {
-        Self::decode(&table.shape).map(Arc::new).map_err(|error| error.about(format!("table {:?}", table.name)))
+        Self::decode(&table.shape)
+            .map(Arc::new)
+            .map_err(|error| error.about(format!("table {:?}", table.name)))
     }
 
     /// Returns the [`Table`] that has this shape. Its name is empty in the Teleport layout, otherwise
     /// `Shape::full_name`.
     pub fn table(&self) -> Arc<Table> {
-        let name = if self.flat_key { String::new() } else { self.full_name() };
-        Arc::new(Table { name, shape: self.encode() })
+        let name = if self.flat_key {
+            String::new()
+        } else {
+            self.full_name()
+        };
+        Arc::new(Table {
+            name,
+            shape: self.encode(),
+        })
     }
 
     /// Returns the table's full name, as messages show it: see [`name::text`].
@@ -350,12 +386,16 @@ impl Shape {
 
     /// Iterates over the replicated columns, and then over the generated ones.
     pub(crate) fn all_columns(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().chain(self.generated.iter().map(|generated| &generated.column))
+        self.columns
+            .iter()
+            .chain(self.generated.iter().map(|generated| &generated.column))
     }
 
     /// Returns the generated column `name`, if the table has one.
     pub(crate) fn generated_column(&self, name: &str) -> Option<&Generated> {
-        self.generated.iter().find(|generated| generated.column.name == name)
+        self.generated
+            .iter()
+            .find(|generated| generated.column.name == name)
     }
 
     /// Returns the index of the column `name` in [`Shape::columns`].
@@ -367,7 +407,11 @@ impl Shape {
     pub fn aligned(&self, other: &Self) -> bool {
         self.binary == other.binary
             && self.columns.len() == other.columns.len()
-            && self.columns.iter().zip(&other.columns).all(|(a, b)| a.name == b.name)
+            && self
+                .columns
+                .iter()
+                .zip(&other.columns)
+                .all(|(a, b)| a.name == b.name)
     }
 }
 
@@ -409,8 +453,20 @@ mod tests {
             schema: "public".into(),
             name: "kv".into(),
             columns: vec![
-                Column { name: "key".into(), type_oid: 17, typmod: -1, category: 'U', ..Column::default() },
-                Column { name: "value".into(), type_oid: 17, identity: Some('a'), category: 'U', ..Column::default() },
+                Column {
+                    name: "key".into(),
+                    type_oid: 17,
+                    typmod: -1,
+                    category: 'U',
+                    ..Column::default()
+                },
+                Column {
+                    name: "value".into(),
+                    type_oid: 17,
+                    identity: Some('a'),
+                    category: 'U',
+                    ..Column::default()
+                },
             ],
             key: vec![0],
             flat_key: true,
@@ -430,11 +486,19 @@ mod tests {
 
     #[test]
     fn invalid_shape_is_corrupt() {
-        for text in
-            ["", "{", r#"{"v":9,"shape":{}}"#, r#"{"v":1,"shape":{"key":[3]}}"#, r#"{"v":1,"shape":{"flat_key":true}}"#]
-        {
+        for text in [
+            "",
+            "{",
+            r#"{"v":9,"shape":{}}"#,
+            r#"{"v":1,"shape":{"key":[3]}}"#,
+            r#"{"v":1,"shape":{"flat_key":true}}"#,
+        ] {
             let error = Shape::decode(text.as_bytes()).unwrap_err();
-            assert_eq!(error.fault(), driftless_core::error::Fault::Corrupt, "{error}");
+            assert_eq!(
+                error.fault(),
+                driftless_core::error::Fault::Corrupt,
+                "{error}"
+            );
         }
     }
 

@@ -59,7 +59,10 @@ impl PgSink {
     }
 
     pub(crate) fn of(destination: Arc<Destination>) -> Self {
-        Self { destination, keepalives: keepalive::Keepalives::default() }
+        Self {
+            destination,
+            keepalives: keepalive::Keepalives::default(),
+        }
     }
 
     /// Awaits `work`, and reports a long wait: see [`locks::watched`].
@@ -75,7 +78,12 @@ impl PgSink {
 impl Sink for PgSink {
     fn limits(&self) -> Limits {
         let bytes = (self.destination.memory / MEMORY_SHARE).clamp(64 << 10, BYTES);
-        Limits { changes: CHANGES, bytes, stage: true, in_flight: flights::IN_FLIGHT }
+        Limits {
+            changes: CHANGES,
+            bytes,
+            stage: true,
+            in_flight: flights::IN_FLIGHT,
+        }
     }
 
     fn attach_source(&self, source: &Arc<dyn Store>) {
@@ -85,40 +93,67 @@ impl Sink for PgSink {
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
-            let (primary, record) = tokio::join!(refuse_standby(&client), ledger::inspect(&client, pipeline));
+            let (primary, record) =
+                tokio::join!(refuse_standby(&client), ledger::inspect(&client, pipeline));
             primary.and(record).inspect(|_| client.give_back())
         })
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
-        self.watched("the destination to accept the claim of the pipeline", async move {
-            let (record, lane) = claim::claim(&self.destination, claim).await?;
-            Ok((record, Box::new(PgWriter::start(lane)) as Box<dyn Writer>))
-        })
+        self.watched(
+            "the destination to accept the claim of the pipeline",
+            async move {
+                let (record, lane) = claim::claim(&self.destination, claim).await?;
+                Ok((record, Box::new(PgWriter::start(lane)) as Box<dyn Writer>))
+            },
+        )
     }
 
     fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
-        Box::pin(self.keepalives.send(&self.destination, pipeline, lane, epoch))
+        Box::pin(
+            self.keepalives
+                .send(&self.destination, pipeline, lane, epoch),
+        )
     }
 
     fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
-        self.watched("the destination to create its tables", build::prepare(&self.destination, tables, Next::of(load)))
+        self.watched(
+            "the destination to create its tables",
+            build::prepare(&self.destination, tables, Next::of(load)),
+        )
     }
 
     fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
-        self.watched("the destination to alter its tables", build::prepare(&self.destination, tables, Next::Resync))
+        self.watched(
+            "the destination to alter its tables",
+            build::prepare(&self.destination, tables, Next::Resync),
+        )
     }
 
-    fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, Vec<Finding>> {
-        self.watched("the destination's tables", preflight::preflight(&self.destination, claim, tables, load))
+    fn preflight<'a>(
+        &'a self,
+        claim: &'a Claim,
+        tables: &'a [Arc<Table>],
+        load: bool,
+    ) -> Fut<'a, Vec<Finding>> {
+        self.watched(
+            "the destination's tables",
+            preflight::preflight(&self.destination, claim, tables, load),
+        )
     }
 
     fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
-        self.watched("the destination's tables", build::lost(&self.destination, tables))
+        self.watched(
+            "the destination's tables",
+            build::lost(&self.destination, tables),
+        )
     }
 
     fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
-        self.watched("the destination to build keys and indexes", build::settle(&self.destination, tables))
+        self.watched(
+            "the destination to build keys and indexes",
+            build::settle(&self.destination, tables),
+        )
     }
 
     fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
@@ -130,12 +165,16 @@ impl ControlStore for PgSink {
     fn load(&self) -> Fut<'_, Option<String>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
-            let (primary, record) = tokio::join!(refuse_standby(&client), ledger::load_control(&client));
+            let (primary, record) =
+                tokio::join!(refuse_standby(&client), ledger::load_control(&client));
             primary.and(record).inspect(|_| client.give_back())
         })
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
-        self.watched("the destination's records", claim::swap_control(&self.destination, seen, new))
+        self.watched(
+            "the destination's records",
+            claim::swap_control(&self.destination, seen, new),
+        )
     }
 }

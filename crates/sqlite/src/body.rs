@@ -49,7 +49,9 @@ impl<'a> Body<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self> {
         let (&version, mut rest) = bytes.split_first().ok_or_else(broken)?;
         if version != VERSION {
-            let what = format!("cannot decode a SQLite row: this version of driftless does not know format {version}");
+            let what = format!(
+                "cannot decode a SQLite row: this version of driftless does not know format {version}"
+            );
             return Err(Error::corrupt(what));
         }
         let body = Self {
@@ -58,19 +60,26 @@ impl<'a> Body<'a> {
             value: decode_cell(&mut rest)?,
             revision: decode_cell(&mut rest)?,
         };
-        if rest.is_empty() { Ok(body) } else { Err(broken()) }
+        if rest.is_empty() {
+            Ok(body)
+        } else {
+            Err(broken())
+        }
     }
 
     /// Returns the item's expiry in nanoseconds since the Unix epoch; `None` if it never expires.
     pub(crate) fn expires_at(&self) -> Result<Option<i128>> {
-        let unreadable = |why: &str| Error::corrupt(format!("cannot read the expiry of a SQLite row: {why}"));
+        let unreadable =
+            |why: &str| Error::corrupt(format!("cannot read the expiry of a SQLite row: {why}"));
         match self.expires {
             ValueRef::Null => Ok(None),
             ValueRef::Integer(value) => Ok(Some(time::from_integer(value))),
-            ValueRef::Text(text) => time::parse(text)
-                .map(Some)
-                .ok_or_else(|| unreadable("the text is not a time in any form that Teleport writes")),
-            ValueRef::Real(_) | ValueRef::Blob(_) => Err(unreadable("it is neither text, a whole number nor NULL")),
+            ValueRef::Text(text) => time::parse(text).map(Some).ok_or_else(|| {
+                unreadable("the text is not a time in any form that Teleport writes")
+            }),
+            ValueRef::Real(_) | ValueRef::Blob(_) => {
+                Err(unreadable("it is neither text, a whole number nor NULL"))
+            }
         }
     }
 
@@ -100,7 +109,9 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
     let revision = String::from_utf8_lossy(&item.revision);
     Body {
         modified: ValueRef::Integer(at.saturating_mul(1_000)),
-        expires: expires.as_ref().map_or(ValueRef::Null, |text| ValueRef::Text(text.as_bytes())),
+        expires: expires
+            .as_ref()
+            .map_or(ValueRef::Null, |text| ValueRef::Text(text.as_bytes())),
         value: ValueRef::Blob(&item.value),
         revision: ValueRef::Text(revision.as_bytes()),
     }
@@ -111,7 +122,8 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
 pub fn same(a: &[u8], b: &[u8]) -> Result<bool> {
     let (a, b) = (Body::decode(a)?, Body::decode(b)?);
     // Equal texts are equal times, even if they cannot be read: one broken time must not stop a comparison.
-    let expires = a.expires == b.expires || matches!((a.expires_at(), b.expires_at()), (Ok(a), Ok(b)) if a == b);
+    let expires = a.expires == b.expires
+        || matches!((a.expires_at(), b.expires_at()), (Ok(a), Ok(b)) if a == b);
     Ok(expires && a.value == b.value && a.revision == b.revision)
 }
 
@@ -161,8 +173,9 @@ fn encode_cell(cell: ValueRef<'_>, out: &mut Vec<u8>) -> Result<()> {
         ValueRef::Integer(value) => out.extend_from_slice(&value.to_le_bytes()),
         ValueRef::Real(value) => out.extend_from_slice(&value.to_le_bytes()),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
-            let len = u32::try_from(bytes.len())
-                .map_err(|_| Error::rejected("cannot encode a SQLite row: a cell is larger than 4 GiB"))?;
+            let len = u32::try_from(bytes.len()).map_err(|_| {
+                Error::rejected("cannot encode a SQLite row: a cell is larger than 4 GiB")
+            })?;
             out.extend_from_slice(&len.to_le_bytes());
             out.extend_from_slice(bytes);
         }
@@ -194,7 +207,9 @@ fn counted<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
 }
 
 fn broken() -> Error {
-    Error::corrupt("cannot decode a SQLite row: its data is cut short, or driftless did not write it")
+    Error::corrupt(
+        "cannot decode a SQLite row: its data is cut short, or driftless did not write it",
+    )
 }
 
 #[cfg(test)]
@@ -207,16 +222,26 @@ mod tests {
 
     fn encoded(expires: ValueRef<'_>, value: ValueRef<'_>, revision: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body { modified: ValueRef::Integer(1), expires, value, revision: ValueRef::Text(revision) }
-            .encode(&mut out)
-            .unwrap();
+        Body {
+            modified: ValueRef::Integer(1),
+            expires,
+            value,
+            revision: ValueRef::Text(revision),
+        }
+        .encode(&mut out)
+        .unwrap();
         out
     }
 
     #[test]
     fn null_empty_text_and_bytes_are_distinct() {
-        let bodies = [ValueRef::Null, ValueRef::Blob(b""), ValueRef::Blob(b"x"), ValueRef::Text(b"x")]
-            .map(|value| encoded(ValueRef::Null, value, b"r"));
+        let bodies = [
+            ValueRef::Null,
+            ValueRef::Blob(b""),
+            ValueRef::Blob(b"x"),
+            ValueRef::Text(b"x"),
+        ]
+        .map(|value| encoded(ValueRef::Null, value, b"r"));
         for (i, a) in bodies.iter().enumerate() {
             for (j, b) in bodies.iter().enumerate() {
                 assert_eq!(same(a, b).unwrap(), i == j);
@@ -227,12 +252,27 @@ mod tests {
 
     #[test]
     fn expiry_is_compared_as_an_instant_and_kept_as_text() {
-        let ours = encoded(ValueRef::Text(b"2026-04-01 12:10:30+00:00"), ValueRef::Null, b"");
-        let odd = encoded(ValueRef::Text(b"2026-04-01T14:10:30+02:00"), ValueRef::Null, b"");
-        let later = encoded(ValueRef::Text(b"2026-04-01 12:10:30.12+00:00"), ValueRef::Null, b"");
+        let ours = encoded(
+            ValueRef::Text(b"2026-04-01 12:10:30+00:00"),
+            ValueRef::Null,
+            b"",
+        );
+        let odd = encoded(
+            ValueRef::Text(b"2026-04-01T14:10:30+02:00"),
+            ValueRef::Null,
+            b"",
+        );
+        let later = encoded(
+            ValueRef::Text(b"2026-04-01 12:10:30.12+00:00"),
+            ValueRef::Null,
+            b"",
+        );
         assert!(same(&ours, &odd).unwrap());
         assert!(!same(&ours, &later).unwrap());
-        assert_eq!(Body::decode(&odd).unwrap().expires, ValueRef::Text(b"2026-04-01T14:10:30+02:00"));
+        assert_eq!(
+            Body::decode(&odd).unwrap().expires,
+            ValueRef::Text(b"2026-04-01T14:10:30+02:00")
+        );
         assert_eq!(to_item(&odd).unwrap().expires, Some(E));
         let micros = (E / 1_000) as Micros;
         assert!(!expired(&ours, micros - 1).unwrap());
@@ -253,18 +293,40 @@ mod tests {
             assert_eq!(value(&out).unwrap(), b"new");
         }
         let mut out = Vec::new();
-        with_value(&encoded(expires, ValueRef::Text(b"old"), b"r"), b"new", &mut out).unwrap();
+        with_value(
+            &encoded(expires, ValueRef::Text(b"old"), b"r"),
+            b"new",
+            &mut out,
+        )
+        .unwrap();
         assert_eq!(out, encoded(expires, ValueRef::Text(b"new"), b"r"));
-        for (cell, wanted) in [(ValueRef::Null, false), (expires, true), (ValueRef::Text(b"soon"), true)] {
-            assert_eq!(super::expires(&encoded(cell, ValueRef::Null, b"")).unwrap(), wanted);
+        for (cell, wanted) in [
+            (ValueRef::Null, false),
+            (expires, true),
+            (ValueRef::Text(b"soon"), true),
+        ] {
+            assert_eq!(
+                super::expires(&encoded(cell, ValueRef::Null, b"")).unwrap(),
+                wanted
+            );
         }
     }
 
     #[test]
     fn encoding_is_stable() {
         let body = encoded(ValueRef::Null, ValueRef::Blob(b"v"), b"r");
-        assert_eq!(body, [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, b'v', 3, 1, 0, 0, 0, b'r']);
-        assert!(Body::decode(&[9]).unwrap_err().to_string().contains("format 9"));
+        assert_eq!(
+            body,
+            [
+                1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, b'v', 3, 1, 0, 0, 0, b'r'
+            ]
+        );
+        assert!(
+            Body::decode(&[9])
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
     }
 
     proptest! {

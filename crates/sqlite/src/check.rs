@@ -35,11 +35,17 @@ pub fn source(options: &Options) -> Vec<Finding> {
 
 fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     const ATTEMPT: &str = "read the backend";
-    let Some(reader) = locate(options, Role::Source)? else { return Ok(()) };
+    let Some(reader) = locate(options, Role::Source)? else {
+        return Ok(());
+    };
     let wall = now();
     let (has_kv, has_events, events, newest) = reader.read(ATTEMPT, |view| {
         let failed = |error| fault(ATTEMPT, error);
-        let number = |sql: &str| view.connection.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed);
+        let number = |sql: &str| {
+            view.connection
+                .query_row(sql, [], |row| row.get::<_, i64>(0))
+                .map_err(failed)
+        };
         let events = view.has_events && number("select exists (select 1 from events)")? == 1;
         // Run this query only if table `events` is empty. It reads only the newest rows, because Teleport may be
         // waiting to write.
@@ -50,7 +56,10 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     if !has_kv || !has_events {
         let missing = if has_kv { "events" } else { "kv" };
         found.push(Finding::error(
-            format!("{} has no table {missing}, so it is not a Teleport backend", reader.file().display()),
+            format!(
+                "{} has no table {missing}, so it is not a Teleport backend",
+                reader.file().display()
+            ),
             "set `path` to the directory of the auth server's backend, usually <data_dir>/backend",
         ));
     }
@@ -67,12 +76,19 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     }
     if options.events_off && has_kv {
         let items: i64 = reader.read(ATTEMPT, |view| {
-            let count = view.connection.query_row("select count(*) from kv", [], |row| row.get(0));
+            let count = view
+                .connection
+                .query_row("select count(*) from kv", [], |row| row.get(0));
             count.map_err(|error| fault(ATTEMPT, error))
         })?;
         if usize::try_from(items).is_ok_and(|items| items > MAX_ITEMS) {
-            let what = format!("cannot follow a SQLite backend without events: it holds more than {MAX_ITEMS} items");
-            found.push(Finding::error(what, "remove `events_off` from Teleport's configuration"));
+            let what = format!(
+                "cannot follow a SQLite backend without events: it holds more than {MAX_ITEMS} items"
+            );
+            found.push(Finding::error(
+                what,
+                "remove `events_off` from Teleport's configuration",
+            ));
         }
     }
     if options.events_off && events {
@@ -91,17 +107,28 @@ const INTEGRITY: Duration = Duration::from_secs(1);
 pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
     const ATTEMPT: &str = "check the integrity of the file";
     reader.read(ATTEMPT, |view| {
-        let ((done, ended), handle) = (mpsc::channel::<()>(), view.connection.get_interrupt_handle());
+        let ((done, ended), handle) = (
+            mpsc::channel::<()>(),
+            view.connection.get_interrupt_handle(),
+        );
         let verdict = std::thread::scope(|scope| {
             let _done = done;
             scope.spawn(move || {
-                (ended.recv_timeout(INTEGRITY) == Err(RecvTimeoutError::Timeout)).then(|| handle.interrupt())
+                (ended.recv_timeout(INTEGRITY) == Err(RecvTimeoutError::Timeout))
+                    .then(|| handle.interrupt())
             });
-            view.connection.query_row("pragma integrity_check(1)", [], |row| row.get::<_, String>(0))
+            view.connection
+                .query_row("pragma integrity_check(1)", [], |row| {
+                    row.get::<_, String>(0)
+                })
         });
         match verdict {
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => Ok(false),
-            verdict => verdict.map(|verdict| verdict != "ok").map_err(|error| fault(ATTEMPT, error)),
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
+                Ok(false)
+            }
+            verdict => verdict
+                .map(|verdict| verdict != "ok")
+                .map_err(|error| fault(ATTEMPT, error)),
         }
     })
 }
@@ -116,7 +143,8 @@ pub fn sink(options: &Options) -> Vec<Finding> {
         Ok(Some(reader)) => {
             check_writable(&options.path, &mut found);
             check_writable(reader.file(), &mut found);
-            let mode = fs::metadata(reader.file()).map_or(0o600, |meta| meta.permissions().mode() & 0o777);
+            let mode =
+                fs::metadata(reader.file()).map_or(0o600, |meta| meta.permissions().mode() & 0o777);
             if mode & 0o077 != 0 {
                 let file = reader.file().display();
                 found.push(Finding::warning(
@@ -153,11 +181,17 @@ fn check_durability(options: &Options, found: &mut Vec<Finding>) {
 fn check_writable(path: &Path, found: &mut Vec<Finding>) {
     // Without this, the last ancestor of a relative path would be the empty path, which does not exist.
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let nearest = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path);
+    let nearest = path
+        .ancestors()
+        .find(|ancestor| ancestor.exists())
+        .unwrap_or(path);
     if access(nearest, Access::WRITE_OK).is_err() {
         found.push(Finding::error(
             format!("driftless may not write to {}", nearest.display()),
-            format!("run driftless as the owner of {}, or change the owner", nearest.display()),
+            format!(
+                "run driftless as the owner of {}, or change the owner",
+                nearest.display()
+            ),
         ));
     }
 }

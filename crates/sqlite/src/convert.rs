@@ -19,9 +19,17 @@ impl Bodies for Sqlite {
         body::value(row.body).map(|value| Some(Cow::Borrowed(value)))
     }
 
-    fn rewrite(&self, row: Row<'_>, _: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        _: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         // The body does not contain the key, so a new key does not change the body.
-        value.map_or(Ok(false), |value| body::with_value(row.body, value, out).map(|()| true))
+        value.map_or(Ok(false), |value| {
+            body::with_value(row.body, value, out).map(|()| true)
+        })
     }
 }
 
@@ -43,7 +51,9 @@ impl Codec for Sqlite {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("cannot complete a partial row: a SQLite source sends only whole rows"))
+        Err(Error::bug(
+            "cannot complete a partial row: a SQLite source sends only whole rows",
+        ))
     }
 
     fn unit(&self) -> i128 {

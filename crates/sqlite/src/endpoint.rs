@@ -20,20 +20,32 @@ use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
 /// # Errors
 /// Config if the path cannot hold a backend.
 pub fn open_source(options: &Options) -> Result<SourceEndpoint> {
-    let (place, store) = (place(options), Arc::new(SqliteStore::open(options, Role::Source)?) as Arc<dyn Store>);
-    let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Source });
+    let (place, store) = (
+        place(options),
+        Arc::new(SqliteStore::open(options, Role::Source)?) as Arc<dyn Store>,
+    );
+    let inspector = Arc::new(SqliteSide {
+        options: options.clone(),
+        role: Role::Source,
+    });
     let endpoint = if options.events_off {
         let source = Arc::new(polled::passes(place.clone(), options, Arc::clone(&store)));
         SourceEndpoint::new(place.clone(), source, passes::observed(place, store))
     } else {
         SourceEndpoint::new(place, Arc::new(SqliteSource::open(options)?), store)
     };
-    Ok(SourceEndpoint { inspector, ..endpoint })
+    Ok(SourceEndpoint {
+        inspector,
+        ..endpoint
+    })
 }
 
 pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {
     let store = Arc::new(SqliteStore::open(options, Role::Sink)?);
-    let inspector = Arc::new(SqliteSide { options: options.clone(), role: Role::Sink });
+    let inspector = Arc::new(SqliteSide {
+        options: options.clone(),
+        role: Role::Sink,
+    });
     let sink = Arc::new(SqliteSink::open(options)?);
     Ok(SinkEndpoint {
         inspector,
@@ -68,9 +80,15 @@ impl Inspect for SqliteSide {
         Box::pin(async { identity })
     }
 
-    fn rollback<'a>(&'a self, _: Option<&'a str>, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn rollback<'a>(
+        &'a self,
+        _: Option<&'a str>,
+        reached: &'a Checkpoint,
+    ) -> Fut<'a, Option<String>> {
         let (reader, reached) = (self.reader(), reached.clone());
-        Box::pin(blocking(move || Ok(crate::source::rollback(&reader, &reached)?.map(str::to_owned))))
+        Box::pin(blocking(move || {
+            Ok(crate::source::rollback(&reader, &reached)?.map(str::to_owned))
+        }))
     }
 
     fn damage(&self) -> Fut<'_, Option<String>> {

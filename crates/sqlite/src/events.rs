@@ -31,21 +31,36 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
         )));
     }
     let (first, last) = (first(view)?, last(view)?);
-    let here = event(view, "select id, created from events where id = ?1", [signed(cursor.id)?])?;
+    let here = event(
+        view,
+        "select id, created from events where id = ?1",
+        [signed(cursor.id)?],
+    )?;
     // If another pipeline copies into this file, its commits raise the file's change counter, too. Then table
     // `driftless_lane` has a row.
-    let is_true = |sql| view.connection.prepare_cached(sql)?.query_row([], |row| row.get::<_, bool>(0));
-    let is_written_by_us = || {
-        Ok(has_table(view.connection, "driftless_lane")? && is_true("select exists (select 1 from driftless_lane)")?)
+    let is_true = |sql| {
+        view.connection
+            .prepare_cached(sql)?
+            .query_row([], |row| row.get::<_, bool>(0))
     };
-    let counts = !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
+    let is_written_by_us = || {
+        Ok(has_table(view.connection, "driftless_lane")?
+            && is_true("select exists (select 1 from driftless_lane)")?)
+    };
+    let counts =
+        !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
     let control_commit = || match counts && has_table(view.connection, "driftless_control")? {
-        true => {
-            view.connection.prepare_cached("select max(rowid) from driftless_control")?.query_row([], |row| row.get(0))
-        }
+        true => view
+            .connection
+            .prepare_cached("select max(rowid) from driftless_control")?
+            .query_row([], |row| row.get(0)),
         false => Ok(None),
     };
-    let next = event(view, "select id, created from events where id > ?1 order by id limit 1", [signed(cursor.id)?])?;
+    let next = event(
+        view,
+        "select id, created from events where id > ?1 order by id limit 1",
+        [signed(cursor.id)?],
+    )?;
     Ok(LogState {
         ends: first.zip(last),
         created_at_position: here.map(|event| event.created),
@@ -59,12 +74,20 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
 
 /// Returns the oldest event, if there is any.
 pub(crate) fn first(view: &View<'_>) -> Result<Option<Event>> {
-    event(view, "select id, created from events order by id limit 1", [])
+    event(
+        view,
+        "select id, created from events order by id limit 1",
+        [],
+    )
 }
 
 /// Returns the newest event, if there is any.
 pub(crate) fn last(view: &View<'_>) -> Result<Option<Event>> {
-    event(view, "select id, created from events order by id desc limit 1", [])
+    event(
+        view,
+        "select id, created from events order by id desc limit 1",
+        [],
+    )
 }
 
 /// Consecutive rows of table `events`, each with the current row of its key in table `kv`.
@@ -80,9 +103,17 @@ pub(crate) struct Page {
 }
 
 /// Reads the events after `cursor` and the rows of their keys, up to about `fill` bytes.
-pub(crate) fn page(view: &View<'_>, cursor: &LogPosition, state: &LogState, fill: usize) -> Result<Page> {
+pub(crate) fn page(
+    view: &View<'_>,
+    cursor: &LogPosition,
+    state: &LogState,
+    fill: usize,
+) -> Result<Page> {
     let failed = |error| fault(ATTEMPT, error);
-    let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
+    let sql = format!(
+        "select key, modified, expires, value, {} from kv where key = ?1",
+        view.revision
+    );
     let mut row = view.connection.prepare_cached(&sql).map_err(failed)?;
     let mut log = view
         .connection
@@ -92,27 +123,39 @@ pub(crate) fn page(view: &View<'_>, cursor: &LogPosition, state: &LogState, fill
     let end = state.ends.map_or(0, |(_, last)| last.id);
     let mut page = Page {
         rows: Rows::default(),
-        upto: LogPosition { seen: None, ..*cursor },
+        upto: LogPosition {
+            seen: None,
+            ..*cursor
+        },
         ended: end <= cursor.id,
         gap: false,
     };
     while page.rows.bytes() < fill && page.rows.len() < PAGE_EVENTS {
-        let Some(event) = found.next().map_err(failed)? else { break };
+        let Some(event) = found.next().map_err(failed)? else {
+            break;
+        };
         let Event { id, created } = decode(event)?;
         if id != page.upto.id + 1 {
             page.gap = true;
             break;
         }
         let (ValueRef::Text(key) | ValueRef::Blob(key)) = event.get_ref(2).map_err(failed)? else {
-            return Err(Error::corrupt(format!("cannot {ATTEMPT}: event {id} names no key")));
+            return Err(Error::corrupt(format!(
+                "cannot {ATTEMPT}: event {id} names no key"
+            )));
         };
         let mut images = row.query([Key(key)]).map_err(failed)?;
         match images.next().map_err(failed)? {
             Some(image) => page.rows.add(ATTEMPT, image)?,
             None => page.rows.add_delete(key),
         }
-        page.rows.set_commit_time(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
-        page.upto = LogPosition { id, created, seen: None };
+        page.rows
+            .set_commit_time(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
+        page.upto = LogPosition {
+            id,
+            created,
+            seen: None,
+        };
         page.ended = id == end;
     }
     Ok(page)
@@ -128,16 +171,25 @@ fn event(view: &View<'_>, sql: &str, values: impl Params) -> Result<Option<Event
 fn decode(row: &rusqlite::Row<'_>) -> Result<Event> {
     let failed = |error| fault(ATTEMPT, error);
     let id: i64 = row.get(0).map_err(failed)?;
-    let broken = || Error::corrupt(format!("cannot {ATTEMPT}: the time of event {id} is not in Teleport's format"));
+    let broken = || {
+        Error::corrupt(format!(
+            "cannot {ATTEMPT}: the time of event {id} is not in Teleport's format"
+        ))
+    };
     let created = match row.get_ref(1).map_err(failed)? {
         ValueRef::Text(text) => time::parse(text).ok_or_else(broken)?,
         ValueRef::Integer(value) => time::from_integer(value),
         _ => return Err(broken()),
     };
-    let id = u64::try_from(id).map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is negative")))?;
+    let id = u64::try_from(id)
+        .map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is negative")))?;
     Ok(Event { id, created })
 }
 
 fn signed(id: u64) -> Result<i64> {
-    i64::try_from(id).map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is too large for SQLite")))
+    i64::try_from(id).map_err(|_| {
+        Error::corrupt(format!(
+            "cannot {ATTEMPT}: the id {id} is too large for SQLite"
+        ))
+    })
 }

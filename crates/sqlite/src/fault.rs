@@ -16,19 +16,31 @@ pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
             "the writer of this file died in the middle of a transaction and left its journal; to roll it back, start \
              Teleport, or run `sqlite3 sqlite.db 'select 1 from kv'`",
         ),
-        Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
-            (Fault::Transient, "another process holds the file's lock for longer than the busy timeout")
-        }
-        Some(ErrorCode::NotADatabase) => (Fault::Refused, "the file is not a SQLite database, or it is encrypted"),
-        Some(ErrorCode::DatabaseCorrupt) => {
-            (Fault::Corrupt, "the file is damaged; for details, run `sqlite3 sqlite.db 'pragma integrity_check'`")
-        }
+        Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => (
+            Fault::Transient,
+            "another process holds the file's lock for longer than the busy timeout",
+        ),
+        Some(ErrorCode::NotADatabase) => (
+            Fault::Refused,
+            "the file is not a SQLite database, or it is encrypted",
+        ),
+        Some(ErrorCode::DatabaseCorrupt) => (
+            Fault::Corrupt,
+            "the file is damaged; for details, run `sqlite3 sqlite.db 'pragma integrity_check'`",
+        ),
         Some(ErrorCode::DiskFull) => (Fault::Transient, "the disk is full"),
-        Some(ErrorCode::TooBig) => (Fault::Rejected, "a row is larger than SQLite's limit of 1 GB"),
-        Some(ErrorCode::ConstraintViolation) => (Fault::Rejected, "the table's definition does not allow the row"),
-        Some(ErrorCode::PermissionDenied | ErrorCode::ReadOnly) => {
-            (Fault::Transient, "driftless lacks the permission; check owner and mode of the file and its directory")
-        }
+        Some(ErrorCode::TooBig) => (
+            Fault::Rejected,
+            "a row is larger than SQLite's limit of 1 GB",
+        ),
+        Some(ErrorCode::ConstraintViolation) => (
+            Fault::Rejected,
+            "the table's definition does not allow the row",
+        ),
+        Some(ErrorCode::PermissionDenied | ErrorCode::ReadOnly) => (
+            Fault::Transient,
+            "driftless lacks the permission; check owner and mode of the file and its directory",
+        ),
         Some(
             ErrorCode::CannotOpen
             | ErrorCode::SystemIoFailure
@@ -36,7 +48,10 @@ pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
             | ErrorCode::FileLockingProtocolFailed
             | ErrorCode::OutOfMemory,
         ) => (Fault::Transient, "the file cannot be used right now"),
-        _ => (Fault::Corrupt, "the file's tables probably differ from those that Teleport creates"),
+        _ => (
+            Fault::Corrupt,
+            "the file's tables probably differ from those that Teleport creates",
+        ),
     };
     Error::new(fault, format!("cannot {attempt}: {why}")).because(error)
 }

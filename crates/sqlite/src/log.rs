@@ -58,14 +58,20 @@ pub struct LogPosition {
 
 impl LogPosition {
     /// The position before the first row of a generation.
-    pub const BEFORE: Self = Self { id: 0, created: time::FIRST, seen: None };
+    pub const BEFORE: Self = Self {
+        id: 0,
+        created: time::FIRST,
+        seen: None,
+    };
 
     /// Returns the position as text, in the form that a checkpoint stores.
     pub fn text(&self) -> String {
         let cursor = format!("{:020}/{}", self.id, time::fixed(self.created));
         match self.seen {
             Some(SeenEnd { at, counter, first }) => {
-                let first = first.map(|first| format!("/{first:020}")).unwrap_or_default();
+                let first = first
+                    .map(|first| format!("/{first:020}"))
+                    .unwrap_or_default();
                 format!("{cursor}/{}/{counter:08x}{first}", time::fixed(at))
             }
             None => cursor,
@@ -80,13 +86,20 @@ impl LogPosition {
         let seen = match (parts.next(), parts.next()) {
             (None, _) => None,
             (Some(at), Some(counter)) => {
-                let (at, counter) = (time::parse(at.as_bytes())?, u32::from_str_radix(counter, 16).ok()?);
+                let (at, counter) = (
+                    time::parse(at.as_bytes())?,
+                    u32::from_str_radix(counter, 16).ok()?,
+                );
                 let first = parts.next().map(str::parse).transpose().ok()?;
                 Some(SeenEnd { at, counter, first })
             }
             _ => return None,
         };
-        let cursor = Self { id: id.parse().ok()?, created: time::parse(created.as_bytes())?, seen };
+        let cursor = Self {
+            id: id.parse().ok()?,
+            created: time::parse(created.as_bytes())?,
+            seen,
+        };
         (cursor.text() == text).then_some(cursor)
     }
 }
@@ -135,7 +148,10 @@ pub enum Verdict {
 /// `cursor` is the end of the log; `None` if it never saw that.
 pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Verdict {
     // The counter wraps around. So growth by more than half of its range means that the file was set back.
-    if cursor.seen.is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0) {
+    if cursor
+        .seen
+        .is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0)
+    {
         return Verdict::Lost("the file was set back to an older state");
     }
     let fresh = elapsed.is_some_and(|elapsed| (0..RECENT).contains(&elapsed));
@@ -144,8 +160,12 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
             true if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
             true if cursor.id == 0 => Verdict::Continues,
             true if look.now - cursor.created >= MIN_TRIM_AGE => Verdict::Emptied,
-            true => Verdict::Lost("the log was emptied although its rows were less than ten minutes old"),
-            false => Verdict::Lost("the log is empty, and may have been emptied while driftless was not reading it"),
+            true => Verdict::Lost(
+                "the log was emptied although its rows were less than ten minutes old",
+            ),
+            false => Verdict::Lost(
+                "the log is empty, and may have been emptied while driftless was not reading it",
+            ),
         };
     };
     if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
@@ -161,7 +181,9 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
         } else if fresh || (cursor.id > 0 && first.created - cursor.created < MIN_TRIM_AGE) {
             Verdict::Continues
         } else {
-            Verdict::Lost("the log may have been emptied and started again while driftless was not reading it")
+            Verdict::Lost(
+                "the log may have been emptied and started again while driftless was not reading it",
+            )
         };
     }
     if fresh && first.id == 1 && first.created - cursor.created >= MIN_TRIM_AGE {
@@ -184,7 +206,10 @@ pub(crate) fn rollback(cursor: &LogPosition, look: &LogState) -> Option<&'static
         return None;
     }
     // Teleport removes the oldest events first.
-    if look.ends.is_some_and(|(first, _)| first.id <= cursor.id && first.created < cursor.created) {
+    if look
+        .ends
+        .is_some_and(|(first, _)| first.id <= cursor.id && first.created < cursor.created)
+    {
         return Some("its log lacks the last change that driftless read, and has older ones");
     }
     set_back(cursor.seen?.counter, look.counter)
@@ -196,23 +221,32 @@ pub(crate) fn set_back(seen: u32, now: u32) -> Option<&'static str> {
     is_set_back.then_some("its file has had fewer commits than the one that driftless read")
 }
 
-pub(crate) const GAP: &str = "changes are missing in the log after the last one that driftless read";
+pub(crate) const GAP: &str =
+    "changes are missing in the log after the last one that driftless read";
 const BY_HAND: &str = "the file was changed without an event, for example with `sqlite3`";
 
 /// Returns whether rows were changed without an event since driftless last saw the end of the log. Each commit of
 /// Teleport adds or removes an event. So the result is true if the commits outnumber those events.
 fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
-    let Some(seen) = cursor.seen.filter(|_| look.counts) else { return false };
+    let Some(seen) = cursor.seen.filter(|_| look.counts) else {
+        return false;
+    };
     let explained = match (look.ends, seen.first) {
         (None, _) if cursor.id == 0 => 0,
         (None, _) => return false,
-        (Some((first, last)), Some(before)) => (last.id + first.id).saturating_sub(cursor.id + before),
+        (Some((first, last)), Some(before)) => {
+            (last.id + first.id).saturating_sub(cursor.id + before)
+        }
         // An old row is still there. Teleport removes all old rows at once, so it has removed none.
-        (Some((first, last)), None) if first.created < seen.at - TRIM_AGE => last.id.saturating_sub(cursor.id),
+        (Some((first, last)), None) if first.created < seen.at - TRIM_AGE => {
+            last.id.saturating_sub(cursor.id)
+        }
         (Some(_), None) => return false,
     };
     let commits = look.counter.wrapping_sub(seen.counter);
-    let is_one_ours = look.control_commit.is_some_and(|before| before.wrapping_sub(seen.counter) < commits);
+    let is_one_ours = look
+        .control_commit
+        .is_some_and(|before| before.wrapping_sub(seen.counter) < commits);
     u64::from(commits) > explained + u64::from(is_one_ours)
 }
 
@@ -226,14 +260,21 @@ mod tests {
     const MINUTE: i128 = 60 * SECOND;
 
     fn cursor(id: u64, created: i128) -> LogPosition {
-        LogPosition { id, created, seen: None }
+        LogPosition {
+            id,
+            created,
+            seen: None,
+        }
     }
 
     /// Returns what a read at the time `now` finds out about a log with these rows (id, created). `from`: our position.
     fn look(from: &LogPosition, rows: &[(u64, i128)], now: i128) -> LogState {
         let event = |&(id, created): &(u64, i128)| Event { id, created };
         LogState {
-            ends: rows.first().zip(rows.last()).map(|(first, last)| (event(first), event(last))),
+            ends: rows
+                .first()
+                .zip(rows.last())
+                .map(|(first, last)| (event(first), event(last))),
             created_at_position: rows.iter().find(|row| row.0 == from.id).map(|row| row.1),
             next: rows.iter().map(|row| row.0).find(|id| *id > from.id),
             counter: 9,
@@ -252,9 +293,23 @@ mod tests {
         let lost = Verdict::Lost("");
         let at = cursor(120, T);
         let start = LogPosition::BEFORE;
-        type Case<'a> = (LogPosition, Option<i128>, &'a [(u64, i128)], i128, Verdict, &'a str);
+        type Case<'a> = (
+            LogPosition,
+            Option<i128>,
+            &'a [(u64, i128)],
+            i128,
+            Verdict,
+            &'a str,
+        );
         let rows: &[Case<'_>] = &[
-            (at, SOON, &[(119, T - 1), (120, T)], T, Continues, "idle, and read to its end"),
+            (
+                at,
+                SOON,
+                &[(119, T - 1), (120, T)],
+                T,
+                Continues,
+                "idle, and read to its end",
+            ),
             (
                 at,
                 None,
@@ -263,7 +318,14 @@ mod tests {
                 Continues,
                 "the row at our position still exists, after any time",
             ),
-            (at, LATE, &[(120, T)], T + 9 * MINUTE, Continues, "the row at our position is the last one"),
+            (
+                at,
+                LATE,
+                &[(120, T)],
+                T + 9 * MINUTE,
+                Continues,
+                "the row at our position is the last one",
+            ),
             (at, SOON, &[(120, T), (122, T + 1)], T, lost, "a hole"),
             (
                 at,
@@ -273,7 +335,14 @@ mod tests {
                 Continues,
                 "our row was trimmed, but only after the next one was created",
             ),
-            (at, LATE, &[(121, T + 10 * MINUTE)], T + 12 * MINUTE, lost, "the log may have been empty in between"),
+            (
+                at,
+                LATE,
+                &[(121, T + 10 * MINUTE)],
+                T + 12 * MINUTE,
+                lost,
+                "the log may have been empty in between",
+            ),
             (
                 at,
                 SOON,
@@ -282,10 +351,38 @@ mod tests {
                 Continues,
                 "driftless was reading all the time, so id 121 belongs to the same log",
             ),
-            (at, SOON, &[(125, T + MINUTE)], T + 12 * MINUTE, lost, "trimmed beyond our position"),
-            (at, SOON, &[], T + 11 * MINUTE, Emptied, "emptied after ten idle minutes"),
-            (at, LATE, &[], T + 11 * MINUTE, lost, "emptied while driftless was not reading"),
-            (at, None, &[], T + 11 * MINUTE, lost, "empty, but never read to its end"),
+            (
+                at,
+                SOON,
+                &[(125, T + MINUTE)],
+                T + 12 * MINUTE,
+                lost,
+                "trimmed beyond our position",
+            ),
+            (
+                at,
+                SOON,
+                &[],
+                T + 11 * MINUTE,
+                Emptied,
+                "emptied after ten idle minutes",
+            ),
+            (
+                at,
+                LATE,
+                &[],
+                T + 11 * MINUTE,
+                lost,
+                "emptied while driftless was not reading",
+            ),
+            (
+                at,
+                None,
+                &[],
+                T + 11 * MINUTE,
+                lost,
+                "empty, but never read to its end",
+            ),
             (at, SOON, &[], T + MINUTE, lost, "emptied by hand"),
             (
                 at,
@@ -303,28 +400,94 @@ mod tests {
                 Emptied,
                 "ids restarted and passed our position",
             ),
-            (at, LATE, &[(1, T + 11 * MINUTE)], T + 11 * MINUTE, lost, "ids restarted while driftless was not reading"),
-            (at, SOON, &[(1, T + MINUTE)], T + 2 * MINUTE, lost, "ids restarted although the rows were young"),
-            (at, SOON, &[(119, T - MINUTE)], T, lost, "restored from a backup: the highest id is below ours"),
-            (at, SOON, &[(119, T - 1), (120, T + 5)], T + MINUTE, lost, "another row has the id of our position"),
+            (
+                at,
+                LATE,
+                &[(1, T + 11 * MINUTE)],
+                T + 11 * MINUTE,
+                lost,
+                "ids restarted while driftless was not reading",
+            ),
+            (
+                at,
+                SOON,
+                &[(1, T + MINUTE)],
+                T + 2 * MINUTE,
+                lost,
+                "ids restarted although the rows were young",
+            ),
+            (
+                at,
+                SOON,
+                &[(119, T - MINUTE)],
+                T,
+                lost,
+                "restored from a backup: the highest id is below ours",
+            ),
+            (
+                at,
+                SOON,
+                &[(119, T - 1), (120, T + 5)],
+                T + MINUTE,
+                lost,
+                "another row has the id of our position",
+            ),
             (start, SOON, &[], T, Continues, "no change yet"),
             (start, SOON, &[(1, T)], T, Continues, "the first change"),
-            (start, LATE, &[], T, lost, "empty, but changes may have come and gone"),
-            (start, LATE, &[(1, T)], T, lost, "the ids may have restarted more than once"),
-            (start, SOON, &[(7, T)], T, lost, "the first rows were trimmed"),
+            (
+                start,
+                LATE,
+                &[],
+                T,
+                lost,
+                "empty, but changes may have come and gone",
+            ),
+            (
+                start,
+                LATE,
+                &[(1, T)],
+                T,
+                lost,
+                "the ids may have restarted more than once",
+            ),
+            (
+                start,
+                SOON,
+                &[(7, T)],
+                T,
+                lost,
+                "the first rows were trimmed",
+            ),
         ];
         for (cursor, elapsed, log, now, wanted, what) in rows {
             let got = judge(cursor, *elapsed, &look(cursor, log, *now));
-            let same = matches!((got, wanted), (Verdict::Lost(_), Verdict::Lost(_))) || got == *wanted;
+            let same =
+                matches!((got, wanted), (Verdict::Lost(_), Verdict::Lost(_))) || got == *wanted;
             assert!(same, "{what}: {got:?}");
         }
     }
 
     #[test]
     fn decreased_change_counter_reveals_a_restore() {
-        let seen = |counter| LogPosition { seen: Some(SeenEnd { at: T, counter, first: None }), ..cursor(120, T) };
-        let at = |counter, now| judge(&seen(counter), SOON, &look(&seen(counter), &[(120, T)], now));
-        assert!(matches!(at(10, T), Verdict::Lost(_)), "an older file loses the position, even if the row is the same");
+        let seen = |counter| LogPosition {
+            seen: Some(SeenEnd {
+                at: T,
+                counter,
+                first: None,
+            }),
+            ..cursor(120, T)
+        };
+        let at = |counter, now| {
+            judge(
+                &seen(counter),
+                SOON,
+                &look(&seen(counter), &[(120, T)], now),
+            )
+        };
+        assert!(
+            matches!(at(10, T), Verdict::Lost(_)),
+            "an older file loses the position, even if the row is the same"
+        );
         assert_eq!(at(9, T), Verdict::Continues);
         assert_eq!(at(8, T), Verdict::Continues);
         assert_eq!(at(u32::MAX, T), Verdict::Continues, "the counter may wrap");
@@ -332,7 +495,14 @@ mod tests {
 
     #[test]
     fn the_control_record_explains_one_commit_once() {
-        let cursor = LogPosition { seen: Some(SeenEnd { at: T, counter: 5, first: Some(120) }), ..cursor(120, T) };
+        let cursor = LogPosition {
+            seen: Some(SeenEnd {
+                at: T,
+                counter: 5,
+                first: Some(120),
+            }),
+            ..cursor(120, T)
+        };
         let changed = |(counter, before)| {
             let look = LogState {
                 counter,
@@ -348,19 +518,39 @@ mod tests {
     #[test]
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
-            let cursor = LogPosition { seen: Some(SeenEnd { at: T, counter: 5, first }), ..cursor(120, T) };
-            let look = LogState { counter: 5 + commits, counts, ..look(&cursor, rows, T + MINUTE) };
+            let cursor = LogPosition {
+                seen: Some(SeenEnd {
+                    at: T,
+                    counter: 5,
+                    first,
+                }),
+                ..cursor(120, T)
+            };
+            let look = LogState {
+                counter: 5 + commits,
+                counts,
+                ..look(&cursor, rows, T + MINUTE)
+            };
             judge(&cursor, SOON, &look) == Verdict::Lost(BY_HAND)
         };
         let rows = [(100, T - MINUTE), (120, T), (121, T + 1), (122, T + 2)];
-        assert_eq!([2, 3].map(|commits| changed(Some(100), &rows, commits, true)), [false, true]);
+        assert_eq!(
+            [2, 3].map(|commits| changed(Some(100), &rows, commits, true)),
+            [false, true]
+        );
         assert_eq!(
             [4, 5].map(|commits| changed(Some(98), &rows, commits, true)),
             [false, true],
             "two removed rows explain two more commits"
         );
-        assert!(!changed(Some(100), &rows, 3, false), "without a count of all commits, nothing is proved");
-        assert!(!changed(None, &rows, 3, true), "without the number of removed rows, nothing is proved");
+        assert!(
+            !changed(Some(100), &rows, 3, false),
+            "without a count of all commits, nothing is proved"
+        );
+        assert!(
+            !changed(None, &rows, 3, true),
+            "without the number of removed rows, nothing is proved"
+        );
         let old = [(100, T - 11 * MINUTE), (120, T)];
         assert_eq!(
             [0, 1].map(|commits| changed(None, &old, commits, true)),
@@ -370,10 +560,18 @@ mod tests {
     }
 
     fn any_place() -> impl Strategy<Value = LogPosition> {
-        let seen = (T..T + MINUTE, any::<u32>(), proptest::option::of(0u64..1 << 40));
+        let seen = (
+            T..T + MINUTE,
+            any::<u32>(),
+            proptest::option::of(0u64..1 << 40),
+        );
         let seen = seen.prop_map(|(at, counter, first)| SeenEnd { at, counter, first });
         let seen = proptest::option::of(seen);
-        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| LogPosition { id, created, seen })
+        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| LogPosition {
+            id,
+            created,
+            seen,
+        })
     }
 
     proptest! {

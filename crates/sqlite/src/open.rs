@@ -21,14 +21,18 @@ pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>
     let file = options.file();
     let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
     match fs::metadata(&file) {
-        Ok(meta) if !meta.is_file() => {
-            Err(refused("it is not a file; `path` must be the directory that holds sqlite.db"))
-        }
+        Ok(meta) if !meta.is_file() => Err(refused(
+            "it is not a file; `path` must be the directory that holds sqlite.db",
+        )),
         Ok(_) => match Watch::new(&file).signature() {
-            Ok(signature) if signature.is_database() => {
-                Ok(Some(FileReader::new(&file, options.busy_timeout, role == Role::Sink)))
-            }
-            Ok(_) => Err(refused("the file is not a SQLite database, or it is encrypted")),
+            Ok(signature) if signature.is_database() => Ok(Some(FileReader::new(
+                &file,
+                options.busy_timeout,
+                role == Role::Sink,
+            ))),
+            Ok(_) => Err(refused(
+                "the file is not a SQLite database, or it is encrypted",
+            )),
             Err(error) => Err(refused("driftless cannot read it").because(error)),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
@@ -53,7 +57,12 @@ pub(crate) fn locate_early(options: &Options, role: Role) -> Result<Option<FileR
 /// Fails if `path` is a file, Teleport's data directory, or a directory named `proc`. In `proc`, Teleport keeps the
 /// identity of its process, which must never be copied.
 fn check_path(path: &Path) -> Result<()> {
-    let wrong = |why: String| Err(Error::config(format!("cannot open {}: {why}", path.display())));
+    let wrong = |why: String| {
+        Err(Error::config(format!(
+            "cannot open {}: {why}",
+            path.display()
+        )))
+    };
     let meant = path.join("backend");
     if meant.join("sqlite.db").is_file() {
         return wrong(format!(
@@ -63,7 +72,9 @@ fn check_path(path: &Path) -> Result<()> {
     }
     if path.is_file() {
         let directory = path.parent().unwrap_or(path).display();
-        return wrong(format!("`path` must be a directory, not a file; {directory} was probably meant"));
+        return wrong(format!(
+            "`path` must be a directory, not a file; {directory} was probably meant"
+        ));
     }
     let real = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     if real.file_name().is_some_and(|name| name == "proc") {
@@ -78,20 +89,29 @@ fn check_path(path: &Path) -> Result<()> {
 /// Opens a connection for writing. The file must exist.
 pub(crate) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
     let failed = |error| fault(attempt, error);
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
-    connection.busy_timeout(options.busy_timeout).map_err(failed)?;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+        | OpenFlags::SQLITE_OPEN_URI
+        | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection =
+        Connection::open_with_flags(uri(&options.file(), "mode=rw"), flags).map_err(failed)?;
+    connection
+        .busy_timeout(options.busy_timeout)
+        .map_err(failed)?;
     if let Some(journal) = options.journal {
         // A change of the mode upgrades a read lock, and for that SQLite ignores the busy timeout.
         // See <https://www.sqlite.org/c3ref/busy_handler.html>.
         let begun = Instant::now();
         while let Err(error) = connection.pragma_update(None, "journal_mode", journal.sql()) {
-            if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) || begun.elapsed() >= options.busy_timeout {
+            if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy)
+                || begun.elapsed() >= options.busy_timeout
+            {
                 return Err(failed(error));
             }
             thread::sleep(Duration::from_millis(1));
         }
     }
-    connection.pragma_update(None, "synchronous", options.sync.sql()).map_err(failed)?;
+    connection
+        .pragma_update(None, "synchronous", options.sync.sql())
+        .map_err(failed)?;
     Ok(connection)
 }

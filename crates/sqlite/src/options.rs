@@ -32,8 +32,12 @@ pub enum Sync {
 
 impl Sync {
     /// Each value with its name in SQLite and in Teleport's option `sync`.
-    pub(crate) const ALL: [(&str, Self); 4] =
-        [("OFF", Self::Off), ("NORMAL", Self::Normal), ("FULL", Self::Full), ("EXTRA", Self::Extra)];
+    pub(crate) const ALL: [(&str, Self); 4] = [
+        ("OFF", Self::Off),
+        ("NORMAL", Self::Normal),
+        ("FULL", Self::Full),
+        ("EXTRA", Self::Extra),
+    ];
 
     pub(crate) fn sql(self) -> &'static str {
         name(&Self::ALL, self)
@@ -74,7 +78,9 @@ impl Journal {
 }
 
 fn name<T: PartialEq>(all: &[(&'static str, T)], wanted: T) -> &'static str {
-    all.iter().find(|(_, value)| *value == wanted).map_or("", |(name, _)| name)
+    all.iter()
+        .find(|(_, value)| *value == wanted)
+        .map_or("", |(name, _)| name)
 }
 
 /// The options of one SQLite backend.

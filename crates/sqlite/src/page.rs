@@ -20,7 +20,11 @@ impl Page {
         let after = match after {
             Position::Start => None,
             Position::At { at, .. } => Some(at.to_vec()),
-            Position::End => return Err(Error::bug("cannot scan table kv: the range was already read to its end")),
+            Position::End => {
+                return Err(Error::bug(
+                    "cannot scan table kv: the range was already read to its end",
+                ));
+            }
         };
         Ok(Self { after, from, to })
     }
@@ -32,14 +36,20 @@ impl Page {
             Some(after) => ("key > ?1", after),
             None => ("key >= ?1", &self.from),
         };
-        let high = if self.to.is_empty() { "?2 = ''" } else { "key < ?2" };
+        let high = if self.to.is_empty() {
+            "?2 = ''"
+        } else {
+            "key < ?2"
+        };
         let sql = format!(
             "select key, modified, expires, value, {} from kv where {low} and {high} order by key",
             view.revision
         );
         let failed = |error| fault(ATTEMPT, error);
         let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
-        let mut found = statement.query((Key(bound), Key(&self.to))).map_err(failed)?;
+        let mut found = statement
+            .query((Key(bound), Key(&self.to)))
+            .map_err(failed)?;
         let mut rows = Rows::default();
         while let Some(row) = found.next().map_err(failed)? {
             rows.add(ATTEMPT, row)?;
@@ -53,5 +63,7 @@ impl Page {
 
 pub(crate) fn bounds_of(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     // The error does not show the range's name, because the name contains keys.
-    bounds(name).ok_or_else(|| Error::corrupt("cannot read a range in the checkpoint: it is not a range of table kv"))
+    bounds(name).ok_or_else(|| {
+        Error::corrupt("cannot read a range in the checkpoint: it is not a range of table kv")
+    })
 }

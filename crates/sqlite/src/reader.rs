@@ -87,8 +87,17 @@ impl FileReader {
     /// Creates a reader of the database `file`, but opens nothing yet. `busy`: how long to wait for a lock. `ours`: the
     /// file is a sink.
     pub(crate) fn new(file: &Path, busy: Duration, ours: bool) -> Self {
-        let state = Mutex::new(ReaderState { watch: Watch::new(file), tables: None, kept: Vec::new() });
-        Self { file: file.to_owned(), busy, ours, state }
+        let state = Mutex::new(ReaderState {
+            watch: Watch::new(file),
+            tables: None,
+            kept: Vec::new(),
+        });
+        Self {
+            file: file.to_owned(),
+            busy,
+            ours,
+            state,
+        }
     }
 
     pub(crate) fn file(&self) -> &Path {
@@ -98,19 +107,28 @@ impl FileReader {
     /// Reads the file's current signature, without a lock on the database.
     pub(crate) fn signature(&self) -> Result<Signature> {
         let signature = self.state.lock().watch.signature();
-        signature.map_err(|error| Error::transient(format!("cannot open {}", self.file.display())).because(error))
+        signature.map_err(|error| {
+            Error::transient(format!("cannot open {}", self.file.display())).because(error)
+        })
     }
 
     /// Runs `f` in one read transaction. If a writer opens or closes the file meanwhile, `f` may run again. Blocks. `f`
     /// must be quick, because a writer may be waiting.
-    pub(crate) fn read<T>(&self, attempt: &str, mut f: impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn read<T>(
+        &self,
+        attempt: &str,
+        mut f: impl FnMut(&View<'_>) -> Result<T>,
+    ) -> Result<T> {
         let begun = Instant::now();
         loop {
             let before = self.signature()?;
             let result = self.read_once(&before, attempt, &mut f);
             // A writer that opens or closes a WAL database creates or removes the files beside it one by one. A read in
             // between may fail, and the next try succeeds.
-            let retry = before.is_wal() && result.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
+            let retry = before.is_wal()
+                && result
+                    .as_ref()
+                    .is_err_and(|error| error.fault() == Fault::Transient);
             if !retry || begun.elapsed() >= self.busy {
                 return result;
             }
@@ -118,16 +136,30 @@ impl FileReader {
         }
     }
 
-    fn read_once<T>(&self, before: &Signature, attempt: &str, f: &mut impl FnMut(&View<'_>) -> Result<T>) -> Result<T> {
+    fn read_once<T>(
+        &self,
+        before: &Signature,
+        attempt: &str,
+        f: &mut impl FnMut(&View<'_>) -> Result<T>,
+    ) -> Result<T> {
         let open_mode = self.open_mode(before)?;
         let fingerprint = self.fingerprint(before);
         let connection = self.connection(before, &open_mode, attempt)?;
         let result = self.transact(&connection, before, attempt, f);
         // The result of a read without locks counts only if no writer has opened the file meanwhile.
-        if matches!(open_mode, OpenMode::Immutable) && self.fingerprint(&self.signature()?) != fingerprint {
-            return Err(Error::transient(format!("cannot {attempt}: another process has just opened the file")));
+        if matches!(open_mode, OpenMode::Immutable)
+            && self.fingerprint(&self.signature()?) != fingerprint
+        {
+            return Err(Error::transient(format!(
+                "cannot {attempt}: another process has just opened the file"
+            )));
         }
-        if !before.is_wal() && result.as_ref().err().is_none_or(|error| error.fault() != Fault::Transient) {
+        if !before.is_wal()
+            && result
+                .as_ref()
+                .err()
+                .is_none_or(|error| error.fault() != Fault::Transient)
+        {
             let mut state = self.state.lock();
             if state.kept.len() < KEPT {
                 state.kept.push((before.file, connection));
@@ -136,7 +168,12 @@ impl FileReader {
         result
     }
 
-    fn connection(&self, before: &Signature, open_mode: &OpenMode, attempt: &str) -> Result<Connection> {
+    fn connection(
+        &self,
+        before: &Signature,
+        open_mode: &OpenMode,
+        attempt: &str,
+    ) -> Result<Connection> {
         if !before.is_wal() {
             let mut state = self.state.lock();
             state.kept.retain(|(file, _)| *file == before.file);
@@ -162,7 +199,11 @@ impl FileReader {
             if tried == 0 {
                 begun = Instant::now();
             }
-            thread::sleep(if tried < QUICK_TRIES { Duration::from_micros(100) } else { Duration::from_millis(1) });
+            thread::sleep(if tried < QUICK_TRIES {
+                Duration::from_micros(100)
+            } else {
+                Duration::from_millis(1)
+            });
             begun.elapsed() < timeout
         }))?;
         Ok(connection)
@@ -175,9 +216,16 @@ impl FileReader {
         if !before.is_wal() {
             return Ok(OpenMode::SourceHandle);
         }
-        let log = fs::metadata(beside(&self.file, "-wal")).map(|meta| meta.len()).ok();
+        let log = fs::metadata(beside(&self.file, "-wal"))
+            .map(|meta| meta.len())
+            .ok();
         let index = fs::metadata(beside(&self.file, "-shm")).is_ok();
-        let not_now = |why: &str| Err(Error::transient(format!("cannot read {}: {why}", self.file.display())));
+        let not_now = |why: &str| {
+            Err(Error::transient(format!(
+                "cannot read {}: {why}",
+                self.file.display()
+            )))
+        };
         match (log, index) {
             (Some(_), true) => Ok(OpenMode::SourceHandle),
             (None, _) | (Some(0), false) if before.is_settled() => Ok(OpenMode::Immutable),
@@ -191,7 +239,9 @@ impl FileReader {
 
     fn tables(&self, connection: &Connection, inside: &Signature) -> rusqlite::Result<Tables> {
         let mut state = self.state.lock();
-        let Some(schema) = inside.schema() else { return tables(connection) };
+        let Some(schema) = inside.schema() else {
+            return tables(connection);
+        };
         if let Some((file, known, found)) = state.tables
             && (file, known) == (inside.file, schema)
         {
@@ -219,14 +269,26 @@ impl FileReader {
             .map_err(failed)?;
         let inside = self.signature()?;
         let (has_kv, has_events, revision) = self.tables(&transaction, &inside).map_err(failed)?;
-        f(&View { connection: &transaction, before, inside, has_kv, has_events, revision })
+        f(&View {
+            connection: &transaction,
+            before,
+            inside,
+            has_kv,
+            has_events,
+            revision,
+        })
     }
 
     /// Returns what must not change during a read without locks: the file's signature, its size and its modification
     /// time, and whether its write-ahead log has content.
-    fn fingerprint(&self, signature: &Signature) -> (Signature, Option<(u64, Option<SystemTime>)>, bool) {
+    fn fingerprint(
+        &self,
+        signature: &Signature,
+    ) -> (Signature, Option<(u64, Option<SystemTime>)>, bool) {
         let is_logged = fs::metadata(beside(&self.file, "-wal")).is_ok_and(|meta| meta.len() > 0);
-        let file = fs::metadata(&self.file).ok().map(|meta| (meta.len(), meta.modified().ok()));
+        let file = fs::metadata(&self.file)
+            .ok()
+            .map(|meta| (meta.len(), meta.modified().ok()));
         (signature.clone(), file, is_logged)
     }
 }
@@ -242,7 +304,11 @@ fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
     while let Some(row) = rows.next()? {
         if row.get::<_, bool>(0)? {
             has_kv = true;
-            revision = if row.get::<_, bool>(1)? { "revision" } else { "''" };
+            revision = if row.get::<_, bool>(1)? {
+                "revision"
+            } else {
+                "''"
+            };
         } else {
             has_events = true;
         }
@@ -252,22 +318,36 @@ fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
 
 /// Returns the URI of `file` for SQLite, with the parameters `query` (<https://www.sqlite.org/uri.html>).
 pub(crate) fn uri(file: &Path, query: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
-    format!("file:{}?{query}", percent_encode(file.as_os_str().as_bytes(), ESCAPED))
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'/')
+        .remove(b'.')
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'~');
+    format!(
+        "file:{}?{query}",
+        percent_encode(file.as_os_str().as_bytes(), ESCAPED)
+    )
 }
 
 /// Runs blocking work on the threads that the runtime has for it.
-pub(crate) async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    f: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     match tokio::task::spawn_blocking(f).await {
         Ok(result) => result,
         Err(error) if error.is_cancelled() => Err(Error::stopped()),
-        Err(error) => Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error)),
+        Err(error) => {
+            Err(Error::bug("cannot run a SQLite statement: its thread panicked").because(error))
+        }
     }
 }
 
 pub(crate) fn no_table(reader: &FileReader) -> Error {
     let file = reader.file().display();
-    Error::refused(format!("cannot read {file}: it has no table kv, so it is not a Teleport backend"))
+    Error::refused(format!(
+        "cannot read {file}: it has no table kv, so it is not a Teleport backend"
+    ))
 }
 
 #[cfg(test)]
@@ -276,6 +356,9 @@ mod tests {
 
     #[test]
     fn special_characters_in_a_path_are_escaped() {
-        assert_eq!(uri(Path::new("/a b/?c#%/é"), "mode=ro"), "file:/a%20b/%3Fc%23%25/%C3%A9?mode=ro");
+        assert_eq!(
+            uri(Path::new("/a b/?c#%/é"), "mode=ro"),
+            "file:/a%20b/%3Fc%23%25/%C3%A9?mode=ro"
+        );
     }
 }

@@ -29,7 +29,9 @@ impl Rows {
     pub(crate) fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
         let cell = |index| row.get_ref(index).map_err(|error| fault(attempt, error));
         let ValueRef::Text(key) = cell(0)? else {
-            return Err(Error::corrupt(format!("cannot {attempt}: a key of table kv is not text")));
+            return Err(Error::corrupt(format!(
+                "cannot {attempt}: a key of table kv is not text"
+            )));
         };
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
@@ -42,9 +44,19 @@ impl Rows {
             _ => None,
         };
         let expires = old_form.as_deref().map_or(stored, ValueRef::from);
-        let body = Body { modified: cell(1)?, expires, value: cell(3)?, revision: cell(4)? };
+        let body = Body {
+            modified: cell(1)?,
+            expires,
+            value: cell(3)?,
+            revision: cell(4)?,
+        };
         body.encode(&mut self.bytes)?;
-        self.entries.push(Entry { key_end, end: self.bytes.len(), op: Op::Put, at: body.modified_at() });
+        self.entries.push(Entry {
+            key_end,
+            end: self.bytes.len(),
+            op: Op::Put,
+            at: body.modified_at(),
+        });
         Ok(())
     }
 
@@ -52,7 +64,12 @@ impl Rows {
     pub(crate) fn add_delete(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         let end = self.bytes.len();
-        self.entries.push(Entry { key_end: end, end, op: Op::Delete, at: 0 });
+        self.entries.push(Entry {
+            key_end: end,
+            end,
+            op: Op::Delete,
+            at: 0,
+        });
     }
 
     /// Sets the commit time of the entry that was added last.
@@ -75,8 +92,16 @@ impl Rows {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let starts = std::iter::once(0).chain(self.entries.iter().map(|entry| entry.end));
         starts.zip(&self.entries).map(|(start, entry)| {
-            let key = self.bytes.get(start..entry.key_end).expect("entries lie within their buffer");
-            (key, self.bytes.get(entry.key_end..entry.end).expect("entries lie within their buffer"))
+            let key = self
+                .bytes
+                .get(start..entry.key_end)
+                .expect("entries lie within their buffer");
+            (
+                key,
+                self.bytes
+                    .get(entry.key_end..entry.end)
+                    .expect("entries lie within their buffer"),
+            )
         })
     }
 

@@ -60,8 +60,9 @@ pub(crate) fn create(connection: &Connection) -> rusqlite::Result<bool> {
             |row| row.get(0),
         )?;
         if !there {
-            connection
-                .execute_batch(&format!(r#"alter table {table} add column {column} TEXT NOT NULL DEFAULT """#))?;
+            connection.execute_batch(&format!(
+                r#"alter table {table} add column {column} TEXT NOT NULL DEFAULT """#
+            ))?;
         }
     }
     connection.execute_batch(OURS)?;
@@ -73,17 +74,27 @@ pub(crate) fn create(connection: &Connection) -> rusqlite::Result<bool> {
 pub(crate) fn forget(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
     delete_lanes(connection, pipeline)?;
     connection.execute("delete from driftless_pipeline where name = ?1", [pipeline])?;
-    if connection.query_row("select exists (select 1 from driftless_pipeline)", [], |row| row.get(0))? {
+    if connection.query_row(
+        "select exists (select 1 from driftless_pipeline)",
+        [],
+        |row| row.get(0),
+    )? {
         return Ok(());
     }
-    connection
-        .execute_batch("drop table driftless_checkpoint; drop table driftless_lane; drop table driftless_pipeline")
+    connection.execute_batch(
+        "drop table driftless_checkpoint; drop table driftless_lane; drop table driftless_pipeline",
+    )
 }
 
 /// Deletes the records of all lanes of a pipeline.
 pub(crate) fn delete_lanes(connection: &Connection, pipeline: &str) -> rusqlite::Result<()> {
-    connection.execute("delete from driftless_checkpoint where pipeline = ?1", [pipeline])?;
-    connection.execute("delete from driftless_lane where pipeline = ?1", [pipeline]).map(drop)
+    connection.execute(
+        "delete from driftless_checkpoint where pipeline = ?1",
+        [pipeline],
+    )?;
+    connection
+        .execute("delete from driftless_lane where pipeline = ?1", [pipeline])
+        .map(drop)
 }
 
 pub(crate) fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {
@@ -92,5 +103,7 @@ pub(crate) fn has_ours(connection: &Connection) -> rusqlite::Result<bool> {
 
 pub(crate) fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     let sql = "select exists (select 1 from sqlite_schema where type = 'table' and name = ?1)";
-    connection.prepare_cached(sql)?.query_row([name], |row| row.get(0))
+    connection
+        .prepare_cached(sql)?
+        .query_row([name], |row| row.get(0))
 }

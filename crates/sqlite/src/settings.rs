@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Dataset, Layout};
@@ -17,14 +18,21 @@ use crate::{Journal, Options, Sync, endpoint};
 pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     // driftless ignores these: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "mirror"]);
-    let path = keys.required("path", "the directory that holds sqlite.db, such as /var/lib/teleport/backend")?;
+    let path = keys.required(
+        "path",
+        "the directory that holds sqlite.db, such as /var/lib/teleport/backend",
+    )?;
     let mut options = Options::new(path);
     options.timing = keys.context.timing;
     options.sync = keys.choice("sync", &Sync::ALL)?.unwrap_or_default();
     // At a source, ignore this key: Teleport chooses the journal mode of its file.
-    options.journal = keys.choice("journal", &Journal::ALL)?.filter(|_| side == Side::Sink);
+    options.journal = keys
+        .choice("journal", &Journal::ALL)?
+        .filter(|_| side == Side::Sink);
     // The unit is milliseconds, as in Teleport's configuration.
-    let timeout = keys.number("busy_timeout", 0, 3_600_000)?.map(|millis| Duration::from_millis(millis.unsigned_abs()));
+    let timeout = keys
+        .number("busy_timeout", 0, 3_600_000)?
+        .map(|millis| Duration::from_millis(millis.unsigned_abs()));
     options.busy_timeout = timeout.unwrap_or(options.busy_timeout);
     options.events_off = keys.boolean("events_off")?.unwrap_or(false);
     if dataset.layout() == Layout::Raw {
@@ -56,7 +64,10 @@ impl Settings for Options {
     }
 
     fn traits(&self) -> SourceTraits {
-        SourceTraits { forgets: true, ..SourceTraits::default() }
+        SourceTraits {
+            forgets: true,
+            ..SourceTraits::default()
+        }
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
@@ -79,7 +90,11 @@ fn canonical(path: &Path) -> PathBuf {
         if let Ok(resolved) = ancestor.canonicalize() {
             let rest = absolute.strip_prefix(ancestor).unwrap_or(Path::new(""));
             // `join` with an empty rest would add a slash to the path.
-            return if rest.as_os_str().is_empty() { resolved } else { resolved.join(rest) };
+            return if rest.as_os_str().is_empty() {
+                resolved
+            } else {
+                resolved.join(rest)
+            };
         }
     }
     absolute

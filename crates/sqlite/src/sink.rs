@@ -45,7 +45,9 @@ impl SqliteSink {
             ));
         }
         locate_early(options, Role::Sink)?;
-        Ok(Self { options: Arc::new(options.clone()) })
+        Ok(Self {
+            options: Arc::new(options.clone()),
+        })
     }
 }
 
@@ -53,19 +55,29 @@ impl Sink for SqliteSink {
     fn limits(&self) -> Limits {
         // LIMIT: large enough that thousands of rows share one fsync. Small enough that the changes of a commit take
         // only a part of the memory budget, and that readers of the file never wait long.
-        Limits { changes: 16_384, bytes: 16 << 20, stage: true, in_flight: 2 }
+        Limits {
+            changes: 16_384,
+            bytes: 16 << 20,
+            stage: true,
+            in_flight: 2,
+        }
     }
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         let (options, pipeline) = (Arc::clone(&self.options), pipeline.clone());
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
-            reader.read("read the record of a pipeline", |view| {
-                match schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
+            let Some(reader) = locate(&options, Role::Sink)? else {
+                return Ok(None);
+            };
+            reader.read(
+                "read the record of a pipeline",
+                |view| match schema::has_ours(view.connection)
+                    .map_err(|error| fault("look for driftless' tables", error))?
+                {
                     true => record::inspect(view.connection, &pipeline),
                     false => Ok(None),
-                }
-            })
+                },
+            )
         }))
     }
 
@@ -78,13 +90,22 @@ impl Sink for SqliteSink {
         }))
     }
 
-    fn preflight<'a>(&'a self, claim: &'a Claim, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
+    fn preflight<'a>(
+        &'a self,
+        claim: &'a Claim,
+        _tables: &'a [Arc<Table>],
+        _load: bool,
+    ) -> Fut<'a, Vec<Finding>> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
             let attempt = format!("claim pipeline {}", claim.pipeline);
-            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(Vec::new()) };
+            let Some(reader) = locate(&options, Role::Sink)? else {
+                return Ok(Vec::new());
+            };
             reader.read(&attempt, |view| {
-                if schema::has_ours(view.connection).map_err(|error| fault("look for driftless' tables", error))? {
+                if schema::has_ours(view.connection)
+                    .map_err(|error| fault("look for driftless' tables", error))?
+                {
                     record::admit(view.connection, &claim, &attempt)?;
                 }
                 Ok(Vec::new())
@@ -105,8 +126,12 @@ impl ControlStore for SqliteSink {
         const ATTEMPT: &str = "read the control record";
         let options = Arc::clone(&self.options);
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, Role::Sink)? else { return Ok(None) };
-            reader.read(ATTEMPT, |view| control_record(view.connection).map_err(|error| fault(ATTEMPT, error)))
+            let Some(reader) = locate(&options, Role::Sink)? else {
+                return Ok(None);
+            };
+            reader.read(ATTEMPT, |view| {
+                control_record(view.connection).map_err(|error| fault(ATTEMPT, error))
+            })
         }))
     }
 
@@ -114,13 +139,19 @@ impl ControlStore for SqliteSink {
         const CREATE: &str =
             "create table if not exists driftless_control (counter integer primary key, record text not null);
             delete from driftless_control";
-        let (options, seen, new) = (Arc::clone(&self.options), seen.map(str::to_owned), new.to_owned());
+        let (options, seen, new) = (
+            Arc::clone(&self.options),
+            seen.map(str::to_owned),
+            new.to_owned(),
+        );
         Box::pin(blocking(move || {
             let failed = |error| fault(WRITE_CONTROL, error);
             let reader = locate(&options, Role::Sink)?;
             make_file(&options)?;
             let mut connection = connect(&options, WRITE_CONTROL)?;
-            let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+            let transaction = connection
+                .transaction_with_behavior(TransactionBehavior::Immediate)
+                .map_err(failed)?;
             if control_record(&transaction).map_err(failed)? != seen {
                 return Ok(false);
             }
@@ -131,7 +162,10 @@ impl ControlStore for SqliteSink {
                 .transpose()?;
             transaction.execute_batch(CREATE).map_err(failed)?;
             transaction
-                .execute("insert into driftless_control values (?1, ?2)", (counter.unwrap_or(0), new))
+                .execute(
+                    "insert into driftless_control values (?1, ?2)",
+                    (counter.unwrap_or(0), new),
+                )
                 .map_err(failed)?;
             transaction.commit().map(|()| true).map_err(failed)
         }))
@@ -143,7 +177,9 @@ impl ControlStore for SqliteSink {
         Box::pin(blocking(move || {
             make_file(&options)?;
             let write = "begin immediate; create table driftless_probe (unused); rollback";
-            connect(&options, WRITE_CONTROL)?.execute_batch(write).map_err(|error| fault(WRITE_CONTROL, error))
+            connect(&options, WRITE_CONTROL)?
+                .execute_batch(write)
+                .map_err(|error| fault(WRITE_CONTROL, error))
         }))
     }
 }
@@ -152,7 +188,9 @@ fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
     if !schema::has_table(connection, "driftless_control")? {
         return Ok(None);
     }
-    connection.query_row("select record from driftless_control", [], |row| row.get(0)).optional()
+    connection
+        .query_row("select record from driftless_control", [], |row| row.get(0))
+        .optional()
 }
 
 /// Removes the record of a pipeline. If that was the last record, also drops driftless' own tables. `seen` is the
@@ -164,7 +202,9 @@ fn forget(options: &Options, pipeline: &PipelineId, seen: &PipelineRecord) -> Re
     let attempt = format!("forget pipeline {pipeline}");
     let failed = |error| fault(&attempt, error);
     let mut connection = connect(options, &attempt)?;
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+    let transaction = connection
+        .transaction_with_behavior(TransactionBehavior::Immediate)
+        .map_err(failed)?;
     if !schema::has_ours(&transaction).map_err(failed)? {
         return Ok(());
     }
@@ -182,21 +222,33 @@ fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connectio
     let mut connection = connect(options, attempt)?;
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
-        .map_err(|error| fault(&format!("take the write lock of {} to {attempt}", options.file().display()), error))?;
-    let made =
-        schema::create(&transaction).map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
+        .map_err(|error| {
+            fault(
+                &format!(
+                    "take the write lock of {} to {attempt}",
+                    options.file().display()
+                ),
+                error,
+            )
+        })?;
+    let made = schema::create(&transaction)
+        .map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
     if made {
         record::mark_replaced(&transaction)?;
     }
     let taken = record::claim(&transaction, claim)?;
-    transaction.commit().map_err(|error| fault(attempt, error))?;
+    transaction
+        .commit()
+        .map_err(|error| fault(attempt, error))?;
     Ok((taken, connection))
 }
 
 /// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both
 /// survive a power cut.
 fn make_file(options: &Options) -> Result<()> {
-    let failed = |path: &Path, why: io::Error| Error::refused(format!("cannot create {}", path.display())).because(why);
+    let failed = |path: &Path, why: io::Error| {
+        Error::refused(format!("cannot create {}", path.display())).because(why)
+    };
     let file = options.file();
     if file.exists() {
         return Ok(());
@@ -206,7 +258,12 @@ fn make_file(options: &Options) -> Result<()> {
         .mode(0o700)
         .create(&options.path)
         .map_err(|error| failed(&options.path, error))?;
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file) {
+    match OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&file)
+    {
         Ok(_) => {}
         // Another lane or process has just created the file. Do not open it here, because closing it would release
         // SQLite's locks: see `watch`.
@@ -214,9 +271,14 @@ fn make_file(options: &Options) -> Result<()> {
         Err(error) => return Err(failed(&file, error)),
     }
     // A new file or directory survives a power cut only if its parent directory was synced.
-    for directory in [Some(options.path.as_path()), options.path.parent()].into_iter().flatten() {
+    for directory in [Some(options.path.as_path()), options.path.parent()]
+        .into_iter()
+        .flatten()
+    {
         if directory.exists() {
-            File::open(directory).and_then(|opened| opened.sync_all()).map_err(|error| failed(directory, error))?;
+            File::open(directory)
+                .and_then(|opened| opened.sync_all())
+                .map_err(|error| failed(directory, error))?;
         }
     }
     Ok(())

@@ -36,7 +36,12 @@ impl SqliteStore {
     /// the first read.
     pub fn open(options: &Options, role: Role) -> Result<Self> {
         let reader = locate_early(options, role)?.map(Arc::new);
-        Ok(Self { options: Arc::new(options.clone()), role, table: Arc::default(), reader })
+        Ok(Self {
+            options: Arc::new(options.clone()),
+            role,
+            table: Arc::default(),
+            reader,
+        })
     }
 
     /// Returns the reader of the file; `None` if the file of a sink is missing. Looks for the file again if it did not
@@ -56,7 +61,9 @@ impl SqliteStore {
         mut f: impl FnMut(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Fut<'_, Option<T>> {
         Box::pin(async move {
-            let Some(reader) = self.reader()? else { return Ok(None) };
+            let Some(reader) = self.reader()? else {
+                return Ok(None);
+            };
             let role = self.role;
             blocking(move || {
                 reader.read(attempt, |view| match (view.has_kv, role) {
@@ -74,17 +81,31 @@ impl Store for SqliteStore {
     fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
         Box::pin(async {
             let there = self.read("look for table kv", |_| Ok(())).await?;
-            Ok(there.map(|()| Arc::clone(&self.table)).into_iter().collect())
+            Ok(there
+                .map(|()| Arc::clone(&self.table))
+                .into_iter()
+                .collect())
         })
     }
 
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
         Box::pin(async move {
-            let cuts = self.read("cut table kv into ranges", move |view| cuts(view, count)).await?;
-            let Some(cuts) = cuts else { return Ok(Vec::new()) };
+            let cuts = self
+                .read("cut table kv into ranges", move |view| cuts(view, count))
+                .await?;
+            let Some(cuts) = cuts else {
+                return Ok(Vec::new());
+            };
             let cuts = cuts.iter().map(Vec::as_slice);
-            let ends: Vec<&[u8]> = [&b""[..]].into_iter().chain(cuts).chain([&b""[..]]).collect();
-            let range = |pair: &[&[u8]]| Range { name: between(pair[0], pair[1]), table: Arc::clone(&self.table) };
+            let ends: Vec<&[u8]> = [&b""[..]]
+                .into_iter()
+                .chain(cuts)
+                .chain([&b""[..]])
+                .collect();
+            let range = |pair: &[&[u8]]| Range {
+                name: between(pair[0], pair[1]),
+                table: Arc::clone(&self.table),
+            };
             Ok(ends.windows(2).map(range).collect())
         })
     }
@@ -92,30 +113,52 @@ impl Store for SqliteStore {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             bounds_of(name)?;
-            Ok(Range { name: name.to_owned(), table: Arc::clone(&self.table) })
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::clone(&self.table),
+            })
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             let page = Page::new(range, after)?;
             // The closure may run more than once, so the batch is filled only after it.
-            let rows = self.read("scan table kv", move |view| page.read(view, fill_bytes)).await?;
+            let rows = self
+                .read("scan table kv", move |view| page.read(view, fill_bytes))
+                .await?;
             let mut batch = batch;
             let index = batch.table(&range.table);
             let (rows, ended) = rows.unwrap_or((Rows::default(), true));
             rows.push_to(&mut batch, index);
             // Only the last page of a range can be empty.
-            let upto = if ended { Position::End } else { Position::at(batch.key(batch.len() - 1)) };
+            let upto = if ended {
+                Position::End
+            } else {
+                Position::at(batch.key(batch.len() - 1))
+            };
             batch.resume_at(upto);
             Ok(batch)
         })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-            let rows = self.read("read rows of table kv", move |view| get(view, &keys)).await?;
+            let rows = self
+                .read("read rows of table kv", move |view| get(view, &keys))
+                .await?;
             let index = batch.table(table);
             if let Some(rows) = rows {
                 rows.push_to(&mut batch, index);
@@ -128,7 +171,10 @@ impl Store for SqliteStore {
 fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
     const ATTEMPT: &str = "read rows of table kv";
     let failed = |error| fault(ATTEMPT, error);
-    let sql = format!("select key, modified, expires, value, {} from kv where key = ?1", view.revision);
+    let sql = format!(
+        "select key, modified, expires, value, {} from kv where key = ?1",
+        view.revision
+    );
     let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
     let mut rows = Rows::default();
     for key in keys {
@@ -145,10 +191,16 @@ fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
 fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
     let failed = |error| fault("cut table kv into ranges", error);
     let parts = i64::try_from(count.max(1)).unwrap_or(i64::MAX).min(1024); // LIMIT: more ranges than this have no use.
-    let mut ends = view.connection.prepare_cached("select min(rowid), max(rowid) from kv").map_err(failed)?;
-    let (low, high): (Option<i64>, Option<i64>) =
-        ends.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(failed)?;
-    let (Some(low), Some(high)) = (low, high) else { return Ok(Vec::new()) };
+    let mut ends = view
+        .connection
+        .prepare_cached("select min(rowid), max(rowid) from kv")
+        .map_err(failed)?;
+    let (low, high): (Option<i64>, Option<i64>) = ends
+        .query_row([], |row| Ok((row.get(0)?, row.get(1)?)))
+        .map_err(failed)?;
+    let (Some(low), Some(high)) = (low, high) else {
+        return Ok(Vec::new());
+    };
     let wanted = parts * SAMPLES;
     let step = (i128::from(high) - i128::from(low)) / i128::from(wanted) + 1;
     let mut next = view
@@ -157,9 +209,13 @@ fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
         .map_err(failed)?;
     let mut samples: Vec<Vec<u8>> = Vec::new();
     for i in 0..wanted {
-        let Ok(rowid) = i64::try_from(i128::from(low) + step * i128::from(i)) else { break };
+        let Ok(rowid) = i64::try_from(i128::from(low) + step * i128::from(i)) else {
+            break;
+        };
         let mut found = next.query([rowid]).map_err(failed)?;
-        let Some(row) = found.next().map_err(failed)? else { break };
+        let Some(row) = found.next().map_err(failed)? else {
+            break;
+        };
         if let ValueRef::Text(key) = row.get_ref(0).map_err(failed)? {
             samples.push(key.to_vec());
         }
@@ -167,5 +223,7 @@ fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
     samples.sort_unstable();
     samples.dedup();
     let parts = usize::try_from(parts).unwrap_or(1).min(samples.len());
-    Ok((1..parts).filter_map(|part| samples.get(part * samples.len() / parts).cloned()).collect())
+    Ok((1..parts)
+        .filter_map(|part| samples.get(part * samples.len() / parts).cloned())
+        .collect())
 }

@@ -35,14 +35,20 @@ pub fn fixed(nanos: i128) -> String {
 
 fn civil(nanos: i128) -> DateTime {
     // This uses `DateTime`, because jiff's `Timestamp` ends a day before the year 9999 does.
-    EPOCH.checked_add(SignedDuration::from_nanos_i128(nanos.clamp(FIRST, LAST))).expect("the bounds are dates")
+    EPOCH
+        .checked_add(SignedDuration::from_nanos_i128(nanos.clamp(FIRST, LAST)))
+        .expect("the bounds are dates")
 }
 
 /// Parses a time that is stored as TEXT. Returns `None` for a form that Teleport's SQLite driver does not accept.
 pub fn parse(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (date, mut rest) = text.split_at_checked(10)?;
-    let (year, month, day) = (number(date, 0, 4)?, number(date, 5, 2)?, number(date, 8, 2)?);
+    let (year, month, day) = (
+        number(date, 0, 4)?,
+        number(date, 5, 2)?,
+        number(date, 8, 2)?,
+    );
     if at(date, 4)? != b'-' || at(date, 7)? != b'-' {
         return None;
     }
@@ -51,7 +57,11 @@ pub fn parse(text: &[u8]) -> Option<i128> {
         rest = time_of_day(after, &mut clock)?;
     }
     let offset = zone(rest)?;
-    let (year, month, day) = (i16::try_from(year).ok()?, i8::try_from(month).ok()?, i8::try_from(day).ok()?);
+    let (year, month, day) = (
+        i16::try_from(year).ok()?,
+        i8::try_from(month).ok()?,
+        i8::try_from(day).ok()?,
+    );
     let midnight = DateTime::new(year, month, day, 0, 0, 0, 0).ok()?;
     let midnight = midnight.duration_since(EPOCH).as_nanos();
     let [hour, minute, second, nanos] = clock;
@@ -66,7 +76,11 @@ pub fn parse(text: &[u8]) -> Option<i128> {
 /// milliseconds if the number is above 10^12.
 pub(crate) fn from_integer(value: i64) -> i128 {
     let value = i128::from(value);
-    if value.abs() > 1_000_000_000_000 { value * 1_000_000 } else { value * SECOND }
+    if value.abs() > 1_000_000_000_000 {
+        value * 1_000_000
+    } else {
+        value * SECOND
+    }
 }
 
 /// Reads `HH:MM[:SS[.fraction]]` into `clock` (hour, minute, second, nanosecond). Returns the text after it.
@@ -77,10 +91,14 @@ fn time_of_day<'a>(text: &'a str, clock: &mut [i128; 4]) -> Option<&'a str> {
     }
     clock[1] = number(text, 3, 2)?;
     let rest = text.get(5..)?;
-    let Some(seconds) = rest.strip_prefix(':') else { return Some(rest) };
+    let Some(seconds) = rest.strip_prefix(':') else {
+        return Some(rest);
+    };
     clock[2] = number(seconds, 0, 2)?;
     let rest = seconds.get(2..)?;
-    let Some(fraction) = rest.strip_prefix('.') else { return Some(rest) };
+    let Some(fraction) = rest.strip_prefix('.') else {
+        return Some(rest);
+    };
     let digits = fraction.bytes().take_while(u8::is_ascii_digit).count();
     if digits == 0 || digits > 9 {
         return None;
@@ -93,7 +111,9 @@ fn time_of_day<'a>(text: &'a str, clock: &mut [i128; 4]) -> Option<&'a str> {
 /// Reads a time zone, and returns its seconds east of UTC. An empty text means UTC.
 fn zone(text: &str) -> Option<i128> {
     // From Teleport 19 on, the driver writes Go's `Time.String`: ` +0000 UTC`, maybe followed by the monotonic clock.
-    let (text, is_named) = text.strip_prefix(' ').map_or((text, false), |rest| (rest, true));
+    let (text, is_named) = text
+        .strip_prefix(' ')
+        .map_or((text, false), |rest| (rest, true));
     let sign = match text.as_bytes().first() {
         None if !is_named => return Some(0),
         Some(b'Z') if text.len() == 1 && !is_named => return Some(0),
@@ -115,7 +135,11 @@ fn at(text: &str, index: usize) -> Option<u8> {
 
 fn number(text: &str, from: usize, digits: usize) -> Option<i128> {
     let digits = text.get(from..from + digits)?;
-    if digits.bytes().all(|digit| digit.is_ascii_digit()) { digits.parse().ok() } else { None }
+    if digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        digits.parse().ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -131,7 +155,10 @@ mod tests {
         for (nanos, text) in [
             (T, "2026-04-01 12:00:00+00:00"),
             (T + 630 * SECOND, "2026-04-01 12:10:30+00:00"),
-            (T + 630 * SECOND + 120_000_000, "2026-04-01 12:10:30.12+00:00"),
+            (
+                T + 630 * SECOND + 120_000_000,
+                "2026-04-01 12:10:30.12+00:00",
+            ),
             (T + 1, "2026-04-01 12:00:00.000000001+00:00"),
             (0, "1970-01-01 00:00:00+00:00"),
             (-1, "1969-12-31 23:59:59.999999999+00:00"),

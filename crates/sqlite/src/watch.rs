@@ -32,8 +32,14 @@ pub(crate) struct FileId {
 
 impl FileId {
     fn of(meta: &Metadata) -> Self {
-        let since = meta.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-        Self { inode: meta.ino(), created: since.map_or(0, |since| since.as_nanos()) }
+        let since = meta
+            .created()
+            .ok()
+            .and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        Self {
+            inode: meta.ino(),
+            created: since.map_or(0, |since| since.as_nanos()),
+        }
     }
 }
 
@@ -70,22 +76,34 @@ impl Signature {
     /// Returns the file change counter. It grows with each commit in the rollback modes. In any mode, only a restore
     /// lowers it.
     pub(crate) fn counter(&self) -> u32 {
-        let bytes = self.header.get(24..28).and_then(|bytes| bytes.try_into().ok());
+        let bytes = self
+            .header
+            .get(24..28)
+            .and_then(|bytes| bytes.try_into().ok());
         u32::from_be_bytes(bytes.expect("a header has a hundred bytes"))
     }
 
     /// Returns the schema cookie, which changes whenever the schema does. Returns `None` in WAL mode, because the
     /// current cookie may still be in the write-ahead log.
     pub(crate) fn schema(&self) -> Option<[u8; 4]> {
-        if self.is_wal() { None } else { self.header.get(40..44).and_then(|bytes| bytes.try_into().ok()) }
+        if self.is_wal() {
+            None
+        } else {
+            self.header
+                .get(40..44)
+                .and_then(|bytes| bytes.try_into().ok())
+        }
     }
 
     /// Returns whether a later commit is sure to change the signature. File times move in steps of some milliseconds.
     /// So if the file was written a moment ago, another write may leave the same time.
     pub(crate) fn is_settled(&self) -> bool {
         // LIMIT: kernels count file times in ticks of 10 ms or less.
-        self.size_and_mtime
-            .is_none_or(|(_, written)| written.elapsed().map_or_else(|ahead| ahead.duration() > TICK, |ago| ago > TICK))
+        self.size_and_mtime.is_none_or(|(_, written)| {
+            written
+                .elapsed()
+                .map_or_else(|ahead| ahead.duration() > TICK, |ago| ago > TICK)
+        })
     }
 
     /// Returns whether the file is a SQLite database. An empty file counts as one.
@@ -104,7 +122,12 @@ pub(crate) struct Watch {
 impl Watch {
     /// Creates a watch of the database file at `path`, which need not exist yet.
     pub(crate) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), index_path: beside(path, "-shm"), file: None, index: None }
+        Self {
+            path: path.to_owned(),
+            index_path: beside(path, "-shm"),
+            file: None,
+            index: None,
+        }
     }
 
     /// Reads the file's current signature. Takes two system calls in rollback modes and four in WAL mode, but no lock.
@@ -113,11 +136,20 @@ impl Watch {
         let file = cached_descriptor(&mut self.file, &self.path, &meta)?;
         let mut header = [0; 100];
         fill(file, &mut header)?;
-        let mut signature = Signature { file: FileId::of(&meta), header, index: None, size_and_mtime: None };
+        let mut signature = Signature {
+            file: FileId::of(&meta),
+            header,
+            index: None,
+            size_and_mtime: None,
+        };
         if signature.is_wal() {
             // The last connection removes the index when it closes, so either of these two steps may miss it.
-            let opened = fs::metadata(&self.index_path)
-                .and_then(|meta| Ok((meta.ino(), cached_descriptor(&mut self.index, &self.index_path, &meta)?)));
+            let opened = fs::metadata(&self.index_path).and_then(|meta| {
+                Ok((
+                    meta.ino(),
+                    cached_descriptor(&mut self.index, &self.index_path, &meta)?,
+                ))
+            });
             match opened {
                 Ok((inode, file)) => {
                     let mut index = [0; 96];
@@ -149,7 +181,11 @@ static FILES: LazyLock<Mutex<HashMap<Key, Arc<File>>>> = LazyLock::new(Mutex::de
 
 /// Returns this process's shared descriptor of the file at `path`, and caches it in `slot`. `meta`: the file's current
 /// metadata, which shows whether the cached descriptor is stale.
-fn cached_descriptor<'a>(slot: &'a mut Option<(Key, Arc<File>)>, path: &Path, meta: &Metadata) -> io::Result<&'a File> {
+fn cached_descriptor<'a>(
+    slot: &'a mut Option<(Key, Arc<File>)>,
+    path: &Path,
+    meta: &Metadata,
+) -> io::Result<&'a File> {
     let key = (meta.dev(), meta.ino());
     let kept = match slot.take().filter(|(kept, _)| *kept == key) {
         Some(kept) => kept,
@@ -165,7 +201,9 @@ fn descriptor(path: &Path, key: Key) -> io::Result<(Key, Arc<File>)> {
         return Ok((key, Arc::clone(file)));
     }
     // Locks on a deleted file protect nothing, so its descriptor may be closed.
-    files.retain(|_, file| Arc::strong_count(file) > 1 || file.metadata().map_or(true, |meta| meta.nlink() > 0));
+    files.retain(|_, file| {
+        Arc::strong_count(file) > 1 || file.metadata().map_or(true, |meta| meta.nlink() > 0)
+    });
     let file = Arc::new(File::open(path)?);
     let meta = file.metadata()?;
     let key = (meta.dev(), meta.ino());

@@ -82,7 +82,9 @@ impl SqliteWriter {
         thread::Builder::new()
             .name(format!("sqlite-lane-{}", claim.lane))
             .spawn(move || writer.run(&inbox))
-            .map_err(|error| Error::transient("cannot start the thread of a lane").because(error))?;
+            .map_err(|error| {
+                Error::transient("cannot start the thread of a lane").because(error)
+            })?;
         Ok(Self { requests })
     }
 
@@ -92,9 +94,11 @@ impl SqliteWriter {
         // The channel has room for more commits than may be under way, so it is full only if driftless has a bug.
         match self.requests.try_send(request(answer)) {
             Ok(()) => Box::pin(async move { wait.await.unwrap_or_else(|_| Err(gone())) }),
-            Err(error) if error.is_full() => {
-                Box::pin(async { Err(Error::bug("cannot write to a lane: more commits are under way than allowed")) })
-            }
+            Err(error) if error.is_full() => Box::pin(async {
+                Err(Error::bug(
+                    "cannot write to a lane: more commits are under way than allowed",
+                ))
+            }),
             Err(_) => Box::pin(async move { Err(gone()) }),
         }
     }
@@ -163,11 +167,15 @@ impl WriterThread {
         }
         let staged = self.open;
         self.highest_sent = self.highest_sent.max(commit.number);
-        match self.ensure_connection().and_then(|()| self.try_commit(commit)) {
+        match self
+            .ensure_connection()
+            .and_then(|()| self.try_commit(commit))
+        {
             Ok(()) => {
                 self.open = false;
                 self.failed_commit = None;
-                self.checkpoint.retain(|partition| !commit.forget.contains(partition));
+                self.checkpoint
+                    .retain(|partition| !commit.forget.contains(partition));
                 self.checkpoint.merge(&commit.upto);
                 Ok(())
             }
@@ -186,8 +194,14 @@ impl WriterThread {
             self.execute("begin immediate")?;
         }
         let connection = self.connected()?;
-        let state =
-            record::raise_number(connection, &self.pipeline, self.lane, self.epoch, commit.number, self.highest_sent)?;
+        let state = record::raise_number(
+            connection,
+            &self.pipeline,
+            self.lane,
+            self.epoch,
+            commit.number,
+            self.highest_sent,
+        )?;
         if state == CommitState::Landed {
             return self.execute("rollback");
         }
@@ -214,7 +228,10 @@ impl WriterThread {
     /// and a transient error becomes [`Fault::StageLost`].
     fn undo(&mut self, staged: bool, error: Error) -> Error {
         self.open = false;
-        if self.connection.as_ref().is_some_and(|connection| !connection.is_autocommit())
+        if self
+            .connection
+            .as_ref()
+            .is_some_and(|connection| !connection.is_autocommit())
             && self.execute("rollback").is_err()
         {
             self.connection = None;
@@ -238,7 +255,10 @@ impl WriterThread {
             }
         }
         if file.is_none() {
-            return Err(Error::transient(format!("cannot write to {}: the file is gone", path.display())));
+            return Err(Error::transient(format!(
+                "cannot write to {}: the file is gone",
+                path.display()
+            )));
         }
         if self.connection.is_none() {
             self.connection = Some(connect(&self.options, "open the destination again")?);
@@ -248,12 +268,19 @@ impl WriterThread {
     }
 
     fn connected(&self) -> Result<&Connection> {
-        self.connection.as_ref().ok_or_else(|| Error::bug("cannot write to a lane: it has no connection"))
+        self.connection
+            .as_ref()
+            .ok_or_else(|| Error::bug("cannot write to a lane: it has no connection"))
     }
 
     fn execute(&self, sql: &str) -> Result<()> {
-        let attempt = format!("run `{sql}` on lane {} of pipeline {}", self.lane, self.pipeline);
-        self.connected()?.execute_batch(sql).map_err(|error| fault(&attempt, error))
+        let attempt = format!(
+            "run `{sql}` on lane {} of pipeline {}",
+            self.lane, self.pipeline
+        );
+        self.connected()?
+            .execute_batch(sql)
+            .map_err(|error| fault(&attempt, error))
     }
 
     fn apply(&self, changes: &Changes) -> Result<()> {
@@ -267,15 +294,31 @@ impl WriterThread {
         let nanos = i64::try_from(now).unwrap_or(i64::MAX);
         let events = !self.options.events_off;
         for op in [Op::Clear, Op::Delete, Op::Put, Op::Patch] {
-            let mut rows: Vec<u32> =
-                (0..).zip(changes.iter()).filter(|(_, row)| row.op == op).map(|(at, _)| at).collect();
+            let mut rows: Vec<u32> = (0..)
+                .zip(changes.iter())
+                .filter(|(_, row)| row.op == op)
+                .map(|(at, _)| at)
+                .collect();
             changes.sort_by_key(&mut rows);
             for row in rows.into_iter().map(|at| changes.row(at as usize)) {
                 match op {
                     Op::Clear => clear(connection, events, &created, nanos).map_err(failed)?,
-                    Op::Delete => delete(connection, row.key, events, &created, nanos).map_err(failed)?,
-                    Op::Put => put(connection, row.key, &Body::decode(row.body)?, events, &created).map_err(failed)?,
-                    Op::Patch => return Err(Error::bug("cannot write changes: SQLite takes whole rows, not patches")),
+                    Op::Delete => {
+                        delete(connection, row.key, events, &created, nanos).map_err(failed)?
+                    }
+                    Op::Put => put(
+                        connection,
+                        row.key,
+                        &Body::decode(row.body)?,
+                        events,
+                        &created,
+                    )
+                    .map_err(failed)?,
+                    Op::Patch => {
+                        return Err(Error::bug(
+                            "cannot write changes: SQLite takes whole rows, not patches",
+                        ));
+                    }
                 }
             }
         }
@@ -291,7 +334,12 @@ impl WriterThread {
         let before = time::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
         let sql = "delete from events where id in (select id from events where created < ?1 \
                    and id < (select max(id) from events) order by created limit ?2)";
-        let removed = record::execute(self.connected()?, "remove old events", sql, params![before, TRIM_ROWS])?;
+        let removed = record::execute(
+            self.connected()?,
+            "remove old events",
+            sql,
+            params![before, TRIM_ROWS],
+        )?;
         // If the step removed as many events as it may, more are left: the next commit continues.
         Ok((removed < TRIM_ROWS as usize).then(Instant::now))
     }
@@ -300,9 +348,21 @@ impl WriterThread {
 const EVENT: &str = "insert into events (type, created, kv_key, kv_modified, kv_expires, kv_value, kv_revision) \
                      values (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
 
-fn put(connection: &Connection, key: &[u8], body: &Body<'_>, events: bool, created: &str) -> rusqlite::Result<()> {
-    let Body { modified, expires, value, revision } = *body;
-    let [modified, expires, value, revision] = [modified, expires, value, revision].map(ToSqlOutput::Borrowed);
+fn put(
+    connection: &Connection,
+    key: &[u8],
+    body: &Body<'_>,
+    events: bool,
+    created: &str,
+) -> rusqlite::Result<()> {
+    let Body {
+        modified,
+        expires,
+        value,
+        revision,
+    } = *body;
+    let [modified, expires, value, revision] =
+        [modified, expires, value, revision].map(ToSqlOutput::Borrowed);
     connection
         .prepare_cached(
             "insert into kv (key, modified, expires, value, revision) values (?1, ?2, ?3, ?4, ?5) on conflict (key) do \
@@ -312,15 +372,39 @@ fn put(connection: &Connection, key: &[u8], body: &Body<'_>, events: bool, creat
         .execute(params![Key(key), modified, expires, value, revision])?;
     if events {
         let mut event = connection.prepare_cached(EVENT)?;
-        event.execute(params!["1", created, Key(key), modified, expires, value, revision])?;
+        event.execute(params![
+            "1",
+            created,
+            Key(key),
+            modified,
+            expires,
+            value,
+            revision
+        ])?;
     }
     Ok(())
 }
 
-fn delete(connection: &Connection, key: &[u8], events: bool, created: &str, nanos: i64) -> rusqlite::Result<()> {
-    let there = connection.prepare_cached("delete from kv where key = ?1")?.execute([Key(key)])?;
+fn delete(
+    connection: &Connection,
+    key: &[u8],
+    events: bool,
+    created: &str,
+    nanos: i64,
+) -> rusqlite::Result<()> {
+    let there = connection
+        .prepare_cached("delete from kv where key = ?1")?
+        .execute([Key(key)])?;
     if events && there > 0 {
-        connection.prepare_cached(EVENT)?.execute(params!["2", created, Key(key), nanos, Null, Null, ""])?;
+        connection.prepare_cached(EVENT)?.execute(params![
+            "2",
+            created,
+            Key(key),
+            nanos,
+            Null,
+            Null,
+            ""
+        ])?;
     }
     Ok(())
 }

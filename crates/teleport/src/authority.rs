@@ -87,7 +87,10 @@ impl Authority {
                 _ if locations.contains(&KeyLocation::Backend) => Keys::Stored,
                 _ => Keys::Elsewhere,
             },
-            rotation: rotation["phase"].as_str().filter(|phase| !["", "standby"].contains(phase)).map(str::to_owned),
+            rotation: rotation["phase"]
+                .as_str()
+                .filter(|phase| !["", "standby"].contains(phase))
+                .map(str::to_owned),
             rotated_at: ["started", "last_rotated"]
                 .iter()
                 .filter_map(|key| rotation[key].as_str()?.parse().ok())
@@ -99,41 +102,63 @@ impl Authority {
 
     /// Whether an auth server that first starts now cannot start again with the certificates that it keeps in `proc`.
     pub fn hinders_restart(&self) -> bool {
-        self.kind == "host" && matches!(self.rotation.as_deref(), Some("update_clients" | "update_servers"))
+        self.kind == "host"
+            && matches!(
+                self.rotation.as_deref(),
+                Some("update_clients" | "update_servers")
+            )
     }
 
     /// Whether a rotation has begun, advanced or ended since the authority was `earlier`.
     pub(crate) fn has_rotated_since(&self, earlier: &Self) -> bool {
         self.rotated_at > earlier.rotated_at
-            || (self.rotated_at.is_some() && self.rotated_at == earlier.rotated_at && self.rotation != earlier.rotation)
+            || (self.rotated_at.is_some()
+                && self.rotated_at == earlier.rotated_at
+                && self.rotation != earlier.rotation)
     }
 
     /// Whether this is the authority `earlier`, or what a rotation has made of it.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
-        let has_pin = earlier.pins.is_empty() || earlier.pins.iter().any(|pin| self.pins.contains(pin));
-        (&self.kind, &self.cluster) == (&earlier.kind, &earlier.cluster) && (has_pin || self.has_rotated_since(earlier))
+        let has_pin =
+            earlier.pins.is_empty() || earlier.pins.iter().any(|pin| self.pins.contains(pin));
+        (&self.kind, &self.cluster) == (&earlier.kind, &earlier.cluster)
+            && (has_pin || self.has_rotated_since(earlier))
     }
 }
 
 /// Returns where the active private keys of an authority are.
 pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
     let location = |pair: &Value| {
-        let key = pair["key"].as_str().or(pair["private_key"].as_str()).filter(|key| !key.is_empty())?;
+        let key = pair["key"]
+            .as_str()
+            .or(pair["private_key"].as_str())
+            .filter(|key| !key.is_empty())?;
         let key = BASE64_STANDARD.decode(key).unwrap_or_default();
         // Type 0 means that the field holds the key itself. Teleport omits a type that is 0.
-        let is_raw = ["key_type", "private_key_type"].iter().all(|name| pair[name].as_u64().unwrap_or(0) == 0);
-        Some(match std::str::from_utf8(&key).unwrap_or_default().split_once(':') {
-            Some(("awskms", arn)) => KeyLocation::AwsKms(arn.to_owned()),
-            Some(("gcpkms", name)) => KeyLocation::GcpKms(name.to_owned()),
-            Some(("pkcs11", id)) => {
-                let id: Value = serde_json::from_str(id).unwrap_or_default();
-                id["host_id"].as_str().map_or(KeyLocation::Unknown, |host| KeyLocation::Pkcs11(host.to_owned()))
-            }
-            _ if is_raw => KeyLocation::Backend,
-            _ => KeyLocation::Unknown,
-        })
+        let is_raw = ["key_type", "private_key_type"]
+            .iter()
+            .all(|name| pair[name].as_u64().unwrap_or(0) == 0);
+        Some(
+            match std::str::from_utf8(&key)
+                .unwrap_or_default()
+                .split_once(':')
+            {
+                Some(("awskms", arn)) => KeyLocation::AwsKms(arn.to_owned()),
+                Some(("gcpkms", name)) => KeyLocation::GcpKms(name.to_owned()),
+                Some(("pkcs11", id)) => {
+                    let id: Value = serde_json::from_str(id).unwrap_or_default();
+                    id["host_id"].as_str().map_or(KeyLocation::Unknown, |host| {
+                        KeyLocation::Pkcs11(host.to_owned())
+                    })
+                }
+                _ if is_raw => KeyLocation::Backend,
+                _ => KeyLocation::Unknown,
+            },
+        )
     };
-    let pairs = ["tls", "ssh", "jwt"].into_iter().filter_map(|kind| resource["spec"]["active_keys"][kind].as_array());
+    let pairs = ["tls", "ssh", "jwt"]
+        .into_iter()
+        .filter_map(|kind| resource["spec"]["active_keys"][kind].as_array());
     pairs.flatten().filter_map(location).collect()
 }
 
@@ -146,5 +171,10 @@ fn pins(pairs: &Value) -> Vec<String> {
         let hash = digest(&SHA256, &parsed.subject_public_key_info());
         Some(format!("sha256:{}", hex::encode(hash)))
     };
-    pairs.as_array().into_iter().flatten().filter_map(pin).collect()
+    pairs
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(pin)
+        .collect()
 }

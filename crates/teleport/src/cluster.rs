@@ -26,8 +26,13 @@ use crate::vital::{NAME, NEEDED, Vitals};
 /// The prefix of the authorities' keys. For authorities that are not in use, `deactivated/` follows it.
 const AUTHORITIES: &str = "/authorities/";
 /// The prefixes of the items that say how a cluster is configured, and which servers it has.
-const SETTINGS: [&str; 5] =
-    ["/authentication/", "/authservers/", "/backend_info/", "/cluster_configuration/", "/proxies/"];
+const SETTINGS: [&str; 5] = [
+    "/authentication/",
+    "/authservers/",
+    "/backend_info/",
+    "/cluster_configuration/",
+    "/proxies/",
+];
 /// LIMIT: how many key ranges are read at the same time, and the size of one page of rows in bytes.
 const AT_ONCE: usize = 8;
 const PAGE_BYTES: usize = 1 << 20;
@@ -59,16 +64,24 @@ impl Contents {
                 "the replica has no cluster name, so an auth server would begin a new cluster there".to_owned(),
             ];
         }
-        let own = |kind: &str| self.authorities.iter().find(|one| one.kind == kind && one.cluster == self.cluster);
+        let own = |kind: &str| {
+            self.authorities
+                .iter()
+                .find(|one| one.kind == kind && one.cluster == self.cluster)
+        };
         let refusal = |kind: &&str| match own(kind) {
             None => Some(format!(
                 "the replica lacks the {kind} authority of {}, so an auth server would make a new one and refuse every \
                  client",
                 self.cluster
             )),
-            Some(Authority { keys: Keys::Missing, .. }) => {
-                Some(format!("the replica has the {kind} authority of {} without its private keys", self.cluster))
-            }
+            Some(Authority {
+                keys: Keys::Missing,
+                ..
+            }) => Some(format!(
+                "the replica has the {kind} authority of {} without its private keys",
+                self.cluster
+            )),
             Some(_) => None,
         };
         NEEDED.iter().filter_map(refusal).collect()
@@ -76,12 +89,16 @@ impl Contents {
 
     /// Returns the authorities of the cluster itself, without those of trusted clusters.
     pub fn own(&self) -> impl Iterator<Item = &Authority> {
-        self.authorities.iter().filter(|one| one.cluster == self.cluster)
+        self.authorities
+            .iter()
+            .filter(|one| one.cluster == self.cluster)
     }
 
     /// Returns the types of the authorities of `earlier` that are gone, or have other keys without a rotation.
     pub fn replaced_since<'e>(&self, earlier: &'e Self) -> Vec<&'e str> {
-        let replaced = earlier.own().filter(|known| !self.own().any(|one| one.continues(known)));
+        let replaced = earlier
+            .own()
+            .filter(|known| !self.own().any(|one| one.continues(known)));
         replaced.map(|known| known.kind.as_str()).collect()
     }
 
@@ -98,7 +115,9 @@ impl Contents {
         if self.garbled.is_none() && resource::is_garbled(row, bodies) {
             self.garbled = Some(resource::name(row.key, false));
         }
-        let authority = std::str::from_utf8(row.key).ok().and_then(|key| key.strip_prefix(AUTHORITIES));
+        let authority = std::str::from_utf8(row.key)
+            .ok()
+            .and_then(|key| key.strip_prefix(AUTHORITIES));
         if row.key != NAME && authority.is_none() {
             return Ok(());
         }
@@ -106,9 +125,15 @@ impl Contents {
         let resource: Value = serde_json::from_slice(&value).unwrap_or_default();
         match authority.and_then(|rest| rest.split_once('/')) {
             Some(("deactivated", _)) => {}
-            Some((kind, cluster)) => self.authorities.push(Authority::new(kind, cluster, &resource)),
+            Some((kind, cluster)) => self
+                .authorities
+                .push(Authority::new(kind, cluster, &resource)),
             None if row.key == NAME => {
-                let text = |key: &str| resource["spec"][key].as_str().filter(|text| !text.is_empty());
+                let text = |key: &str| {
+                    resource["spec"][key]
+                        .as_str()
+                        .filter(|text| !text.is_empty())
+                };
                 self.cluster = text("cluster_name").unwrap_or_default().to_owned();
                 self.id = text("cluster_id").map(|id| Uuid::new_v5(&Uuid::nil(), id.as_bytes()));
             }
@@ -123,7 +148,11 @@ impl Contents {
         }
         self.garbled = self.garbled.or(other.garbled);
         self.authorities.extend(other.authorities);
-        self.items = self.items.into_iter().chain(other.items).reduce(|one, other| one + other);
+        self.items = self
+            .items
+            .into_iter()
+            .chain(other.items)
+            .reduce(|one, other| one + other);
         for (class, count) in other.classes {
             *self.classes.entry(class).or_default() += count;
         }
@@ -144,11 +173,25 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: Duration) -> Result<Contents> {
+pub async fn read_with_timeout(
+    store: &dyn Store,
+    bodies: &dyn Bodies,
+    timeout: Duration,
+) -> Result<Contents> {
     let needed = read_authorities(store, bodies);
     let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
-    let Contents { cluster, id, authorities, .. } = needed?;
-    Ok(Contents { cluster, id, authorities, ..all.unwrap_or_else(|_| Ok(Contents::default()))? })
+    let Contents {
+        cluster,
+        id,
+        authorities,
+        ..
+    } = needed?;
+    Ok(Contents {
+        cluster,
+        id,
+        authorities,
+        ..all.unwrap_or_else(|_| Ok(Contents::default()))?
+    })
 }
 
 /// Reads only the cluster's name and its authorities.
@@ -157,7 +200,11 @@ pub async fn read_with_timeout(store: &dyn Store, bodies: &dyn Bodies, timeout: 
 /// As [`read`].
 pub async fn read_authorities(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
     let ranges = below(store, &[AUTHORITIES, "/cluster_configuration/"]).await?;
-    Ok(Contents { items: None, classes: BTreeMap::new(), ..scan(store, bodies, &ranges).await? })
+    Ok(Contents {
+        items: None,
+        classes: BTreeMap::new(),
+        ..scan(store, bodies, &ranges).await?
+    })
 }
 
 /// The resources that say how a cluster is configured, and which servers it has. Some hold secrets.
@@ -179,8 +226,15 @@ impl ClusterSettings {
     }
 
     /// Returns a field in `spec` of the resources below `prefix`.
-    pub(crate) fn each<'s>(&'s self, prefix: &'s str, field: &'s str) -> impl Iterator<Item = &'s Value> {
-        self.0.iter().filter(move |(key, _)| key.starts_with(prefix)).map(move |(_, resource)| &resource["spec"][field])
+    pub(crate) fn each<'s>(
+        &'s self,
+        prefix: &'s str,
+        field: &'s str,
+    ) -> impl Iterator<Item = &'s Value> {
+        self.0
+            .iter()
+            .filter(move |(key, _)| key.starts_with(prefix))
+            .map(move |(_, resource)| &resource["spec"][field])
     }
 }
 
@@ -189,7 +243,14 @@ impl ClusterSettings {
 /// # Errors
 /// As [`read`].
 pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vitals> {
-    resources(store, bodies, &[AUTHORITIES, "/cluster_configuration/"], Some).await.map(Vitals)
+    resources(
+        store,
+        bodies,
+        &[AUTHORITIES, "/cluster_configuration/"],
+        Some,
+    )
+    .await
+    .map(Vitals)
 }
 
 /// Reads the roles that may change the cluster.
@@ -197,7 +258,12 @@ pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vital
 /// # Errors
 /// As [`read`].
 pub async fn writing_roles(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vec<WritingRole>> {
-    Ok(resources(store, bodies, &["/roles/"], |role| WritingRole::of(&role)).await?.into_values().collect())
+    Ok(
+        resources(store, bodies, &["/roles/"], |role| WritingRole::of(&role))
+            .await?
+            .into_values()
+            .collect(),
+    )
 }
 
 /// Returns what `pick` makes of each resource below `prefixes`.
@@ -211,13 +277,24 @@ async fn resources<T>(
         let (mut pages, mut found) = (Pages::new(store, &range, PAGE_BYTES), Vec::new());
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
-                let resource = serde_json::from_slice(&bodies.value(row)?.unwrap_or_default()).ok().and_then(pick);
-                found.extend(resource.map(|resource| (String::from_utf8_lossy(row.key).into_owned(), resource)));
+                let resource = serde_json::from_slice(&bodies.value(row)?.unwrap_or_default())
+                    .ok()
+                    .and_then(pick);
+                found.extend(
+                    resource
+                        .map(|resource| (String::from_utf8_lossy(row.key).into_owned(), resource)),
+                );
             }
         }
         Result::Ok(found)
     };
-    Ok(try_join_all(below(store, prefixes).await?.into_iter().map(one)).await?.into_iter().flatten().collect())
+    Ok(
+        try_join_all(below(store, prefixes).await?.into_iter().map(one))
+            .await?
+            .into_iter()
+            .flatten()
+            .collect(),
+    )
 }
 
 /// Returns the key ranges of `prefixes`, which end with a slash. No item's key equals a bound, so it does not matter
@@ -226,7 +303,10 @@ async fn below(store: &dyn Store, prefixes: &[&str]) -> Result<Vec<Range>> {
     let (whole, mut ranges) = (store.ranges(1).await?, Vec::new());
     for prefix in prefixes {
         let end = format!("{}0", prefix.trim_end_matches('/'));
-        if let Some(name) = whole.first().and_then(|whole| whole.part(prefix.as_bytes(), end.as_bytes())) {
+        if let Some(name) = whole
+            .first()
+            .and_then(|whole| whole.part(prefix.as_bytes(), end.as_bytes()))
+        {
             ranges.push(store.range(&name).await?);
         }
     }
@@ -243,7 +323,12 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
         Result::Ok(contents)
     };
     let parts = stream::iter(ranges.iter().map(one).collect::<Vec<_>>()).buffer_unordered(AT_ONCE);
-    let mut all = parts.try_collect::<Vec<_>>().await?.into_iter().fold(Contents::default(), Contents::add);
-    all.authorities.sort_by(|one, other| (&one.kind, &one.cluster).cmp(&(&other.kind, &other.cluster)));
+    let mut all = parts
+        .try_collect::<Vec<_>>()
+        .await?
+        .into_iter()
+        .fold(Contents::default(), Contents::add);
+    all.authorities
+        .sort_by(|one, other| (&one.kind, &one.cluster).cmp(&(&other.kind, &other.cluster)));
     Ok(all)
 }

@@ -29,33 +29,59 @@ impl WritingRole {
     /// Reads the resource of a role. Returns `None` if it may only read.
     pub(crate) fn of(role: &Value) -> Option<Self> {
         let has = |list: &Value, is: fn(&str) -> bool| {
-            list.as_array().into_iter().flatten().filter_map(Value::as_str).any(|one| one == "*" || is(one))
+            list.as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .any(|one| one == "*" || is(one))
         };
         let rules = role["spec"]["allow"]["rules"].as_array()?;
-        let may =
-            |verb, resource| rules.iter().any(|rule| has(&rule["verbs"], verb) && has(&rule["resources"], resource));
-        let writes =
-            may(|verb| ["create", "update", "delete", "rotate"].contains(&verb), |kind| !EVERYDAY.contains(&kind));
-        let name = role["metadata"]["name"].as_str().filter(|_| writes)?.to_owned();
-        Some(Self { name, may_unlock: may(|verb| verb == "delete", |kind| kind == "lock") })
+        let may = |verb, resource| {
+            rules
+                .iter()
+                .any(|rule| has(&rule["verbs"], verb) && has(&rule["resources"], resource))
+        };
+        let writes = may(
+            |verb| ["create", "update", "delete", "rotate"].contains(&verb),
+            |kind| !EVERYDAY.contains(&kind),
+        );
+        let name = role["metadata"]["name"]
+            .as_str()
+            .filter(|_| writes)?
+            .to_owned();
+        Some(Self {
+            name,
+            may_unlock: may(|verb| verb == "delete", |kind| kind == "lock"),
+        })
     }
 
     /// Returns the shell command that locks the role.
     pub fn lock(&self) -> String {
-        format!("tctl lock --role={} --message='{MESSAGE}'", shell_word(&self.name))
+        format!(
+            "tctl lock --role={} --message='{MESSAGE}'",
+            shell_word(&self.name)
+        )
     }
 }
 
 /// Returns the shell command that removes the locks of [`WritingRole::lock`], and no other.
 pub fn unlock() -> String {
-    let filter = format!(r#".[] | select(.spec.message == "{MESSAGE}") | "lock/" + .metadata.name"#);
+    let filter =
+        format!(r#".[] | select(.spec.message == "{MESSAGE}") | "lock/" + .metadata.name"#);
     format!("tctl get locks --format=json | jq -r '{filter}' | xargs -rn1 tctl rm")
 }
 
 /// Quotes `text` for a command that an operator pastes into a shell.
 pub fn shell_word(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./@:".contains(c)) {
+    if !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./@:".contains(c))
+    {
         return text.to_owned();
     }
-    format!("'{}'", text.replace(char::is_control, "?").replace('\'', r"'\''"))
+    format!(
+        "'{}'",
+        text.replace(char::is_control, "?").replace('\'', r"'\''")
+    )
 }

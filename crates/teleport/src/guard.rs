@@ -18,8 +18,8 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{
-    Batch, Checkpoint, CheckpointEntry, Item, Micros, Op, PartitionId, PipelineId, PipelineRecord, Position, Promotion,
-    Slice, time,
+    Batch, Checkpoint, CheckpointEntry, Item, Micros, Op, PartitionId, PipelineId, PipelineRecord,
+    Position, Promotion, Slice, time,
 };
 use driftless_core::pages::Pages;
 use driftless_core::source::Fut;
@@ -51,11 +51,25 @@ struct Heartbeat {
 fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
     let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
     let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
-    let declared = resource["metadata"]["expires"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
-    let stored = || item.expires.and_then(|at| Micros::try_from(at / 1_000).ok());
-    let until = declared.map(jiff::Timestamp::as_microsecond).or_else(stored)?;
-    let host = resource["spec"]["hostname"].as_str().unwrap_or_default().to_owned();
-    Some(Heartbeat { server: server.to_owned(), host, until })
+    let declared = resource["metadata"]["expires"]
+        .as_str()
+        .and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let stored = || {
+        item.expires
+            .and_then(|at| Micros::try_from(at / 1_000).ok())
+    };
+    let until = declared
+        .map(jiff::Timestamp::as_microsecond)
+        .or_else(stored)?;
+    let host = resource["spec"]["hostname"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
+    Some(Heartbeat {
+        server: server.to_owned(),
+        host,
+        until,
+    })
 }
 
 /// When the newest heartbeat of each server expires.
@@ -73,10 +87,13 @@ fn live<'h>(
     now: Micros,
 ) -> Option<&'h Heartbeat> {
     let is_newer = |known: &Heartbeats, heartbeat: &Heartbeat| {
-        known.get(&heartbeat.server).is_none_or(|until| heartbeat.until > *until)
+        known
+            .get(&heartbeat.server)
+            .is_none_or(|until| heartbeat.until > *until)
     };
-    let is_alive =
-        |heartbeat: &Heartbeat| heartbeat.until > now || before.is_some_and(|before| is_newer(before, heartbeat));
+    let is_alive = |heartbeat: &Heartbeat| {
+        heartbeat.until > now || before.is_some_and(|before| is_newer(before, heartbeat))
+    };
     there
         .iter()
         .filter(|heartbeat| is_newer(source, heartbeat) && is_alive(heartbeat))
@@ -141,7 +158,12 @@ pub struct ClusterGuard {
 impl ClusterGuard {
     /// Creates a guard. `source_codec` decodes the rows that the pipeline copies, if heartbeats count.
     pub fn new(watched: Watched, source_codec: Option<Arc<dyn Codec>>) -> Self {
-        Self { watched, source_codec, seen: Mutex::default(), range: Mutex::default() }
+        Self {
+            watched,
+            source_codec,
+            seen: Mutex::default(),
+            range: Mutex::default(),
+        }
     }
 
     /// Loads the source's heartbeats that earlier sessions have saved in the pipeline's record.
@@ -149,7 +171,9 @@ impl ClusterGuard {
         let mut seen = self.seen();
         let lanes = record.iter().flat_map(|record| &record.lanes);
         for (entry, position) in lanes.flat_map(|lane| lane.checkpoint.entries()) {
-            let until = position.boundary().and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
+            let until = position
+                .boundary()
+                .and_then(|at| std::str::from_utf8(at).ok()?.parse().ok());
             if let (CheckpointEntry::Heartbeat(server), Some(until)) = (entry, until) {
                 seen.learn(server, until);
             }
@@ -164,14 +188,31 @@ impl ClusterGuard {
     /// # Errors
     /// When the destination does not answer.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        let Some(there) = self.watched.sink.promotion().await?.filter(Promotion::is_live) else { return Ok(None) };
-        let has_moved = self.source_promotion().await.is_some_and(|here| here.supersedes(&there));
+        let Some(there) = self
+            .watched
+            .sink
+            .promotion()
+            .await?
+            .filter(Promotion::is_live)
+        else {
+            return Ok(None);
+        };
+        let has_moved = self
+            .source_promotion()
+            .await
+            .is_some_and(|here| here.supersedes(&there));
         Ok((!has_moved).then_some(there))
     }
 
     /// Returns the source's promotion record, if it has one and answers.
     async fn source_promotion(&self) -> Option<Promotion> {
-        tokio::time::timeout(self.watched.source_timeout, self.watched.source.as_ref()?.promotion()).await.ok()?.ok()?
+        tokio::time::timeout(
+            self.watched.source_timeout,
+            self.watched.source.as_ref()?.promotion(),
+        )
+        .await
+        .ok()?
+        .ok()?
     }
 
     /// Returns the auth servers that have a heartbeat in the destination, each with the time at which it expires.
@@ -180,7 +221,10 @@ impl ClusterGuard {
     /// When the destination does not answer.
     pub async fn sink_servers(&self) -> Result<BTreeMap<String, Micros>> {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
-        Ok(heartbeats.iter().map(|heartbeat| (name(heartbeat), heartbeat.until)).collect())
+        Ok(heartbeats
+            .iter()
+            .map(|heartbeat| (name(heartbeat), heartbeat.until))
+            .collect())
     }
 
     /// Returns the auth servers of the source whose last heartbeat is still valid, each with the time when it was last
@@ -193,7 +237,13 @@ impl ClusterGuard {
         let heartbeats = read(self.watched.source_items.as_ref(), &OnceLock::new()).await?;
         let alive = heartbeats.iter().filter(|heartbeat| heartbeat.until > now);
         Ok(alive
-            .map(|heartbeat| format!("{}, alive at {}", name(heartbeat), time(now.min(heartbeat.until - VALID))))
+            .map(|heartbeat| {
+                format!(
+                    "{}, alive at {}",
+                    name(heartbeat),
+                    time(now.min(heartbeat.until - VALID))
+                )
+            })
             .collect())
     }
 
@@ -204,7 +254,11 @@ impl ClusterGuard {
     /// When the destination does not answer.
     pub async fn last_heartbeat(&self) -> Result<Option<Micros>> {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
-        Ok(heartbeats.iter().map(|heartbeat| heartbeat.until - VALID).max().map(|at| at.min(wall_clock())))
+        Ok(heartbeats
+            .iter()
+            .map(|heartbeat| heartbeat.until - VALID)
+            .max()
+            .map(|at| at.min(wall_clock())))
     }
 
     /// Fails if the destination was promoted, and the source has no later promotion of the same cluster.
@@ -212,7 +266,9 @@ impl ClusterGuard {
     /// # Errors
     /// Live, if it was promoted.
     pub async fn refuse_promoted(&self) -> Result<()> {
-        let Some(there) = self.promotion().await? else { return Ok(()) };
+        let Some(there) = self.promotion().await? else {
+            return Ok(());
+        };
         let (pipeline, at) = (&self.watched.pipeline, there.at);
         Err(Error::new(
             Fault::Live,
@@ -237,7 +293,11 @@ impl ClusterGuard {
             let asked = self.ask_source().await;
             if let Some(heartbeat) = suspect() {
                 let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&heartbeat));
-                let is_split = asked.is_ok() && self.source_promotion().await.is_some_and(|there| there.is_live());
+                let is_split = asked.is_ok()
+                    && self
+                        .source_promotion()
+                        .await
+                        .is_some_and(|there| there.is_live());
                 return Err(if is_certain {
                     self.refusal(&heartbeat, now, is_split)
                 } else {
@@ -245,7 +305,12 @@ impl ClusterGuard {
                 });
             }
         }
-        self.seen().before = Some(there.into_iter().map(|heartbeat| (heartbeat.server, heartbeat.until)).collect());
+        self.seen().before = Some(
+            there
+                .into_iter()
+                .map(|heartbeat| (heartbeat.server, heartbeat.until))
+                .collect(),
+        );
         Ok(())
     }
 
@@ -258,7 +323,9 @@ impl ClusterGuard {
 
     /// Returns whether this pipeline copies the heartbeats of the server that has written `heartbeat`.
     fn copies(&self, heartbeat: &Heartbeat) -> bool {
-        self.watched.slice.is_none_or(|slice| slice.holds("", &[AUTH_SERVERS, heartbeat.server.as_bytes()].concat()))
+        self.watched.slice.is_none_or(|slice| {
+            slice.holds("", &[AUTH_SERVERS, heartbeat.server.as_bytes()].concat())
+        })
     }
 
     /// Reads the heartbeats of Teleport's servers from the source, and records them.
@@ -266,16 +333,23 @@ impl ClusterGuard {
         let range = OnceLock::new();
         let silent = |_| Error::transient("cannot read heartbeats: the source does not answer");
         let heartbeats = read(self.watched.source_items.as_ref(), &range);
-        let heartbeats = tokio::time::timeout(self.watched.source_timeout, heartbeats).await.map_err(silent)??;
+        let heartbeats = tokio::time::timeout(self.watched.source_timeout, heartbeats)
+            .await
+            .map_err(silent)??;
         let mut seen = self.seen();
-        heartbeats.iter().for_each(|heartbeat| seen.learn(&heartbeat.server, heartbeat.until));
+        heartbeats
+            .iter()
+            .for_each(|heartbeat| seen.learn(&heartbeat.server, heartbeat.until));
         Ok(())
     }
 
     /// `is_split` says that a promotion has moved the cluster to the source.
     fn refusal(&self, heartbeat: &Heartbeat, now: Micros, is_split: bool) -> Error {
         let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
-        let (seen, until) = (time(now.min(heartbeat.until - VALID)), time(heartbeat.until));
+        let (seen, until) = (
+            time(now.min(heartbeat.until - VALID)),
+            time(heartbeat.until),
+        );
         if is_split {
             return Error::new(
                 Fault::Live,
@@ -298,7 +372,11 @@ impl ClusterGuard {
     }
 
     fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {
-        let (pipeline, server, until) = (&self.watched.pipeline, name(heartbeat), time(heartbeat.until));
+        let (pipeline, server, until) = (
+            &self.watched.pipeline,
+            name(heartbeat),
+            time(heartbeat.until),
+        );
         Error::transient(format!(
             "cannot write to the destination of {pipeline}: auth server {server} may be running there, and driftless \
              cannot tell while the source does not answer; driftless writes nothing until the source answers or the \
@@ -344,8 +422,13 @@ impl Guard for ClusterGuard {
 
     /// Records the heartbeats in a batch from the source.
     fn note(&self, batch: &Batch) {
-        let Some(codec) = &self.source_codec else { return };
-        for row in batch.rows().filter(|row| row.op == Op::Put && row.key.starts_with(AUTH_SERVERS)) {
+        let Some(codec) = &self.source_codec else {
+            return;
+        };
+        for row in batch
+            .rows()
+            .filter(|row| row.op == Op::Put && row.key.starts_with(AUTH_SERVERS))
+        {
             // Ignore a row that cannot be read: the lane that writes it reports the error.
             if let Ok(Some(heartbeat)) = codec.item(row).map(|item| heartbeat(row.key, &item)) {
                 self.seen().learn(&heartbeat.server, heartbeat.until);
@@ -367,20 +450,31 @@ impl Guard for ClusterGuard {
             Some(CheckpointEntry::Heartbeat(server)) => !seen.source.contains_key(server),
             _ => false,
         };
-        let forget: Vec<_> = routed.iter().map(|(name, _)| name).filter(is_gone).cloned().collect();
-        // Pad each time to sixteen digits, so that a later time is also a later position.
-        let entries = seen
-            .source
+        let forget: Vec<_> = routed
             .iter()
-            .map(|(server, until)| (CheckpointEntry::Heartbeat(server).id(), Position::at(format!("{until:016}"))));
-        let upto: Vec<_> = entries.filter(|(name, until)| routed.get(name) < until).collect();
+            .map(|(name, _)| name)
+            .filter(is_gone)
+            .cloned()
+            .collect();
+        // Pad each time to sixteen digits, so that a later time is also a later position.
+        let entries = seen.source.iter().map(|(server, until)| {
+            (
+                CheckpointEntry::Heartbeat(server).id(),
+                Position::at(format!("{until:016}")),
+            )
+        });
+        let upto: Vec<_> = entries
+            .filter(|(name, until)| routed.get(name) < until)
+            .collect();
         (!forget.is_empty() || !upto.is_empty()).then_some((forget, upto))
     }
 }
 
 /// Reads the heartbeats in a store. `range` caches the store's key range between calls.
 async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<Vec<Heartbeat>> {
-    let Some(ClusterStore { store, codec }) = items else { return Ok(Vec::new()) };
+    let Some(ClusterStore { store, codec }) = items else {
+        return Ok(Vec::new());
+    };
     let range = match range.get() {
         Some(range) => range,
         None => match store.ranges(1).await?.into_iter().next() {
@@ -409,28 +503,70 @@ mod tests {
 
     fn heartbeats(all: &[(&str, Micros)]) -> Vec<Heartbeat> {
         all.iter()
-            .map(|(server, until)| Heartbeat { server: (*server).into(), host: String::new(), until: *until })
+            .map(|(server, until)| Heartbeat {
+                server: (*server).into(),
+                host: String::new(),
+                until: *until,
+            })
             .collect()
     }
 
     fn known(all: &[(&str, Micros)]) -> Heartbeats {
-        all.iter().map(|(server, until)| ((*server).into(), *until)).collect()
+        all.iter()
+            .map(|(server, until)| ((*server).into(), *until))
+            .collect()
     }
 
     #[test]
     fn heartbeats_unknown_to_the_source_mean_a_live_destination() {
         const NOW: Micros = 100;
         type Heartbeats = &'static [(&'static str, Micros)];
-        type Case = (&'static str, Heartbeats, Option<Heartbeats>, Heartbeats, Option<&'static str>);
+        type Case = (
+            &'static str,
+            Heartbeats,
+            Option<Heartbeats>,
+            Heartbeats,
+            Option<&'static str>,
+        );
         let cases: [Case; 11] = [
             ("nothing is there", &[], None, &[], None),
-            ("a server that the source does not have", &[("a", 101)], None, &[("b", 500)], Some("a")),
+            (
+                "a server that the source does not have",
+                &[("a", 101)],
+                None,
+                &[("b", 500)],
+                Some("a"),
+            ),
             ("its last heartbeat expired", &[("a", 100)], None, &[], None),
             ("a replica", &[("a", 101)], None, &[("a", 101)], None),
-            ("an older copy, the newer one is on its way", &[("a", 101)], None, &[("a", 400)], None),
-            ("a server that moved from the source to the destination", &[("a", 102)], None, &[("a", 101)], Some("a")),
-            ("a replica beside a running server", &[("a", 101), ("b", 300)], None, &[("a", 101)], Some("b")),
-            ("the newest is named", &[("a", 101), ("c", 300), ("b", 200)], None, &[], Some("c")),
+            (
+                "an older copy, the newer one is on its way",
+                &[("a", 101)],
+                None,
+                &[("a", 400)],
+                None,
+            ),
+            (
+                "a server that moved from the source to the destination",
+                &[("a", 102)],
+                None,
+                &[("a", 101)],
+                Some("a"),
+            ),
+            (
+                "a replica beside a running server",
+                &[("a", 101), ("b", 300)],
+                None,
+                &[("a", 101)],
+                Some("b"),
+            ),
+            (
+                "the newest is named",
+                &[("a", 101), ("c", 300), ("b", 200)],
+                None,
+                &[],
+                Some("c"),
+            ),
             (
                 "our clock is ahead, and the server renewed its heartbeat",
                 &[("a", 90)],
@@ -438,13 +574,29 @@ mod tests {
                 &[],
                 Some("a"),
             ),
-            ("our clock is ahead, and the server is new", &[("a", 90)], Some(&[]), &[], Some("a")),
-            ("expired and unchanged since the last look", &[("a", 90)], Some(&[("a", 90)]), &[], None),
+            (
+                "our clock is ahead, and the server is new",
+                &[("a", 90)],
+                Some(&[]),
+                &[],
+                Some("a"),
+            ),
+            (
+                "expired and unchanged since the last look",
+                &[("a", 90)],
+                Some(&[("a", 90)]),
+                &[],
+                None,
+            ),
         ];
         for (what, there, before, source, expected) in cases {
             let (there, before) = (heartbeats(there), before.map(known));
             let found = live(&there, before.as_ref(), &known(source), NOW);
-            assert_eq!(found.map(|heartbeat| heartbeat.server.as_str()), expected, "{what}");
+            assert_eq!(
+                found.map(|heartbeat| heartbeat.server.as_str()),
+                expected,
+                "{what}"
+            );
         }
     }
 }

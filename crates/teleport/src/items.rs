@@ -45,7 +45,11 @@ pub struct Items {
 impl Items {
     /// Creates the converter. If both codecs are of the `same_backend`, it copies bodies unchanged.
     pub fn new(source: Arc<dyn Codec>, sink: Arc<dyn Codec>, same_backend: bool) -> Self {
-        Self { source, sink, same_backend }
+        Self {
+            source,
+            sink,
+            same_backend,
+        }
     }
 
     fn side(&self, is_sink: bool) -> &dyn Codec {
@@ -96,7 +100,12 @@ impl Converter for Items {
         {
             sink.expires = source.expires;
         }
-        Ok(same_item(&source, &sink, self.source.unit().max(self.sink.unit()), revision))
+        Ok(same_item(
+            &source,
+            &sink,
+            self.source.unit().max(self.sink.unit()),
+            revision,
+        ))
     }
 
     fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
@@ -122,7 +131,9 @@ impl Converter for Items {
     }
 
     fn is_permanent(&self, row: Row<'_>, from_sink: bool) -> Option<bool> {
-        self.side(from_sink).expires(row).map_or(Some(false), |expires| expires.map(|expires| !expires))
+        self.side(from_sink)
+            .expires(row)
+            .map_or(Some(false), |expires| expires.map(|expires| !expires))
     }
 
     fn is_garbled(&self, row: Row<'_>) -> bool {
@@ -130,11 +141,16 @@ impl Converter for Items {
     }
 
     fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
-        vital::is_watched(row.key).then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
+        vital::is_watched(row.key)
+            .then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
     }
 
     fn loss(&self, key: &[u8], old: &[u8], new: Option<&[u8]>) -> Option<String> {
-        vital::loss(key, &vital::resource(old), &vital::resource(new.unwrap_or_default()))
+        vital::loss(
+            key,
+            &vital::resource(old),
+            &vital::resource(new.unwrap_or_default()),
+        )
     }
 
     fn identity_key(&self) -> Option<&'static [u8]> {
@@ -143,8 +159,13 @@ impl Converter for Items {
 
     fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
         let resource = vital::resource(&self.sink.item(row)?.value);
-        let Some(cluster) = resource["spec"]["cluster_name"].as_str() else { return Ok(Vec::new()) };
-        Ok(authority::TYPES.iter().map(|kind| format!("/authorities/{kind}/{cluster}")).collect())
+        let Some(cluster) = resource["spec"]["cluster_name"].as_str() else {
+            return Ok(Vec::new());
+        };
+        Ok(authority::TYPES
+            .iter()
+            .map(|kind| format!("/authorities/{kind}/{cluster}"))
+            .collect())
     }
 
     fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
@@ -153,6 +174,9 @@ impl Converter for Items {
 
     fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
         let resource = vital::resource(&self.side(from_sink).item(row)?.value);
-        Ok(resource["spec"]["cluster_id"].as_str().filter(|id| !id.is_empty()).map(str::to_owned))
+        Ok(resource["spec"]["cluster_id"]
+            .as_str()
+            .filter(|id| !id.is_empty())
+            .map(str::to_owned))
     }
 }

@@ -49,8 +49,12 @@ impl Rewind {
             self.credentials.insert(row.key.to_vec(), false);
         }
         if class(row.key) == Some(Class::Locks) || bot(row.key).is_some() {
-            self.values
-                .extend(bodies.value(row).unwrap_or_default().map(|value| (row.key.to_vec(), value.into_owned())));
+            self.values.extend(
+                bodies
+                    .value(row)
+                    .unwrap_or_default()
+                    .map(|value| (row.key.to_vec(), value.into_owned())),
+            );
         }
     }
 
@@ -60,7 +64,12 @@ impl Rewind {
         if let Some(exists) = self.credentials.get_mut(row.key) {
             *exists = row.op != Op::Delete;
         }
-        let Some(value) = (row.op == Op::Put).then(|| bodies.value(row).ok()?).flatten() else { return false };
+        let Some(value) = (row.op == Op::Put)
+            .then(|| bodies.value(row).ok()?)
+            .flatten()
+        else {
+            return false;
+        };
         if let Some(kind) = self.vitals.rotated_by(row.key, &value) {
             self.rotated = Some(kind.to_owned());
         }
@@ -68,17 +77,27 @@ impl Rewind {
         if earlier.is_some_and(|earlier| *earlier == *value) {
             return false;
         }
-        self.bots.extend(bot(row.key).filter(|_| earlier.is_some()).map(|name| format!("bot/{name}")));
+        self.bots.extend(
+            bot(row.key)
+                .filter(|_| earlier.is_some())
+                .map(|name| format!("bot/{name}")),
+        );
         // Damage may have overwritten a lock, or renamed it.
-        let keeps = class(row.key) == Some(Class::Locks) && vital::resource(&value)["kind"] == "lock";
+        let keeps =
+            class(row.key) == Some(Class::Locks) && vital::resource(&value)["kind"] == "lock";
         self.kept_locks.extend(keeps.then(|| row.key.to_vec()));
         keeps
     }
 
     /// Returns what the rows have shown.
     pub fn consequences(self) -> Consequences {
-        let revived =
-            self.credentials.iter().rev().filter(|(_, exists)| !**exists).map(|(key, _)| name(key, false)).collect();
+        let revived = self
+            .credentials
+            .iter()
+            .rev()
+            .filter(|(_, exists)| !**exists)
+            .map(|(key, _)| name(key, false))
+            .collect();
         Consequences {
             revived,
             kept_locks: self.kept_locks.iter().map(|key| name(key, false)).collect(),

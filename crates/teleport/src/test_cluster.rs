@@ -32,7 +32,13 @@ impl Comparison {
     /// Config, if the rules contradict each other.
     pub fn new(rules: &Rules) -> Result<Self> {
         let (of_destination, of_history, extra) = Default::default();
-        Ok(Self { filter: Filter::new(rules)?, fields: MissingFields::new(rules), of_destination, of_history, extra })
+        Ok(Self {
+            filter: Filter::new(rules)?,
+            fields: MissingFields::new(rules),
+            of_destination,
+            of_history,
+            extra,
+        })
     }
 
     /// Notes a row of the destination.
@@ -50,7 +56,10 @@ impl Comparison {
 
     /// Notes a change from any time of the history.
     pub fn change(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
-        if let Some(is_named) = self.history(row, bodies).and_then(|key| self.extra.get_mut(&key)) {
+        if let Some(is_named) = self
+            .history(row, bodies)
+            .and_then(|key| self.extra.get_mut(&key))
+        {
             *is_named = true;
         }
     }
@@ -63,7 +72,11 @@ impl Comparison {
         }
         self.fields.note(row, bodies);
         let mut key = Vec::new();
-        Some(if self.filter.rekey(row.key, &mut key).ok()? { key } else { row.key.to_vec() })
+        Some(if self.filter.rekey(row.key, &mut key).ok()? {
+            key
+        } else {
+            row.key.to_vec()
+        })
     }
 
     /// Whether the destination has the id or an authority of the history's cluster.
@@ -84,7 +97,11 @@ impl Comparison {
         if let Some(what) = self.fields.take().first() {
             return Err(format!("{what}; correct `field`, or remove the rule"));
         }
-        Ok(self.extra.into_iter().filter_map(|(key, is_named)| is_named.then_some(key)).collect())
+        Ok(self
+            .extra
+            .into_iter()
+            .filter_map(|(key, is_named)| is_named.then_some(key))
+            .collect())
     }
 }
 
@@ -98,5 +115,9 @@ fn identities(row: Row<'_>, bodies: &dyn Bodies) -> Vec<String> {
         return Vec::from_iter(resource["spec"]["cluster_id"].as_str().map(str::to_owned));
     }
     let authority = Authority::new("", "", &resource);
-    if authority.keys == Keys::Missing { Vec::new() } else { authority.pins }
+    if authority.keys == Keys::Missing {
+        Vec::new()
+    } else {
+        authority.pins
+    }
 }

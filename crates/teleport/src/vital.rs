@@ -17,7 +17,12 @@ pub const NEEDED: [&str; 2] = ["host", "user"];
 
 /// Returns the type of the authority under `key`, such as `host`.
 fn authority_type(key: &[u8]) -> Option<&str> {
-    Some(std::str::from_utf8(key.strip_prefix(b"/authorities/")?).ok()?.split_once('/')?.0)
+    Some(
+        std::str::from_utf8(key.strip_prefix(b"/authorities/")?)
+            .ok()?
+            .split_once('/')?
+            .0,
+    )
 }
 
 /// Whether `key` is that of the cluster's name, or of any authority.
@@ -35,28 +40,44 @@ pub(crate) fn resource(value: &[u8]) -> Value {
 pub(crate) fn loss(key: &[u8], old: &Value, new: &Value) -> Option<String> {
     if key == NAME {
         let changes = |field: &&str| {
-            old["spec"][field].as_str().is_some_and(|text| !text.is_empty() && new["spec"][field] != text)
+            old["spec"][field]
+                .as_str()
+                .is_some_and(|text| !text.is_empty() && new["spec"][field] != text)
         };
         let what = if new["spec"]["cluster_id"].is_string() {
             "has become another cluster"
         } else {
             "has lost the cluster's name"
         };
-        return ["cluster_name", "cluster_id"].iter().any(changes).then(|| what.to_owned());
+        return ["cluster_name", "cluster_id"]
+            .iter()
+            .any(changes)
+            .then(|| what.to_owned());
     }
-    let kind = authority_type(key).filter(|kind| NEEDED.contains(kind) && !authority::keys(old).is_empty())?;
+    let kind = authority_type(key)
+        .filter(|kind| NEEDED.contains(kind) && !authority::keys(old).is_empty())?;
     let (earlier, later) = (Authority::new(kind, "", old), Authority::new(kind, "", new));
     let is_rotation = later.has_rotated_since(&earlier);
-    let pairs =
-        |resource: &Value, usage| resource["spec"]["active_keys"][usage].as_array().cloned().unwrap_or_default();
+    let pairs = |resource: &Value, usage| {
+        resource["spec"]["active_keys"][usage]
+            .as_array()
+            .cloned()
+            .unwrap_or_default()
+    };
     let is_same = |one: &Value, other: &Value| {
-        ["cert", "key", "public_key", "private_key"].iter().all(|field| one[field] == other[field])
+        ["cert", "key", "public_key", "private_key"]
+            .iter()
+            .all(|field| one[field] == other[field])
     };
     let keeps_a_key = |usage| {
         let (old, new) = (pairs(old, usage), pairs(new, usage));
-        old.is_empty() || old.iter().any(|one| new.iter().any(|other| is_same(one, other)))
+        old.is_empty()
+            || old
+                .iter()
+                .any(|one| new.iter().any(|other| is_same(one, other)))
     };
-    let survives = !later.locations.is_empty() && (is_rotation || ["tls", "ssh"].into_iter().all(keeps_a_key));
+    let survives =
+        !later.locations.is_empty() && (is_rotation || ["tls", "ssh"].into_iter().all(keeps_a_key));
     (!survives).then(|| format!("has lost the keys of its {kind} authority"))
 }
 
@@ -72,7 +93,12 @@ impl Vitals {
             Op::Clear => self.0.clear(),
             _ if !is_watched(row.key) => {}
             Op::Put | Op::Patch if matches!(bodies.expires(row), Ok(None | Some(false))) => {
-                self.0.extend(bodies.value(row).unwrap_or_default().map(|value| (key(), resource(&value))));
+                self.0.extend(
+                    bodies
+                        .value(row)
+                        .unwrap_or_default()
+                        .map(|value| (key(), resource(&value))),
+                );
             }
             _ => drop(self.0.remove(&key())),
         }
@@ -80,7 +106,9 @@ impl Vitals {
 
     /// Says why this is no longer the cluster `earlier`. The text follows "the source".
     pub fn loss_since(&self, earlier: &Self) -> Option<String> {
-        earlier.0.iter().find_map(|(key, old)| loss(key.as_bytes(), old, self.0.get(key).unwrap_or(&Value::Null)))
+        earlier.0.iter().find_map(|(key, old)| {
+            loss(key.as_bytes(), old, self.0.get(key).unwrap_or(&Value::Null))
+        })
     }
 
     /// Returns the type of the cluster's own authority under `key`, if a rotation lies between it and `later`.

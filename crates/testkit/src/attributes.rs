@@ -22,7 +22,10 @@ pub fn audit(table: &str) {
         "ProvisionedThroughput": {"ReadCapacityUnits": 10, "WriteCapacityUnits": 11},
     }));
     let expiry = json!({"Enabled": true, "AttributeName": "Expires"});
-    server().call("update_time_to_live", &json!({"TableName": table, "TimeToLiveSpecification": expiry}));
+    server().call(
+        "update_time_to_live",
+        &json!({"TableName": table, "TimeToLiveSpecification": expiry}),
+    );
 }
 
 pub fn event(n: usize) -> Value {
@@ -42,7 +45,10 @@ pub fn everything() -> Vec<(&'static str, Value)> {
         ("text", json!({"S": "ÿ\u{1F511}"})),
         ("empty text", json!({"S": ""})),
         ("number", json!({"N": digits})),
-        ("large", json!({"N": "9.9999999999999999999999999999999999999E+125"})),
+        (
+            "large",
+            json!({"N": "9.9999999999999999999999999999999999999E+125"}),
+        ),
         ("small", json!({"N": "-1E-130"})),
         ("bytes", bytes(&[0, 255, 10])),
         ("no bytes", bytes(b"")),
@@ -50,8 +56,14 @@ pub fn everything() -> Vec<(&'static str, Value)> {
         ("null", json!({"NULL": true})),
         ("texts", json!({"SS": ["b", "a", ""]})),
         ("numbers", json!({"NS": ["-1", "1E2", digits]})),
-        ("many bytes", json!({"BS": [{"bytes": "AP8="}, {"bytes": ""}]})),
-        ("map", json!({"M": {"inner": {"M": {"list": {"L": [{"N": "0"}, {"NULL": true}, {"M": {}}, {"L": []}]}}}}})),
+        (
+            "many bytes",
+            json!({"BS": [{"bytes": "AP8="}, {"bytes": ""}]}),
+        ),
+        (
+            "map",
+            json!({"M": {"inner": {"M": {"list": {"L": [{"N": "0"}, {"NULL": true}, {"M": {}}, {"L": []}]}}}}}),
+        ),
     ]
 }
 
@@ -62,7 +74,10 @@ pub fn put(table: &str, items: &[Value]) {
 /// Puts items into a table of a server.
 pub fn put_at(server: &Dynamo, table: &str, items: &[Value]) {
     for part in items.chunks(25) {
-        let requests: Vec<_> = part.iter().map(|item| json!({"PutRequest": {"Item": item}})).collect();
+        let requests: Vec<_> = part
+            .iter()
+            .map(|item| json!({"PutRequest": {"Item": item}}))
+            .collect();
         let mut with = json!({"RequestItems": {}});
         with["RequestItems"][table] = json!(requests);
         server.call("batch_write_item", &with);
@@ -79,7 +94,8 @@ pub fn sorted_at(server: &Dynamo, table: &str) -> Vec<String> {
                     *text = format!("{:?}", number(text));
                 }
                 if let Some(Value::Array(set)) = all.get_mut("NS") {
-                    set.iter_mut().for_each(|one| *one = json!(number(one.as_str().unwrap())));
+                    set.iter_mut()
+                        .for_each(|one| *one = json!(number(one.as_str().unwrap())));
                 }
                 for set in ["SS", "NS", "BS"] {
                     if let Some(Value::Array(set)) = all.get_mut(set) {
@@ -101,18 +117,31 @@ pub fn sorted_at(server: &Dynamo, table: &str) -> Vec<String> {
 
 pub fn servers() -> Vec<(&'static str, &'static Dynamo)> {
     let local = is_local().then(|| ("DynamoDB Local", server()));
-    local.into_iter().chain([("simulator", simulated(&json!({})))]).collect()
+    local
+        .into_iter()
+        .chain([("simulator", simulated(&json!({})))])
+        .collect()
 }
 
 /// Keys of one type, unusual ones included, with at most `longest` bytes.
 pub fn keys(kind: &str, longest: usize) -> Vec<Value> {
     let digits = "9".repeat(38);
     match kind {
-        "S" => vec![json!({"S": "\0"}), json!({"S": "ÿ\u{1F511}/%#"}), json!({"S": "z".repeat(longest)})],
-        "N" => ["0", "-12.50", "1E-130", "-9.9999999999999999999999999999999999999E+125", &digits]
-            .iter()
-            .map(|text| json!({"N": text}))
-            .collect(),
+        "S" => vec![
+            json!({"S": "\0"}),
+            json!({"S": "ÿ\u{1F511}/%#"}),
+            json!({"S": "z".repeat(longest)}),
+        ],
+        "N" => [
+            "0",
+            "-12.50",
+            "1E-130",
+            "-9.9999999999999999999999999999999999999E+125",
+            &digits,
+        ]
+        .iter()
+        .map(|text| json!({"N": text}))
+        .collect(),
         _ => vec![bytes(&[0]), bytes(&[255, 0, 10]), bytes(&vec![7; longest])],
     }
 }
@@ -141,7 +170,10 @@ pub fn table(server: &Dynamo, table: &str, hash: &str, range: &str) {
         "ProvisionedThroughput": table_units,
     }));
     let expiry = json!({"Enabled": true, "AttributeName": "until"});
-    server.call("update_time_to_live", &json!({"TableName": table, "TimeToLiveSpecification": expiry}));
+    server.call(
+        "update_time_to_live",
+        &json!({"TableName": table, "TimeToLiveSpecification": expiry}),
+    );
 }
 
 pub fn item(hash: &Value, range: &Value, n: usize) -> Value {
@@ -164,7 +196,9 @@ pub fn item(hash: &Value, range: &Value, n: usize) -> Value {
 
 /// Splits a number into sign, digits and power of ten, so that `1E2` and `100.0` are equal.
 fn number(text: &str) -> (bool, String, i32) {
-    let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
+    let (negative, text) = text
+        .strip_prefix('-')
+        .map_or((false, text), |rest| (true, rest));
     let (mantissa, power) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = format!("{whole}{part}");
@@ -173,6 +207,10 @@ fn number(text: &str) -> (bool, String, i32) {
     let kept = digits.trim_end_matches('0');
     match kept {
         "" => (false, "0".into(), 0),
-        kept => (negative, kept.into(), power + i32::try_from(digits.len() - kept.len()).unwrap()),
+        kept => (
+            negative,
+            kept.into(),
+            power + i32::try_from(digits.len() - kept.len()).unwrap(),
+        ),
     }
 }

@@ -14,8 +14,10 @@ use crate::pg;
 use crate::teleport::{PgDb, uuid};
 
 /// The id of an application session, which is no UUID, and the UUID that Teleport derives from it.
-pub const APP: (&str, &str) =
-    ("5ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d0", "16c9f275-a1d3-5a7a-b41f-5a8c3321f34f");
+pub const APP: (&str, &str) = (
+    "5ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d05ad1a2d0",
+    "16c9f275-a1d3-5a7a-b41f-5a8c3321f34f",
+);
 pub const NIL: &str = "00000000-0000-0000-0000-000000000000";
 pub const DAY: i64 = 86_400;
 const TABLE: &str = "events";
@@ -37,7 +39,9 @@ insert into audit_version (version) values (1);
 /// Returns event number `n`. Of five events, one is a login, three belong to a session, and one belongs to [`APP`].
 /// All events of [`APP`] have the same index.
 pub fn event(n: u64) -> Value {
-    let time = Timestamp::from_millisecond(*FIRST * 1000 + i64::try_from(n * 9_999_991).unwrap() % (3000 * DAY));
+    let time = Timestamp::from_millisecond(
+        *FIRST * 1000 + i64::try_from(n * 9_999_991).unwrap() % (3000 * DAY),
+    );
     let mut event = json!({
         "uid": uuid(n), "time": time.unwrap().to_string(), "ei": 0, "user": "planted-ÿ\"\\", "success": true,
         "labels": {"empty": "", "none": null, "list": [1.5, -3, {"deep": []}]},
@@ -70,7 +74,10 @@ fn time(event: &Value) -> Timestamp {
 }
 
 fn date(second: i64) -> String {
-    Timestamp::from_second(second).unwrap().strftime("%F").to_string()
+    Timestamp::from_second(second)
+        .unwrap()
+        .strftime("%F")
+        .to_string()
 }
 
 fn attribute(value: &Value) -> Value {
@@ -80,7 +87,9 @@ fn attribute(value: &Value) -> Value {
         Value::Number(number) => json!({"N": number.to_string()}),
         Value::String(text) => json!({"S": text}),
         Value::Array(all) => json!({"L": all.iter().map(attribute).collect::<Value>()}),
-        Value::Object(all) => json!({"M": all.iter().map(|(name, one)| (name, attribute(one))).collect::<Value>()}),
+        Value::Object(all) => {
+            json!({"M": all.iter().map(|(name, one)| (name, attribute(one))).collect::<Value>()})
+        }
     }
 }
 
@@ -90,7 +99,12 @@ fn plain(attribute: &Value) -> Value {
         "NULL" => Value::Null,
         "N" => serde_json::from_str(value.as_str().unwrap()).unwrap(),
         "L" => value.as_array().unwrap().iter().map(plain).collect(),
-        "M" => value.as_object().unwrap().iter().map(|(name, one)| (name, plain(one))).collect(),
+        "M" => value
+            .as_object()
+            .unwrap()
+            .iter()
+            .map(|(name, one)| (name, plain(one)))
+            .collect(),
         _ => value.clone(),
     }
 }
@@ -99,7 +113,11 @@ fn plain(attribute: &Value) -> Value {
 pub fn item(event: &Value) -> Value {
     let (at, sid) = (time(event), text(event, "sid"));
     // If a session already has the event's index, Teleport takes the time in nanoseconds.
-    let index = if sid == APP.0 { (at.as_nanosecond() + 1).to_string() } else { event["ei"].to_string() };
+    let index = if sid == APP.0 {
+        (at.as_nanosecond() + 1).to_string()
+    } else {
+        event["ei"].to_string()
+    };
     let mut item = json!({
         "SessionID": {"S": if sid.is_empty() { uuid::Uuid::new_v4().to_string() } else { sid.to_owned() }},
         "EventIndex": {"N": index}, "EventType": {"S": event["event"]}, "EventNamespace": {"S": "default"},
@@ -135,9 +153,10 @@ impl Log {
         match kind {
             Kind::Files => Self::Files(tempfile::tempdir().unwrap()),
             Kind::Dynamodb => Self::Dynamodb(simulated()),
-            Kind::Postgresql => {
-                Self::Postgresql(PgDb { server: pg::secondary(), name: boto::name("audit_copy").replace('.', "_") })
-            }
+            Kind::Postgresql => Self::Postgresql(PgDb {
+                server: pg::secondary(),
+                name: boto::name("audit_copy").replace('.', "_"),
+            }),
         }
     }
 
@@ -155,7 +174,12 @@ impl Log {
         }
         let server = simulated();
         let key = |hash, range| json!([{"AttributeName": hash, "KeyType": "HASH"}, {"AttributeName": range, "KeyType": "RANGE"}]);
-        let types = [("SessionID", "S"), ("EventIndex", "N"), ("CreatedAtDate", "S"), ("CreatedAt", "N")];
+        let types = [
+            ("SessionID", "S"),
+            ("EventIndex", "N"),
+            ("CreatedAtDate", "S"),
+            ("CreatedAt", "N"),
+        ];
         let table = json!({
             "TableName": TABLE, "KeySchema": key("SessionID", "EventIndex"), "BillingMode": "PAY_PER_REQUEST",
             "AttributeDefinitions": types.map(|(name, kind)| json!({"AttributeName": name, "AttributeType": kind})),
@@ -165,37 +189,63 @@ impl Log {
         });
         server.call("create_table", &table);
         let expiry = json!({"Enabled": true, "AttributeName": "Expires"});
-        server.call("update_time_to_live", &json!({"TableName": TABLE, "TimeToLiveSpecification": expiry}));
+        server.call(
+            "update_time_to_live",
+            &json!({"TableName": TABLE, "TimeToLiveSpecification": expiry}),
+        );
         Self::Dynamodb(server)
     }
 
     /// The value of `src:` or `dst:`.
     pub fn yaml(&self) -> String {
         match self {
-            Self::Files(dir) => format!("{{ type: files, data_dir: {:?}, layout: audit }}", dir.path()),
-            Self::Dynamodb(server) => server.yaml(TABLE).replace(" }", ", layout: audit, stream_settle: 100ms }"),
-            Self::Postgresql(db) => format!("{{ type: postgresql, conn_string: {:?}, layout: audit }}", db.url()),
+            Self::Files(dir) => format!(
+                "{{ type: files, data_dir: {:?}, layout: audit }}",
+                dir.path()
+            ),
+            Self::Dynamodb(server) => server
+                .yaml(TABLE)
+                .replace(" }", ", layout: audit, stream_settle: 100ms }"),
+            Self::Postgresql(db) => format!(
+                "{{ type: postgresql, conn_string: {:?}, layout: audit }}",
+                db.url()
+            ),
         }
     }
 
     /// The configuration of a pipeline from this log into `sink`. Its name is unique, because it names a slot.
     pub fn pipeline(&self, sink: &Self) -> String {
         let name = boto::name("audit").replace('.', "_");
-        format!("name: {name}\nsrc: {}\ndst: {}\nmanage: {{ stream: true }}\n", self.yaml(), sink.yaml())
+        format!(
+            "name: {name}\nsrc: {}\ndst: {}\nmanage: {{ stream: true }}\n",
+            self.yaml(),
+            sink.yaml()
+        )
     }
 
     /// The folder of a log in files.
     pub fn folder(&self) -> PathBuf {
-        let Self::Files(dir) = self else { panic!("the log is not in files") };
+        let Self::Files(dir) = self else {
+            panic!("the log is not in files")
+        };
         dir.path().join("log")
     }
 
     /// Appends to the file that a server has written this many days before today.
     pub fn append(&self, server: &str, days_ago: i64, text: &str) -> PathBuf {
-        let path = self.folder().join(format!("{server}/{}.00:00:00.log", date(*FIRST + (4 - days_ago) * DAY)));
+        let path = self.folder().join(format!(
+            "{server}/{}.00:00:00.log",
+            date(*FIRST + (4 - days_ago) * DAY)
+        ));
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        let mut file = fs::File::options().append(true).create(true).open(&path).unwrap();
-        std::io::Write::write_all(&mut file, text.as_bytes()).map(|()| path).unwrap()
+        let mut file = fs::File::options()
+            .append(true)
+            .create(true)
+            .open(&path)
+            .unwrap();
+        std::io::Write::write_all(&mut file, text.as_bytes())
+            .map(|()| path)
+            .unwrap()
     }
 
     /// Returns the events in files that `is_wanted` accepts, without the field that Teleport ignores.
@@ -205,18 +255,26 @@ impl Log {
             event.as_object_mut()?.remove("driftless");
             Some(event)
         };
-        self.dump().iter().filter_map(event).filter(is_wanted).collect()
+        self.dump()
+            .iter()
+            .filter_map(event)
+            .filter(is_wanted)
+            .collect()
     }
 
     /// Runs SQL in a PostgreSQL log.
     pub fn sql(&self, sql: &str) -> String {
-        let Self::Postgresql(db) = self else { panic!("the log is not in PostgreSQL") };
+        let Self::Postgresql(db) = self else {
+            panic!("the log is not in PostgreSQL")
+        };
         db.run(sql)
     }
 
     /// Makes a call about the table of a DynamoDB log.
     pub fn call(&self, name: &str, mut with: Value) -> Value {
-        let Self::Dynamodb(server) = self else { panic!("the log is not in DynamoDB") };
+        let Self::Dynamodb(server) = self else {
+            panic!("the log is not in DynamoDB")
+        };
         with["TableName"] = TABLE.into();
         server.call(name, &with)
     }
@@ -224,9 +282,14 @@ impl Log {
     /// Writes events as Teleport does.
     pub fn emit(&self, events: &[Value]) {
         match self {
-            Self::Files(_) => events.iter().for_each(|event| drop(self.append("server", 0, &format!("{event}\n")))),
+            Self::Files(_) => events
+                .iter()
+                .for_each(|event| drop(self.append("server", 0, &format!("{event}\n")))),
             Self::Dynamodb(server) => events.chunks(25).for_each(|part| {
-                let puts: Value = part.iter().map(|event| json!({"PutRequest": {"Item": item(event)}})).collect();
+                let puts: Value = part
+                    .iter()
+                    .map(|event| json!({"PutRequest": {"Item": item(event)}}))
+                    .collect();
                 server.call("batch_write_item", &json!({"RequestItems": {TABLE: puts}}));
             }),
             Self::Postgresql(db) => events.chunks(200).for_each(|part| {
@@ -234,7 +297,11 @@ impl Log {
                 for event in part {
                     let (time, kind) = (text(event, "time"), text(event, "event"));
                     let session = session_id(text(event, "sid"));
-                    write!(rows, ",('{time}', gen_random_uuid(), '{kind}', '{session}', '{event}', '{time}')").unwrap();
+                    write!(
+                        rows,
+                        ",('{time}', gen_random_uuid(), '{kind}', '{session}', '{event}', '{time}')"
+                    )
+                    .unwrap();
                 }
                 db.run(&format!("insert into events values {}", &rows[1..]));
             }),
@@ -244,7 +311,10 @@ impl Log {
     /// Deletes the events of a session, as retention does.
     pub fn delete(&self, sid: &str) {
         if let Self::Postgresql(db) = self {
-            db.run(&format!("delete from events where session_id = '{}'", session_id(sid)));
+            db.run(&format!(
+                "delete from events where session_id = '{}'",
+                session_id(sid)
+            ));
             return;
         }
         for item in self.query(
@@ -261,10 +331,15 @@ impl Log {
     pub fn dump(&self) -> Vec<String> {
         let mut all: Vec<String> = match self {
             Self::Files(_) => {
-                let entries =
-                    |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().map(|one| one.unwrap().path());
-                let files =
-                    entries(self.folder()).flat_map(entries).filter(|file| file.extension() == Some("log".as_ref()));
+                let entries = |folder: PathBuf| {
+                    fs::read_dir(folder)
+                        .into_iter()
+                        .flatten()
+                        .map(|one| one.unwrap().path())
+                };
+                let files = entries(self.folder())
+                    .flat_map(entries)
+                    .filter(|file| file.extension() == Some("log".as_ref()));
                 files
                     .map(|file| fs::read_to_string(file).unwrap())
                     .collect::<String>()
@@ -273,7 +348,11 @@ impl Log {
                     .collect()
             }
             Self::Dynamodb(server) => server.items(TABLE).iter().map(Value::to_string).collect(),
-            Self::Postgresql(db) => db.run("select * from events").lines().map(str::to_owned).collect(),
+            Self::Postgresql(db) => db
+                .run("select * from events")
+                .lines()
+                .map(str::to_owned)
+                .collect(),
         };
         all.sort_unstable();
         all
@@ -284,31 +363,47 @@ impl Log {
         loop {
             let mut page = self.call("query", with.clone());
             all.append(page["Items"].as_array_mut().unwrap());
-            let Some(key) = page.get("LastEvaluatedKey") else { return all };
+            let Some(key) = page.get("LastEvaluatedKey") else {
+                return all;
+            };
             with["ExclusiveStartKey"] = key.clone();
         }
     }
 
     fn fields(&self, query: Value) -> Vec<Value> {
-        let legacy = |item: &Value| serde_json::from_str(item["Fields"]["S"].as_str().unwrap()).unwrap();
-        self.query(query).iter().map(|item| item.get("FieldsMap").map_or_else(|| legacy(item), plain)).collect()
+        let legacy =
+            |item: &Value| serde_json::from_str(item["Fields"]["S"].as_str().unwrap()).unwrap();
+        self.query(query)
+            .iter()
+            .map(|item| item.get("FieldsMap").map_or_else(|| legacy(item), plain))
+            .collect()
     }
 
     fn select(&self, condition: &str) -> Vec<Value> {
-        let rows = self.sql(&format!("select event_data from events where {condition} order by event_time, event_id"));
-        rows.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        let rows = self.sql(&format!(
+            "select event_data from events where {condition} order by event_time, event_id"
+        ));
+        rows.lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     /// Searches the events within whole `seconds`, of one type or of all.
     pub fn search(&self, seconds: &Range<i64>, kind: Option<&str>) -> Vec<Value> {
         let (from, to) = (seconds.start, seconds.end - 1);
         if let Self::Files(_) = self {
-            return self
-                .grep(|one| seconds.contains(&time(one).as_second()) && kind.is_none_or(|kind| one["event"] == kind));
+            return self.grep(|one| {
+                seconds.contains(&time(one).as_second())
+                    && kind.is_none_or(|kind| one["event"] == kind)
+            });
         }
         if let Self::Postgresql(_) = self {
-            let kind = kind.map(|kind| format!(" and event_type = any('{{{kind}}}')")).unwrap_or_default();
-            return self.select(&format!("event_time between to_timestamp({from}) and to_timestamp({to}.9999){kind}"));
+            let kind = kind
+                .map(|kind| format!(" and event_type = any('{{{kind}}}')"))
+                .unwrap_or_default();
+            return self.select(&format!(
+                "event_time between to_timestamp({from}) and to_timestamp({to}.9999){kind}"
+            ));
         }
         let of_day = |day: i64| {
             let mut query = json!({
@@ -344,14 +439,34 @@ impl Log {
         let same = |what: &str, found: Vec<Value>, is_wanted: &dyn Fn(&Value) -> bool| {
             let mut found: Vec<&Value> = found.iter().collect();
             let mut wanted: Vec<&Value> = events.iter().filter(|event| is_wanted(event)).collect();
-            [&mut found, &mut wanted].into_iter().for_each(|all| all.sort_by_key(|event| text(event, "uid")));
-            let first = found.iter().zip(&wanted).find(|(found, wanted)| found != wanted);
-            assert!(found == wanted, "{what}: found {} events of {}; {first:?}", found.len(), wanted.len());
+            [&mut found, &mut wanted]
+                .into_iter()
+                .for_each(|all| all.sort_by_key(|event| text(event, "uid")));
+            let first = found
+                .iter()
+                .zip(&wanted)
+                .find(|(found, wanted)| found != wanted);
+            assert!(
+                found == wanted,
+                "{what}: found {} events of {}; {first:?}",
+                found.len(),
+                wanted.len()
+            );
         };
-        same("all", self.search(&(*FIRST..*FIRST + 3 * DAY), None), &|_| true);
+        same(
+            "all",
+            self.search(&(*FIRST..*FIRST + 3 * DAY), None),
+            &|_| true,
+        );
         let day = *FIRST + DAY..*FIRST + 2 * DAY;
-        let is_login = |event: &Value| event["event"] == "user.login" && day.contains(&time(event).as_second());
-        same("logins of a day", self.search(&day, Some("user.login")), &is_login);
+        let is_login = |event: &Value| {
+            event["event"] == "user.login" && day.contains(&time(event).as_second())
+        };
+        same(
+            "logins of a day",
+            self.search(&day, Some("user.login")),
+            &is_login,
+        );
         for sid in [APP.0, text(&event(6), "sid")] {
             same("a session", self.session(sid), &|event| event["sid"] == sid);
         }
@@ -370,7 +485,14 @@ impl Log {
         let table = &self.call("describe_table", json!({}))["Table"];
         let index = &table["GlobalSecondaryIndexes"][0];
         let expiry = self.call("describe_time_to_live", json!({}));
-        json!([table["KeySchema"], index["IndexName"], index["KeySchema"], index["Projection"], expiry]).to_string()
+        json!([
+            table["KeySchema"],
+            index["IndexName"],
+            index["KeySchema"],
+            index["Projection"],
+            expiry
+        ])
+        .to_string()
     }
 
     /// Fails unless each event's retention began with the event, and lasts `days` where the log stores an expiry.
@@ -381,7 +503,10 @@ impl Log {
         };
         for item in server.items(TABLE) {
             let second = |name| plain(item.get(name)?).as_i64();
-            assert_eq!(second("Expires"), days.map(|days| second("CreatedAt").unwrap() + days * DAY));
+            assert_eq!(
+                second("Expires"),
+                days.map(|days| second("CreatedAt").unwrap() + days * DAY)
+            );
         }
     }
 }

@@ -59,7 +59,11 @@ pub fn server() -> &'static Dynamo {
         crate::gone::with_this_thread(|| simulator.service.end());
         simulator
     });
-    if is_local() { LOCAL.get_or_init(fresh) } else { SIMULATOR.with(|simulator| *simulator) }
+    if is_local() {
+        LOCAL.get_or_init(fresh)
+    } else {
+        SIMULATOR.with(|simulator| *simulator)
+    }
 }
 
 /// Starts another server without tables. The caller ends it.
@@ -67,7 +71,11 @@ pub fn server() -> &'static Dynamo {
 /// Use it to write thousands of items into a table with a stream. For each such write, DynamoDB Local reads the stream
 /// records of all its tables, so these items would slow every later test on the shared server.
 pub fn own() -> &'static Dynamo {
-    if is_local() { fresh() } else { simulated(&json!({})) }
+    if is_local() {
+        fresh()
+    } else {
+        simulated(&json!({}))
+    }
 }
 
 /// Starts another DynamoDB Local without tables, for measurements. The caller ends it.
@@ -94,25 +102,35 @@ impl Boto {
 
     /// A client of the AWS service `service` at `url`.
     pub fn of(service: &str, url: &str) -> Self {
-        Self { service: service.to_owned(), url: url.to_owned() }
+        Self {
+            service: service.to_owned(),
+            url: url.to_owned(),
+        }
     }
 
     /// Makes a call. Bytes are `{"bytes": "<base64>"}` in both directions.
     pub fn call(&self, name: &str, arguments: &Value) -> Value {
-        self.try_call(name, arguments).unwrap_or_else(|error| panic!("{name}: {error}"))
+        self.try_call(name, arguments)
+            .unwrap_or_else(|error| panic!("{name}: {error}"))
     }
 
     /// As [`Boto::call`], but returns the error's code.
     pub fn try_call(&self, name: &str, arguments: &Value) -> Result<Value, String> {
         let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut caller = idle.unwrap_or_else(Caller::start);
-        let wanted = json!({"service": self.service, "url": self.url, "call": name, "with": arguments});
+        let wanted =
+            json!({"service": self.service, "url": self.url, "call": name, "with": arguments});
         // The pipe has no buffer, and `writeln!` would make a system call for each token.
-        caller.to.write_all(format!("{wanted}\n").as_bytes()).unwrap();
+        caller
+            .to
+            .write_all(format!("{wanted}\n").as_bytes())
+            .unwrap();
         let mut line = String::new();
         caller.from.read_line(&mut line).unwrap();
         let mut answer: Value = serde_json::from_str(&line).expect("boto3 (python3-boto3) answers");
-        IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(caller);
+        IDLE.lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(caller);
         match answer["error"].as_str() {
             Some(error) => Err(error.to_owned()),
             None => Ok(answer["answer"].take()),
@@ -125,7 +143,9 @@ impl Boto {
             None => json!({"Delete": {"TableName": table, "Key": teleport_key(path)}}),
             Some(attributes) => {
                 let mut item = teleport_key(path);
-                item.as_object_mut().unwrap().extend(attributes.as_object().unwrap().clone());
+                item.as_object_mut()
+                    .unwrap()
+                    .extend(attributes.as_object().unwrap().clone());
                 json!({"Put": {"TableName": table, "Item": item}})
             }
         };
@@ -139,8 +159,12 @@ impl Caller {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig=KILL", python()]);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/boto.py"));
-        let mut child = crate::gone::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        let (to, from) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
+        let mut child =
+            crate::gone::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let (to, from) = (
+            child.stdin.take().unwrap(),
+            BufReader::new(child.stdout.take().unwrap()),
+        );
         Self { child, to, from }
     }
 }
@@ -237,7 +261,10 @@ impl DynamoDb {
 
     /// As [`DynamoDb::absent`], at another server than [`server`].
     pub fn absent_at(server: &'static Dynamo, hint: &str) -> Self {
-        Self { table: name(hint), server }
+        Self {
+            table: name(hint),
+            server,
+        }
     }
 
     /// Creates a table with these items. Expiries are rounded up to a second.
@@ -259,14 +286,16 @@ impl DynamoDb {
             let one = |item: &Item| {
                 let mut all = value(item.value.as_deref().unwrap_or_default());
                 if let Some(at) = item.expires {
-                    all["Expires"] = json!({"N": (at + 999_999_999).div_euclid(1_000_000_000).to_string()});
+                    all["Expires"] =
+                        json!({"N": (at + 999_999_999).div_euclid(1_000_000_000).to_string()});
                 }
                 if !item.revision.is_empty() {
                     all["Revision"] = json!({"S": item.revision});
                 }
                 (item.key.clone(), Some(all))
             };
-            self.server.write(&self.table, &part.iter().map(one).collect::<Vec<_>>());
+            self.server
+                .write(&self.table, &part.iter().map(one).collect::<Vec<_>>());
         }
     }
 
@@ -276,11 +305,15 @@ impl DynamoDb {
             true => json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"}),
             false => json!({"StreamEnabled": false}),
         };
-        self.server.call("update_table", &json!({"TableName": self.table, "StreamSpecification": stream}));
+        self.server.call(
+            "update_table",
+            &json!({"TableName": self.table, "StreamSpecification": stream}),
+        );
     }
 
     pub fn put(&self, key: &str, bytes: &[u8]) {
-        self.server.write(&self.table, &[(key.to_owned(), Some(value(bytes)))]);
+        self.server
+            .write(&self.table, &[(key.to_owned(), Some(value(bytes)))]);
     }
 
     pub fn delete(&self, key: &str) {
@@ -301,9 +334,15 @@ impl DynamoDb {
         let mut keys = std::collections::BTreeSet::new();
         loop {
             let page = self.server.call("query", &query);
-            let paths = page["Items"].as_array().unwrap().iter().map(|item| item["FullPath"]["S"].as_str().unwrap());
+            let paths = page["Items"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|item| item["FullPath"]["S"].as_str().unwrap());
             keys.extend(paths.map(|path| path.strip_prefix("teleport").unwrap().to_owned()));
-            let Some(last) = page.get("LastEvaluatedKey") else { return keys };
+            let Some(last) = page.get("LastEvaluatedKey") else {
+                return keys;
+            };
             query["ExclusiveStartKey"] = last.clone();
         }
     }
@@ -314,13 +353,22 @@ impl DynamoDb {
         let mut all = BTreeMap::new();
         for item in self.server.items(&self.table) {
             assert_eq!(item["HashKey"]["S"], "teleport");
-            let key = item["FullPath"]["S"].as_str().unwrap().strip_prefix("teleport").unwrap();
+            let key = item["FullPath"]["S"]
+                .as_str()
+                .unwrap()
+                .strip_prefix("teleport")
+                .unwrap();
             let expires: Option<i128> = item["Expires"]["N"].as_str().map(|at| at.parse().unwrap());
             if key.starts_with(".locks/") || expires.is_some_and(|at| at * 1_000_000 <= now_us) {
                 continue;
             }
-            let value = STANDARD.decode(item["Value"]["B"]["bytes"].as_str().unwrap()).unwrap();
-            let revision = item["Revision"]["S"].as_str().unwrap_or(crate::teleport::BLANK).to_owned();
+            let value = STANDARD
+                .decode(item["Value"]["B"]["bytes"].as_str().unwrap())
+                .unwrap();
+            let revision = item["Revision"]["S"]
+                .as_str()
+                .unwrap_or(crate::teleport::BLANK)
+                .to_owned();
             all.insert(hex(key.as_bytes()), (hex(&value), expires, revision));
         }
         all
@@ -329,19 +377,36 @@ impl DynamoDb {
 
 /// Fails and prints the first keys that differ.
 pub fn assert_exact(source: &Lines, sink: &Lines) {
-    let differ = source.keys().chain(sink.keys()).filter(|key| source.get(*key) != sink.get(*key));
-    let differ: Vec<_> = differ.map(|key| (key, source.get(key), sink.get(key))).take(5).collect();
+    let differ = source
+        .keys()
+        .chain(sink.keys())
+        .filter(|key| source.get(*key) != sink.get(*key));
+    let differ: Vec<_> = differ
+        .map(|key| (key, source.get(key), sink.get(key)))
+        .take(5)
+        .collect();
     let (from, to) = (source.len(), sink.len());
-    assert!(differ.is_empty(), "{from} items in the source, {to} in the sink; these differ: {differ:#?}");
+    assert!(
+        differ.is_empty(),
+        "{from} items in the source, {to} in the sink; these differ: {differ:#?}"
+    );
 }
 
 /// Converts another store's canonical dump to whole seconds, rounded up.
 pub fn lines(dump: &[String]) -> Lines {
     let line = |line: &String| {
         let parts: Vec<&str> = line.split(' ').collect();
-        let [key, value, expires, revision] = parts[..] else { panic!("expected four words: {line}") };
-        let seconds = expires.parse().ok().map(|us: i128| (us + 999_999).div_euclid(1_000_000));
-        (key.to_owned(), (value.to_owned(), seconds, revision.to_owned()))
+        let [key, value, expires, revision] = parts[..] else {
+            panic!("expected four words: {line}")
+        };
+        let seconds = expires
+            .parse()
+            .ok()
+            .map(|us: i128| (us + 999_999).div_euclid(1_000_000));
+        (
+            key.to_owned(),
+            (value.to_owned(), seconds, revision.to_owned()),
+        )
     };
     dump.iter().map(line).collect()
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use driftless_core::control::ControlStore;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, PipelineId, PipelineRecord,
-    Position, Scope, Steps, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, PipelineId,
+    PipelineRecord, Position, Scope, Steps, Table,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::{Sink, Writer};
@@ -65,13 +65,27 @@ impl Rig {
         let table = self.table().await;
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
-        let batch = self.store.get(&table, &[key.as_bytes()], batch).await.unwrap();
+        let batch = self
+            .store
+            .get(&table, &[key.as_bytes()], batch)
+            .await
+            .unwrap();
         assert_eq!(batch.len(), 1, "the source must have {key}");
         Arc::new(batch)
     }
 
-    async fn claim(&self, lanes: u16, lane: u16, seen_epoch: Option<u64>) -> Result<(LaneRecord, Box<dyn Writer>)> {
-        let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes, history: None };
+    async fn claim(
+        &self,
+        lanes: u16,
+        lane: u16,
+        seen_epoch: Option<u64>,
+    ) -> Result<(LaneRecord, Box<dyn Writer>)> {
+        let scope = Scope {
+            layout: "conformance".into(),
+            extent: "all".into(),
+            lanes,
+            history: None,
+        };
         let owner = Owner("test".into());
         let claim = Claim {
             pipeline: self.pipeline.clone(),
@@ -88,7 +102,11 @@ impl Rig {
     }
 
     async fn record(&self) -> PipelineRecord {
-        self.sink.inspect(&self.pipeline).await.unwrap().expect("the pipeline was claimed")
+        self.sink
+            .inspect(&self.pipeline)
+            .await
+            .unwrap()
+            .expect("the pipeline was claimed")
     }
 
     async fn sink_rows(&self) -> Rows {
@@ -101,7 +119,9 @@ impl Rig {
     }
 
     fn held(&self, rows: Rows) -> Rows {
-        rows.into_iter().map(|(key, body)| (key, (self.held)(&body))).collect()
+        rows.into_iter()
+            .map(|(key, body)| (key, (self.held)(&body)))
+            .collect()
     }
 
     async fn tail(&self, from: &Checkpoint, pool: &Pool) -> Box<dyn Tail> {
@@ -110,7 +130,10 @@ impl Rig {
         loop {
             match self.source.tail(from, pool).await {
                 Ok(tail) => return tail,
-                Err(error) if error.fault() == Fault::Transient && std::time::Instant::now() < patience => {
+                Err(error)
+                    if error.fault() == Fault::Transient
+                        && std::time::Instant::now() < patience =>
+                {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 Err(error) => panic!("{error}"),
@@ -136,9 +159,15 @@ async fn all(store: &dyn Store) -> Rows {
             let page = store.scan(&range, &after, page, 512).await.unwrap();
             for row in page.rows() {
                 assert_eq!(row.op, Op::Put);
-                assert!(last.is_empty() || last[..] < *row.key, "a range is scanned in key order");
+                assert!(
+                    last.is_empty() || last[..] < *row.key,
+                    "a range is scanned in key order"
+                );
                 last = row.key.to_vec();
-                assert!(rows.insert(row.key.to_vec(), row.body.to_vec()).is_none(), "a key is scanned once");
+                assert!(
+                    rows.insert(row.key.to_vec(), row.body.to_vec()).is_none(),
+                    "a key is scanned once"
+                );
             }
             assert!(*page.upto() > after, "each page advances");
             after = page.upto().clone();
@@ -167,11 +196,21 @@ fn removal(table: &Arc<Table>, key: &str) -> Arc<Batch> {
 }
 
 fn at(n: u32) -> Checkpoint {
-    [(PartitionId::new("somewhere/1"), Position::at(format!("{n:08}")))].into_iter().collect()
+    [(
+        PartitionId::new("somewhere/1"),
+        Position::at(format!("{n:08}")),
+    )]
+    .into_iter()
+    .collect()
 }
 
 fn commit(number: u64, batches: &[&Arc<Batch>], upto: Checkpoint) -> Arc<Commit> {
-    Arc::new(Commit { number, changes: changes_of(batches), forget: vec![], upto })
+    Arc::new(Commit {
+        number,
+        changes: changes_of(batches),
+        forget: vec![],
+        upto,
+    })
 }
 
 /// Asks the source for its head while it reads the tail, as the engine does. A source may learn its head from
@@ -190,7 +229,9 @@ async fn head_beside(rig: &Rig, tail: &mut dyn Tail, read: &mut Vec<Batch>) -> C
             }
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.expect("the source reports its head while its tail is read")
+    tokio::time::timeout(PATIENCE, told)
+        .await
+        .expect("the source reports its head while its tail is read")
 }
 
 /// Reads a tail until it has passed the source's current head, and returns its batches.
@@ -201,10 +242,18 @@ async fn follow(rig: &Rig, tail: &mut dyn Tail, from: &Checkpoint) -> Vec<Batch>
 }
 
 /// Reads a tail until it has passed `head`. The result begins with the batches in `read`.
-async fn read_to(tail: &mut dyn Tail, from: &Checkpoint, head: &Checkpoint, mut read: Vec<Batch>) -> Vec<Batch> {
+async fn read_to(
+    tail: &mut dyn Tail,
+    from: &Checkpoint,
+    head: &Checkpoint,
+    mut read: Vec<Batch>,
+) -> Vec<Batch> {
     let mut reached = from.clone();
     let mut pass = |batch: &Batch| {
-        assert!(batch.base() >= reached.get(&batch.partition), "a tail never moves back");
+        assert!(
+            batch.base() >= reached.get(&batch.partition),
+            "a tail never moves back"
+        );
         reached.advance(&batch.partition, batch.upto());
         reached.covers(head)
     };
@@ -219,7 +268,9 @@ async fn read_to(tail: &mut dyn Tail, from: &Checkpoint, head: &Checkpoint, mut 
             read.push(batch);
         }
     };
-    tokio::time::timeout(PATIENCE, rest).await.expect("the tail reaches the head");
+    tokio::time::timeout(PATIENCE, rest)
+        .await
+        .expect("the tail reaches the head");
     read
 }
 
@@ -245,7 +296,10 @@ pub async fn tail_is_ordered(rig: Rig) {
     }
     let mut rows = all(rig.store.as_ref()).await;
     rows.remove(&b"/before"[..]);
-    assert_eq!(seen.keys().collect::<Vec<_>>(), rows.keys().collect::<Vec<_>>());
+    assert_eq!(
+        seen.keys().collect::<Vec<_>>(),
+        rows.keys().collect::<Vec<_>>()
+    );
     assert_eq!(seen, rows, "the tail and the store return the same bytes");
 }
 
@@ -261,7 +315,10 @@ pub async fn tail_resumes_exactly(rig: Rig) {
     let batches = read_to(tail.as_mut(), &snapshot_position, &head, batches).await;
     drop(tail);
     let keys = |batches: &[Batch]| -> Vec<Vec<u8>> {
-        batches.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>()).collect()
+        batches
+            .iter()
+            .flat_map(|batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>())
+            .collect()
     };
     let everything = keys(&batches);
     assert_eq!(everything.len(), 12);
@@ -272,11 +329,19 @@ pub async fn tail_resumes_exactly(rig: Rig) {
         from.advance(&batch.partition, &upto);
         // A mark can also just say that nothing happened up to its position.
         if let Some(last) = batch.closed().checked_sub(1) {
-            passed = everything.iter().position(|key| *key == batch.row(last).key).unwrap() + 1;
+            passed = everything
+                .iter()
+                .position(|key| *key == batch.row(last).key)
+                .unwrap()
+                + 1;
         }
         let mut again = rig.tail(&from, &pool).await;
         let rest = read_to(again.as_mut(), &from, &head, vec![]).await;
-        assert_eq!(keys(&rest), everything[passed..], "exactly the changes after {from}");
+        assert_eq!(
+            keys(&rest),
+            everything[passed..],
+            "exactly the changes after {from}"
+        );
     }
 }
 
@@ -293,7 +358,10 @@ pub async fn a_dropped_read_loses_nothing(rig: Rig) {
         read.extend(looked.into_iter().map(Result::unwrap));
     }
     let read = read_to(tail.as_mut(), &snapshot_position, &head, read).await;
-    let keys: Vec<_> = read.iter().flat_map(|batch| batch.rows().map(|row| row.key.to_vec())).collect();
+    let keys: Vec<_> = read
+        .iter()
+        .flat_map(|batch| batch.rows().map(|row| row.key.to_vec()))
+        .collect();
     assert_eq!(keys, [b"/one".to_vec(), b"/two".to_vec()]);
 }
 
@@ -321,23 +389,46 @@ pub async fn an_idle_source_reaches_its_head(rig: Rig) {
 
 pub async fn another_lineage_is_a_gap(rig: Rig) {
     rig.source.snapshot_position().await.unwrap();
-    let elsewhere: Checkpoint = [(PartitionId::new("elsewhere/1"), Position::at("5"))].into_iter().collect();
-    let lost = rig.source.tail(&elsewhere, &Pool::new(4, 64)).await.map(drop).unwrap_err();
+    let elsewhere: Checkpoint = [(PartitionId::new("elsewhere/1"), Position::at("5"))]
+        .into_iter()
+        .collect();
+    let lost = rig
+        .source
+        .tail(&elsewhere, &Pool::new(4, 64))
+        .await
+        .map(drop)
+        .unwrap_err();
     assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
 }
 
 pub async fn scan_sees_every_key_once(rig: Rig) {
-    let expected: Vec<Vec<u8>> = (0..300).map(|n| format!("/key/{n:04}").into_bytes()).collect();
-    (rig.write)(&expected.iter().rev().map(|key| (key.clone(), Some(b"value".to_vec()))).collect::<Vec<_>>());
+    let expected: Vec<Vec<u8>> = (0..300)
+        .map(|n| format!("/key/{n:04}").into_bytes())
+        .collect();
+    (rig.write)(
+        &expected
+            .iter()
+            .rev()
+            .map(|key| (key.clone(), Some(b"value".to_vec())))
+            .collect::<Vec<_>>(),
+    );
     let rows = all(rig.store.as_ref()).await;
     assert_eq!(rows.into_keys().collect::<Vec<_>>(), expected);
 }
 
 pub async fn a_scan_resumes_after_any_key(rig: Rig) {
-    (rig.write)(&(0..20).map(|n| (format!("/key/{n:02}").into_bytes(), Some(vec![n]))).collect::<Vec<_>>());
+    (rig.write)(
+        &(0..20)
+            .map(|n| (format!("/key/{n:02}").into_bytes(), Some(vec![n])))
+            .collect::<Vec<_>>(),
+    );
     let range = rig.store.ranges(1).await.unwrap().remove(0);
     // A scan may continue after a key that is gone or never existed.
-    for (after, first) in [("/key/07", "/key/08"), ("/key/07x", "/key/08"), ("", "/key/00")] {
+    for (after, first) in [
+        ("/key/07", "/key/08"),
+        ("/key/07x", "/key/08"),
+        ("", "/key/00"),
+    ] {
         let mut page = Batch::unpooled();
         let after = Position::at(after);
         page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
@@ -352,16 +443,30 @@ pub async fn get_returns_existing_keys(rig: Rig) {
     rig.put("/b", b"2");
     let table = rig.table().await;
     let keys: [&[u8]; 3] = [b"/b", b"/missing", b"/a"];
-    let found = rig.store.get(&table, &keys, Batch::unpooled()).await.unwrap();
+    let found = rig
+        .store
+        .get(&table, &keys, Batch::unpooled())
+        .await
+        .unwrap();
     let mut names: Vec<_> = found.rows().map(|row| row.key.to_vec()).collect();
     names.sort();
     assert_eq!(names, [b"/a".to_vec(), b"/b".to_vec()]);
     let scanned = all(rig.store.as_ref()).await;
-    assert!(found.rows().all(|row| scanned[row.key] == row.body), "`get` and `scan` return the same bytes");
+    assert!(
+        found.rows().all(|row| scanned[row.key] == row.body),
+        "`get` and `scan` return the same bytes"
+    );
 }
 
 pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
-    let values: [&[u8]; 6] = [b"", b"\0", b"plain", &[0xff; 3], b"two\0parts", &[7; 100_000]];
+    let values: [&[u8]; 6] = [
+        b"",
+        b"\0",
+        b"plain",
+        &[0xff; 3],
+        b"two\0parts",
+        &[7; 100_000],
+    ];
     for (n, value) in values.iter().enumerate() {
         rig.put(&format!("/value/{n}"), value);
     }
@@ -371,12 +476,23 @@ pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
     for range in rig.store.ranges(2).await.unwrap() {
         let mut page = Batch::unpooled();
         page.begin(&PartitionId::new("!scan"), Position::Start, Steps::Key);
-        rows.push(Arc::new(rig.store.scan(&range, &Position::Start, page, usize::MAX).await.unwrap()));
+        rows.push(Arc::new(
+            rig.store
+                .scan(&range, &Position::Start, page, usize::MAX)
+                .await
+                .unwrap(),
+        ));
     }
-    writer.commit(commit(1, &rows.iter().collect::<Vec<_>>(), at(1))).await.unwrap();
+    writer
+        .commit(commit(1, &rows.iter().collect::<Vec<_>>(), at(1)))
+        .await
+        .unwrap();
     let (source, sink) = (rig.source_rows().await, rig.sink_rows().await);
     assert_eq!(source.len(), 7);
-    assert!(source == sink, "the sink returns the bytes that were written");
+    assert!(
+        source == sink,
+        "the sink returns the bytes that were written"
+    );
 }
 
 pub async fn inspect_claims_nothing(rig: Rig) {
@@ -384,11 +500,21 @@ pub async fn inspect_claims_nothing(rig: Rig) {
     let (_, mut writer) = rig.claim(2, 0, None).await.unwrap();
     for n in 1..4 {
         assert_eq!(rig.record().await.lanes[0].epoch, 1);
-        assert_eq!(rig.record().await.lanes[1].epoch, 0, "this lane was never claimed");
+        assert_eq!(
+            rig.record().await.lanes[1].epoch,
+            0,
+            "this lane was never claimed"
+        );
         writer.commit(commit(n, &[], at(n as u32))).await.unwrap();
     }
     assert_eq!(rig.record().await.owner, Owner("test".into()));
-    assert!(rig.sink.inspect(&PipelineId::new("another")).await.unwrap().is_none());
+    assert!(
+        rig.sink
+            .inspect(&PipelineId::new("another"))
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 pub async fn commit_is_atomic(rig: Rig) {
@@ -396,16 +522,26 @@ pub async fn commit_is_atomic(rig: Rig) {
     rig.put("/b", b"2");
     let (a, b) = (rig.row("/a").await, rig.row("/b").await);
     let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    assert_eq!((record.epoch, record.number, record.checkpoint), (1, 0, Checkpoint::default()));
+    assert_eq!(
+        (record.epoch, record.number, record.checkpoint),
+        (1, 0, Checkpoint::default())
+    );
     writer.commit(commit(1, &[&a, &b], at(1))).await.unwrap();
     assert_eq!(rig.sink_rows().await.len(), 2);
     let lane = rig.record().await.lanes.remove(0);
     assert_eq!((lane.number, lane.checkpoint), (1, at(1)));
     let gone = removal(&rig.table().await, "/a");
     writer.commit(commit(2, &[&gone], at(2))).await.unwrap();
-    assert_eq!(rig.sink_rows().await.into_keys().collect::<Vec<_>>(), [b"/b".to_vec()]);
+    assert_eq!(
+        rig.sink_rows().await.into_keys().collect::<Vec<_>>(),
+        [b"/b".to_vec()]
+    );
     writer.commit(commit(3, &[&gone], at(3))).await.unwrap();
-    assert_eq!(rig.record().await.lanes[0].checkpoint, at(3), "deleting a missing row is harmless");
+    assert_eq!(
+        rig.record().await.lanes[0].checkpoint,
+        at(3),
+        "deleting a missing row is harmless"
+    );
 }
 
 pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
@@ -417,15 +553,25 @@ pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
     }
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
-    assert!(rig.sink_rows().await.is_empty(), "staged changes must not be visible");
+    assert!(
+        rig.sink_rows().await.is_empty(),
+        "staged changes must not be visible"
+    );
     writer.commit(commit(1, &[&b], at(1))).await.unwrap();
     assert_eq!(rig.sink_rows().await.len(), 2);
-    writer.stage(&Arc::new(changes_of(&[&removal(&rig.table().await, "/a")]))).await.unwrap();
+    writer
+        .stage(&Arc::new(changes_of(&[&removal(&rig.table().await, "/a")])))
+        .await
+        .unwrap();
     drop(writer);
     let seen_epoch = rig.record().await.lanes[0].epoch;
     let (record, _writer) = rig.claim(1, 0, Some(seen_epoch)).await.unwrap();
     assert_eq!((record.number, record.checkpoint), (1, at(1)));
-    assert_eq!(rig.sink_rows().await.len(), 2, "changes that an earlier writer staged are gone");
+    assert_eq!(
+        rig.sink_rows().await.len(),
+        2,
+        "changes that an earlier writer staged are gone"
+    );
 }
 
 pub async fn commits_in_flight_land_in_order(rig: Rig) {
@@ -435,7 +581,10 @@ pub async fn commits_in_flight_land_in_order(rig: Rig) {
         rig.put("/hot", format!("{n}").as_bytes());
         rows.push(rig.row("/hot").await);
     }
-    let sent: Vec<_> = (1u32..).zip(&rows).map(|(n, row)| writer.commit(commit(u64::from(n), &[row], at(n)))).collect();
+    let sent: Vec<_> = (1u32..)
+        .zip(&rows)
+        .map(|(n, row)| writer.commit(commit(u64::from(n), &[row], at(n))))
+        .collect();
     for answer in sent {
         answer.await.unwrap();
     }
@@ -486,13 +635,20 @@ pub async fn older_epoch_is_fenced(rig: Rig) {
     let (_, mut old) = rig.claim(1, 0, None).await.unwrap();
     old.commit(commit(1, &[], at(1))).await.unwrap();
     let (record, mut new) = rig.claim(1, 0, Some(1)).await.unwrap();
-    assert_eq!((record.epoch, record.number, record.checkpoint), (2, 1, at(1)));
+    assert_eq!(
+        (record.epoch, record.number, record.checkpoint),
+        (2, 1, at(1))
+    );
     let fenced = old.commit(commit(2, &[&a], at(2))).await.unwrap_err();
     assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
     assert!(rig.sink_rows().await.is_empty());
     new.commit(commit(2, &[&a], at(5))).await.unwrap();
     let twin = old.commit(commit(2, &[], at(9))).await.unwrap_err();
-    assert_eq!(twin.fault(), Fault::Fenced, "a commit number is valid only in its own epoch: {twin}");
+    assert_eq!(
+        twin.fault(),
+        Fault::Fenced,
+        "a commit number is valid only in its own epoch: {twin}"
+    );
     assert_eq!(rig.record().await.lanes[0].checkpoint, at(5));
 }
 
@@ -508,13 +664,22 @@ pub async fn a_claim_must_name_the_current_epoch(rig: Rig) {
 
 pub async fn checkpoint_never_moves_back(rig: Rig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let other: Checkpoint = [(PartitionId::new("somewhere/2"), Position::End)].into_iter().collect();
+    let other: Checkpoint = [(PartitionId::new("somewhere/2"), Position::End)]
+        .into_iter()
+        .collect();
     writer.commit(commit(1, &[], at(5))).await.unwrap();
     writer.commit(commit(2, &[], other.clone())).await.unwrap();
-    writer.commit(commit(3, &[], Checkpoint::default())).await.unwrap();
+    writer
+        .commit(commit(3, &[], Checkpoint::default()))
+        .await
+        .unwrap();
     let mut both = at(5);
     both.merge(&other);
-    assert_eq!(rig.record().await.lanes[0].checkpoint, both, "a commit keeps the positions that it does not name");
+    assert_eq!(
+        rig.record().await.lanes[0].checkpoint,
+        both,
+        "a commit keeps the positions that it does not name"
+    );
     let (record, _) = rig.claim(1, 0, Some(1)).await.unwrap();
     assert_eq!((record.number, record.checkpoint), (3, both));
 }
@@ -528,7 +693,9 @@ pub async fn positions_are_stored_unchanged(rig: Rig) {
         Position::at("0/15").plus(1 << 40),
         Position::End,
     ];
-    let named = (0..).zip(positions).map(|(n, position)| (PartitionId::new(format!("p/\u{e9}'{n}")), position));
+    let named = (0..)
+        .zip(positions)
+        .map(|(n, position)| (PartitionId::new(format!("p/\u{e9}'{n}")), position));
     let upto: Checkpoint = named.collect();
     writer.commit(commit(1, &[], upto.clone())).await.unwrap();
     assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
@@ -537,11 +704,24 @@ pub async fn positions_are_stored_unchanged(rig: Rig) {
 pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Rig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let (kept, lost) = (PartitionId::new("kept"), PartitionId::new("lost"));
-    let both = [(kept.clone(), Position::at("9")), (lost.clone(), Position::at("9"))].into_iter().collect();
+    let both = [
+        (kept.clone(), Position::at("9")),
+        (lost.clone(), Position::at("9")),
+    ]
+    .into_iter()
+    .collect();
     writer.commit(commit(1, &[], both)).await.unwrap();
     let upto: Checkpoint = [(kept.clone(), Position::at("3"))].into_iter().collect();
     let (changes, forget) = (Changes::default(), vec![kept, lost]);
-    writer.commit(Arc::new(Commit { number: 2, changes, forget, upto: upto.clone() })).await.unwrap();
+    writer
+        .commit(Arc::new(Commit {
+            number: 2,
+            changes,
+            forget,
+            upto: upto.clone(),
+        }))
+        .await
+        .unwrap();
     assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
 }
 
@@ -550,14 +730,31 @@ pub async fn each_lane_has_its_own_record(rig: Rig) {
     rig.put("/b", b"2");
     let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
     let (_, mut second) = rig.claim(2, 1, None).await.unwrap();
-    first.commit(commit(1, &[&rig.row("/a").await], at(5))).await.unwrap();
-    second.commit(commit(1, &[&rig.row("/b").await], at(3))).await.unwrap();
+    first
+        .commit(commit(1, &[&rig.row("/a").await], at(5)))
+        .await
+        .unwrap();
+    second
+        .commit(commit(1, &[&rig.row("/b").await], at(3)))
+        .await
+        .unwrap();
     let before = rig.record().await.activity();
-    assert_eq!(rig.record().await.activity(), before, "without a commit, the activity stays the same");
+    assert_eq!(
+        rig.record().await.activity(),
+        before,
+        "without a commit, the activity stays the same"
+    );
     second.commit(commit(2, &[], at(4))).await.unwrap();
     let record = rig.record().await;
     assert_ne!(record.activity(), before, "a commit changes the activity");
-    assert_eq!(record.lanes.iter().map(|lane| lane.number).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(
+        record
+            .lanes
+            .iter()
+            .map(|lane| lane.number)
+            .collect::<Vec<_>>(),
+        [1, 2]
+    );
     assert_eq!(record.frontier(), at(4));
     assert_eq!(rig.sink_rows().await.len(), 2);
 }
@@ -574,72 +771,157 @@ pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Rig) {
     let (rig, name) = (&rig, &rig.pipeline);
     let keepalive = |epoch| async move {
         let keepalive = rig.sink.keepalive(name, 0, epoch);
-        tokio::time::timeout(PATIENCE, keepalive).await.expect("a keepalive must not block").unwrap();
+        tokio::time::timeout(PATIENCE, keepalive)
+            .await
+            .expect("a keepalive must not block")
+            .unwrap();
         rig.record().await
     };
     for other in [0, taken.epoch + 1] {
-        assert_eq!(keepalive(other).await, before, "epoch {other} does not own the lane");
+        assert_eq!(
+            keepalive(other).await,
+            before,
+            "epoch {other} does not own the lane"
+        );
     }
     let after = keepalive(taken.epoch).await;
     if after.activity() == before.activity() {
-        let refused = rig.claim(1, 0, Some(taken.epoch)).await.map(drop).unwrap_err();
+        let refused = rig
+            .claim(1, 0, Some(taken.epoch))
+            .await
+            .map(drop)
+            .unwrap_err();
         assert_eq!(refused.fault(), Fault::Transient, "{refused}");
     } else {
-        assert_ne!(keepalive(taken.epoch).await.activity(), after.activity(), "each keepalive changes the activity");
+        assert_ne!(
+            keepalive(taken.epoch).await.activity(),
+            after.activity(),
+            "each keepalive changes the activity"
+        );
     }
     writer.commit(commit(1, &[], at(1))).await.unwrap();
-    assert_eq!(rig.sink_rows().await, rig.source_rows().await, "the staged changes were committed");
+    assert_eq!(
+        rig.sink_rows().await,
+        rig.source_rows().await,
+        "the staged changes were committed"
+    );
 }
 
 pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: Rig) {
     let (old, _older) = rig.claim(1, 0, None).await.unwrap();
-    rig.sink.keepalive(&rig.pipeline, 0, old.epoch).await.unwrap();
+    rig.sink
+        .keepalive(&rig.pipeline, 0, old.epoch)
+        .await
+        .unwrap();
     let before = rig.record().await.activity();
     let (new, mut writer) = rig.claim(1, 0, Some(old.epoch)).await.unwrap();
-    assert_ne!(rig.record().await.activity(), before, "a claim changes the activity");
+    assert_ne!(
+        rig.record().await.activity(),
+        before,
+        "a claim changes the activity"
+    );
     let before = rig.record().await;
-    rig.sink.keepalive(&rig.pipeline, 0, old.epoch).await.unwrap();
-    rig.sink.keepalive(&PipelineId::new("another"), 0, new.epoch).await.unwrap();
-    rig.sink.keepalive(&rig.pipeline, 7, new.epoch).await.unwrap();
+    rig.sink
+        .keepalive(&rig.pipeline, 0, old.epoch)
+        .await
+        .unwrap();
+    rig.sink
+        .keepalive(&PipelineId::new("another"), 0, new.epoch)
+        .await
+        .unwrap();
+    rig.sink
+        .keepalive(&rig.pipeline, 7, new.epoch)
+        .await
+        .unwrap();
     assert_eq!(rig.record().await, before);
     writer.commit(commit(1, &[], at(1))).await.unwrap();
 }
 
 pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let scope = Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None };
-    let (owner, seen_epoch, seen_commit) = (Owner("another".into()), Some(taken.epoch), Some(taken.number));
-    let mut claim =
-        Claim { pipeline: rig.pipeline.clone(), lane: 0, owner, scope, seen_epoch, seen_commit, foreign: false };
+    let scope = Scope {
+        layout: "conformance".into(),
+        extent: "all".into(),
+        lanes: 1,
+        history: None,
+    };
+    let (owner, seen_epoch, seen_commit) = (
+        Owner("another".into()),
+        Some(taken.epoch),
+        Some(taken.number),
+    );
+    let mut claim = Claim {
+        pipeline: rig.pipeline.clone(),
+        lane: 0,
+        owner,
+        scope,
+        seen_epoch,
+        seen_commit,
+        foreign: false,
+    };
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
     assert_eq!(refused.fault(), Fault::Transient, "{refused}");
     assert_eq!(rig.record().await.lanes[0].epoch, taken.epoch);
-    writer.commit(commit(2, &[], at(2))).await.expect("the owner can still commit");
+    writer
+        .commit(commit(2, &[], at(2)))
+        .await
+        .expect("the owner can still commit");
     claim.seen_commit = Some(2);
     let (record, _) = rig.sink.claim(&claim).await.unwrap();
     assert_eq!((record.epoch, record.number), (taken.epoch + 1, 2));
 }
 
 pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Rig) {
-    let entries =
-        |names: &[&str]| Checkpoint::from_iter(names.iter().map(|name| (PartitionId::new(*name), Position::End)));
+    let entries = |names: &[&str]| {
+        Checkpoint::from_iter(
+            names
+                .iter()
+                .map(|name| (PartitionId::new(*name), Position::End)),
+        )
+    };
     rig.put("/a", b"1");
     let mut old = Vec::new();
     for lane in 0..2 {
         let (_, mut writer) = rig.claim(2, lane, None).await.unwrap();
-        writer.commit(commit(1, &[&rig.row("/a").await], entries(&["somewhere/1", "!source/a"]))).await.unwrap();
+        writer
+            .commit(commit(
+                1,
+                &[&rig.row("/a").await],
+                entries(&["somewhere/1", "!source/a"]),
+            ))
+            .await
+            .unwrap();
         old.push(writer);
     }
-    let (start, gone) = (entries(&["!reset", "!source/a"]), removal(&rig.table().await, "/a"));
+    let (start, gone) = (
+        entries(&["!reset", "!source/a"]),
+        removal(&rig.table().await, "/a"),
+    );
     for lanes in [1, 3] {
         let (seen, mut new) = (rig.record().await.lanes, Vec::new());
         for lane in 0..lanes {
-            let (taken, mut writer) =
-                rig.claim(lanes, lane, seen.get(usize::from(lane)).map(|lane| lane.epoch)).await.unwrap();
-            assert!(seen.iter().all(|lane| lane.epoch < taken.epoch) && taken.checkpoint == start, "{taken:?}");
-            writer.commit(commit(taken.number + 1, &[], Checkpoint::default())).await.unwrap();
-            assert_eq!(rig.record().await.checkpoints(), vec![start.clone(); lanes.into()], "claimed or not");
+            let (taken, mut writer) = rig
+                .claim(
+                    lanes,
+                    lane,
+                    seen.get(usize::from(lane)).map(|lane| lane.epoch),
+                )
+                .await
+                .unwrap();
+            assert!(
+                seen.iter().all(|lane| lane.epoch < taken.epoch) && taken.checkpoint == start,
+                "{taken:?}"
+            );
+            writer
+                .commit(commit(taken.number + 1, &[], Checkpoint::default()))
+                .await
+                .unwrap();
+            assert_eq!(
+                rig.record().await.checkpoints(),
+                vec![start.clone(); lanes.into()],
+                "claimed or not"
+            );
             for writer in &mut old {
                 let refused = writer.commit(commit(2, &[&gone], at(9))).await.unwrap_err();
                 assert_eq!(refused.fault(), Fault::Fenced, "{refused}");
@@ -658,15 +940,25 @@ pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: R
     let mut seen = None;
     for round in 0..3 {
         let (one, two) = (format!("'\u{e9}\" {round}"), format!("two {round}"));
-        let won = tokio::try_join!(control.swap(seen.as_deref(), &one), control.swap(seen.as_deref(), &two)).unwrap();
+        let won = tokio::try_join!(
+            control.swap(seen.as_deref(), &one),
+            control.swap(seen.as_deref(), &two)
+        )
+        .unwrap();
         assert_ne!(won.0, won.1, "exactly one of two writers wins");
         seen = Some(if won.0 { one } else { two });
         assert_eq!(control.load().await.unwrap(), seen);
     }
     drop(rig.claim(1, 0, None).await.unwrap());
-    rig.sink.forget(&rig.pipeline, &rig.record().await).await.unwrap();
+    rig.sink
+        .forget(&rig.pipeline, &rig.record().await)
+        .await
+        .unwrap();
     assert_eq!(control.load().await.unwrap(), seen);
-    assert!(rig.sink_rows().await.is_empty(), "the record is not part of the data");
+    assert!(
+        rig.sink_rows().await.is_empty(),
+        "the record is not part of the data"
+    );
 }
 
 pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
@@ -677,21 +969,37 @@ pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
     let old = rig.record().await;
     let (_, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
     let refused = rig.sink.forget(&rig.pipeline, &old).await.unwrap_err();
-    assert_eq!(refused.fault(), Fault::Fenced, "another process has claimed the pipeline since: {refused}");
+    assert_eq!(
+        refused.fault(),
+        Fault::Fenced,
+        "another process has claimed the pipeline since: {refused}"
+    );
     writer.commit(commit(2, &[], at(2))).await.unwrap();
     drop(writer);
     let rows = rig.sink_rows().await;
     for _ in 0..2 {
         rig.sink
-            .forget(&rig.pipeline, &PipelineRecord { ..rig_record(&rig).await.unwrap_or(old.clone()) })
+            .forget(
+                &rig.pipeline,
+                &PipelineRecord {
+                    ..rig_record(&rig).await.unwrap_or(old.clone())
+                },
+            )
             .await
             .unwrap();
         assert_eq!(rig_record(&rig).await, None);
         assert_eq!(rig.sink_rows().await, rows);
     }
     let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    assert_eq!(record.checkpoint, Checkpoint::default(), "nothing of the forgotten pipeline returns");
-    writer.commit(commit(record.number + 1, &[], at(1))).await.unwrap();
+    assert_eq!(
+        record.checkpoint,
+        Checkpoint::default(),
+        "nothing of the forgotten pipeline returns"
+    );
+    writer
+        .commit(commit(record.number + 1, &[], at(1)))
+        .await
+        .unwrap();
 }
 
 pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
@@ -700,7 +1008,12 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
             pipeline: PipelineId::new(format!("{}-{name}-{round}", rig.pipeline)),
             lane: 0,
             owner: Owner("test".into()),
-            scope: Scope { layout: "conformance".into(), extent: "all".into(), lanes: 1, history: None },
+            scope: Scope {
+                layout: "conformance".into(),
+                extent: "all".into(),
+                lanes: 1,
+                history: None,
+            },
             seen_epoch: None,
             seen_commit: None,
             foreign: false,
@@ -712,7 +1025,10 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
         let (winner, error) = (&won[0].0.pipeline, lost[0].1.as_ref().unwrap_err());
         assert_eq!(error.fault(), Fault::Config, "{error}");
-        assert!(error.to_string().contains(&format!("pipeline {winner}")), "{error}");
+        assert!(
+            error.to_string().contains(&format!("pipeline {winner}")),
+            "{error}"
+        );
         let seen = rig.sink.inspect(winner).await.unwrap().unwrap();
         rig.sink.forget(winner, &seen).await.unwrap();
     }
@@ -765,12 +1081,19 @@ mod memory_keeps_the_contracts {
 
     async fn rig() -> Rig {
         let world = memory::World::new(&[""], 1);
-        let limits = Limits { changes: 1000, bytes: 1 << 20, stage: true, in_flight: 4 };
+        let limits = Limits {
+            changes: 1000,
+            bytes: 1 << 20,
+            stage: true,
+            in_flight: 4,
+        };
         let sink = memory::MemorySink::new(limits);
         let writes = world.clone();
         let write = move |all: &[Write]| {
             let write = |(key, value): &Write| match value {
-                Some(value) => memory::Write::Put(0, key.clone(), [value.clone(), b"second".to_vec()]),
+                Some(value) => {
+                    memory::Write::Put(0, key.clone(), [value.clone(), b"second".to_vec()])
+                }
                 None => memory::Write::Delete(0, key.clone()),
             };
             writes.transact(&all.iter().map(write).collect::<Vec<_>>());

@@ -18,22 +18,41 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Mounts a disk of `mib` MiB at a folder, which must exist.
     pub fn mount(folder: &Path, mib: u32) -> Self {
-        let ways: [(&str, &'static [&'static str]); 2] =
-            [("-m", &["-m"]), ("-Urm", &["-U", "-m", "--preserve-credentials"])];
+        let ways: [(&str, &'static [&'static str]); 2] = [
+            ("-m", &["-m"]),
+            ("-Urm", &["-U", "-m", "--preserve-credentials"]),
+        ];
         let mut refused = Vec::new();
         for (options, joins) in ways {
-            let script = format!("mount -t tmpfs -o size={mib}m,mode=700 tmpfs \"$0\" && echo mounted && exec cat");
+            let script = format!(
+                "mount -t tmpfs -o size={mib}m,mode=700 tmpfs \"$0\" && echo mounted && exec cat"
+            );
             let mut command = Command::new("unshare");
             command.args([options, "sh", "-c", &script]).arg(folder);
-            let mut holder =
-                command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+            let mut holder = command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap();
             let mut answer = String::new();
-            BufReader::new(holder.stdout.as_mut().unwrap()).read_line(&mut answer).unwrap();
+            BufReader::new(holder.stdout.as_mut().unwrap())
+                .read_line(&mut answer)
+                .unwrap();
             if answer.trim() == "mounted" {
-                return Self { folder: folder.to_owned(), holder, joins };
+                return Self {
+                    folder: folder.to_owned(),
+                    holder,
+                    joins,
+                };
             }
             let mut why = String::new();
-            holder.stderr.take().unwrap().read_to_string(&mut why).unwrap();
+            holder
+                .stderr
+                .take()
+                .unwrap()
+                .read_to_string(&mut why)
+                .unwrap();
             holder.wait().unwrap();
             refused.push(format!("`unshare {options}` says {:?}", why.trim()));
         }
@@ -47,12 +66,18 @@ impl SmallDisk {
     /// The command prefix that makes a program see the disk.
     pub fn within(&self) -> Vec<String> {
         let words = ["nsenter", "-t"].into_iter().map(str::to_owned);
-        words.chain([self.holder.id().to_string()]).chain(self.joins.iter().map(|word| (*word).to_owned())).collect()
+        words
+            .chain([self.holder.id().to_string()])
+            .chain(self.joins.iter().map(|word| (*word).to_owned()))
+            .collect()
     }
 
     /// The disk's folder as the test reaches it.
     pub fn path(&self) -> PathBuf {
-        Path::new("/proc").join(self.holder.id().to_string()).join("root").join(self.folder.strip_prefix("/").unwrap())
+        Path::new("/proc")
+            .join(self.holder.id().to_string())
+            .join("root")
+            .join(self.folder.strip_prefix("/").unwrap())
     }
 }
 

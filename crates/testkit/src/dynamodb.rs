@@ -60,9 +60,17 @@ pub fn simulator_at(speed: u32, options: &Value) -> Service {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     let _entered = RUNTIME.enter();
     let options = serde_json::from_value(options.clone()).unwrap();
-    let server = Server::bind(([127, 0, 0, 1], 0).into(), options, Clock::new(SystemTime::now(), speed)).unwrap();
+    let server = Server::bind(
+        ([127, 0, 0, 1], 0).into(),
+        options,
+        Clock::new(SystemTime::now(), speed),
+    )
+    .unwrap();
     let port = server.address().unwrap().port();
-    Service { port, host: Host::Task(RUNTIME.spawn(server.serve()).abort_handle()) }
+    Service {
+        port,
+        host: Host::Task(RUNTIME.spawn(server.serve()).abort_handle()),
+    }
 }
 
 /// The arguments of `CreateTable` for Teleport's schema, without a stream.
@@ -89,28 +97,66 @@ pub fn is_off() -> bool {
 
 /// Starts DynamoDB Local.
 pub fn local() -> Service {
-    assert!(!is_off(), "this test compares with DynamoDB Local, but DYNAMODB_LOCAL=off: leave the test out");
+    assert!(
+        !is_off(),
+        "this test compares with DynamoDB Local, but DYNAMODB_LOCAL=off: leave the test out"
+    );
     let pom = include_str!("../fixtures/dynamodb/pom.xml");
-    let version =
-        pom.split("<artifactId>DynamoDBLocal</artifactId><version>").nth(1).unwrap().split('<').next().unwrap();
+    let version = pom
+        .split("<artifactId>DynamoDBLocal</artifactId><version>")
+        .nth(1)
+        .unwrap()
+        .split('<')
+        .next()
+        .unwrap();
     let target = crate::paths::target();
-    let library: PathBuf = target.join("fixtures").join(format!("dynamodb-local-{version}"));
-    assert!(library.is_dir(), "{} is missing: run `make servers`", library.display());
+    let library: PathBuf = target
+        .join("fixtures")
+        .join(format!("dynamodb-local-{version}"));
+    assert!(
+        library.is_dir(),
+        "{} is missing: run `make servers`",
+        library.display()
+    );
     let library = library.display();
     let port = crate::port::free();
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig=KILL", "java", pick("-Xmx512m", "-Xmx3g")]);
     // In a short run, the optimizing compiler and the parallel garbage collector take more time than they save.
-    command.args(pick(&["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"][..], &[]));
-    command.arg(format!("-Djava.library.path={library}")).arg(format!("-Dsqlite4java.library.path={library}"));
-    command.arg("-cp").arg(format!("{library}/*")).arg("software.amazon.dynamodb.services.local.main.ServerRunner");
-    command.args(["-port", &port.to_string(), "-disableTelemetry", "-inMemory", "-sharedDb"]);
+    command.args(pick(
+        &["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"][..],
+        &[],
+    ));
+    command
+        .arg(format!("-Djava.library.path={library}"))
+        .arg(format!("-Dsqlite4java.library.path={library}"));
+    command
+        .arg("-cp")
+        .arg(format!("{library}/*"))
+        .arg("software.amazon.dynamodb.services.local.main.ServerRunner");
+    command.args([
+        "-port",
+        &port.to_string(),
+        "-disableTelemetry",
+        "-inMemory",
+        "-sharedDb",
+    ]);
     let log = crate::paths::scratch().join(format!("dynamodb-{}-{port}.log", std::process::id()));
     let log = std::fs::File::create(&log).unwrap();
-    command.env("DDB_LOCAL_TELEMETRY", "0").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-    let service = Service { port, host: Host::Process(Mutex::new(outliving(&mut command))) };
+    command
+        .env("DDB_LOCAL_TELEMETRY", "0")
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log);
+    let service = Service {
+        port,
+        host: Host::Process(Mutex::new(outliving(&mut command))),
+    };
     let is_listening = || TcpStream::connect(("127.0.0.1", port)).is_ok();
-    assert!(crate::until::within(Duration::from_secs(180), is_listening), "DynamoDB Local does not listen");
+    assert!(
+        crate::until::within(Duration::from_secs(180), is_listening),
+        "DynamoDB Local does not listen"
+    );
     service
 }
 
@@ -118,9 +164,15 @@ pub fn local() -> Service {
 pub fn python() -> &'static str {
     static PYTHON: LazyLock<&str> = LazyLock::new(|| {
         let has = |python: &&str| {
-            Command::new(python).args(["-c", "import boto3"]).output().is_ok_and(|done| done.status.success())
+            Command::new(python)
+                .args(["-c", "import boto3"])
+                .output()
+                .is_ok_and(|done| done.status.success())
         };
-        ["python3", "/usr/bin/python3"].into_iter().find(has).expect("no Python has boto3: run `make servers`")
+        ["python3", "/usr/bin/python3"]
+            .into_iter()
+            .find(has)
+            .expect("no Python has boto3: run `make servers`")
     });
     &PYTHON
 }
@@ -152,7 +204,11 @@ impl Service {
         let answer = String::from_utf8(answer).unwrap();
         let (head, body) = answer.split_once("\r\n\r\n")?;
         let status = head.split(' ').nth(1)?.parse().unwrap();
-        Some(Said { status, head: head.to_lowercase(), body: serde_json::from_str(body).unwrap_or(Value::Null) })
+        Some(Said {
+            status,
+            head: head.to_lowercase(),
+            body: serde_json::from_str(body).unwrap_or(Value::Null),
+        })
     }
 
     /// Makes a call of the DynamoDB protocol, without a client library.
@@ -162,8 +218,18 @@ impl Service {
 
     /// As [`Service::call`]. `None` if the server closes the connection without a response.
     pub fn try_call(&self, operation: &str, body: &Value) -> Option<Said> {
-        let streams = ["DescribeStream", "GetRecords", "GetShardIterator", "ListStreams"].contains(&operation);
-        let service = if streams { "DynamoDBStreams_20120810" } else { "DynamoDB_20120810" };
+        let streams = [
+            "DescribeStream",
+            "GetRecords",
+            "GetShardIterator",
+            "ListStreams",
+        ]
+        .contains(&operation);
+        let service = if streams {
+            "DynamoDBStreams_20120810"
+        } else {
+            "DynamoDB_20120810"
+        };
         let headers = format!(
             "Content-Type: application/x-amz-json-1.0\r\nX-Amz-Target: {service}.{operation}\r\nX-Amz-Date: 20260401T120000Z\r\n\
              Authorization: AWS4-HMAC-SHA256 Credential=test/20260401/us-east-1/dynamodb/aws4_request, \
@@ -174,7 +240,9 @@ impl Service {
 
     /// Makes a call of the simulator's own API.
     pub fn simulate(&self, name: &str, body: &Value) -> Value {
-        let said = self.post(&format!("/_simulator/{name}"), "", &body.to_string()).unwrap();
+        let said = self
+            .post(&format!("/_simulator/{name}"), "", &body.to_string())
+            .unwrap();
         assert_eq!(said.status, 200, "{name} {body}: {}", said.body);
         said.body
     }
@@ -190,7 +258,13 @@ impl Service {
             .behavior_version(BehaviorVersion::v2026_01_12())
             .endpoint_url(self.url())
             .region(Region::new("us-east-1"))
-            .credentials_provider(Credentials::new("test", "planted-secret", None, None, "test"))
+            .credentials_provider(Credentials::new(
+                "test",
+                "planted-secret",
+                None,
+                None,
+                "test",
+            ))
             .retry_config(aws_sdk_dynamodb::config::retry::RetryConfig::disabled());
         aws_sdk_dynamodb::Client::from_conf(config.build())
     }

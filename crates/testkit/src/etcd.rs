@@ -37,7 +37,11 @@ pub enum Release {
 impl Release {
     /// The versions of this tier, the newest first. The gate has only Debian's, which needs no build.
     pub fn tested() -> Vec<Self> {
-        if scale::long() { vec![Self::New, Self::Old] } else { vec![Self::Old] }
+        if scale::long() {
+            vec![Self::New, Self::Old]
+        } else {
+            vec![Self::Old]
+        }
     }
 
     /// The version for a test that needs only one.
@@ -53,13 +57,21 @@ impl Release {
                 Some(program) => program.into(),
                 None => {
                     let go_mod = include_str!("../fixtures/etcd/go.mod");
-                    let version = go_mod.lines().find_map(|l| l.strip_prefix("require go.etcd.io/etcd/server/v3 v"));
+                    let version = go_mod
+                        .lines()
+                        .find_map(|l| l.strip_prefix("require go.etcd.io/etcd/server/v3 v"));
                     let target = crate::paths::target();
-                    target.join("fixtures").join(format!("etcd-{}", version.unwrap()))
+                    target
+                        .join("fixtures")
+                        .join(format!("etcd-{}", version.unwrap()))
                 }
             },
         };
-        assert!(program.is_file(), "{} is missing: run `make servers-long`", program.display());
+        assert!(
+            program.is_file(),
+            "{} is missing: run `make servers-long`",
+            program.display()
+        );
         program
     }
 }
@@ -93,7 +105,14 @@ pub struct Etcd {
 
 /// Starts a server for this test, with further command-line options.
 pub fn own(name: &str, release: Release, options: &[&str]) -> &'static Etcd {
-    Box::leak(Box::new(Etcd::start(name, release, &Setup { options, ..Setup::default() })))
+    Box::leak(Box::new(Etcd::start(
+        name,
+        release,
+        &Setup {
+            options,
+            ..Setup::default()
+        },
+    )))
 }
 
 /// This test's server to replicate from.
@@ -122,12 +141,18 @@ pub fn wide() -> &'static Etcd {
 
 /// Starts a server of each version in [`Release::tested`].
 pub fn each_version() -> Vec<&'static Etcd> {
-    Release::tested().into_iter().map(|release| own("version", release, &[])).collect()
+    Release::tested()
+        .into_iter()
+        .map(|release| own("version", release, &[]))
+        .collect()
 }
 
 /// A source and a destination for each direction between the versions in [`Release::tested`].
 pub fn across_versions() -> Vec<(&'static Etcd, &'static Etcd)> {
-    each_version().into_iter().zip(each_version().into_iter().rev()).collect()
+    each_version()
+        .into_iter()
+        .zip(each_version().into_iter().rev())
+        .collect()
 }
 
 /// A unique prefix. It ends in a slash and Teleport's keys begin with one, so stored keys contain `//`.
@@ -140,7 +165,14 @@ impl Etcd {
     /// Starts a separate server and waits until it answers.
     pub fn start(name: &str, release: Release, setup: &Setup<'_>) -> Self {
         let (port, peer) = (port::free(), port::free());
-        let member = Self::member(name, release, setup, (port, peer), &format!("m=http://127.0.0.1:{peer}"), "m");
+        let member = Self::member(
+            name,
+            release,
+            setup,
+            (port, peer),
+            &format!("m=http://127.0.0.1:{peer}"),
+            "m",
+        );
         member.spawn();
         member.wait_ready();
         member
@@ -149,12 +181,21 @@ impl Etcd {
     /// Starts a cluster of three members and waits until each of them answers.
     pub fn cluster(name: &str, release: Release, setup: &Setup<'_>) -> Vec<Self> {
         let ports: Vec<(u16, u16)> = (0..3).map(|_| (port::free(), port::free())).collect();
-        let peers: Vec<String> =
-            (0..).zip(&ports).map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{peer}")).collect();
+        let peers: Vec<String> = (0..)
+            .zip(&ports)
+            .map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{peer}"))
+            .collect();
         let members: Vec<Self> = (0..)
             .zip(ports)
             .map(|(n, ports)| {
-                Self::member(&format!("{name}-{n}"), release, setup, ports, &peers.join(","), &format!("m{n}"))
+                Self::member(
+                    &format!("{name}-{n}"),
+                    release,
+                    setup,
+                    ports,
+                    &peers.join(","),
+                    &format!("m{n}"),
+                )
             })
             .collect();
         members.iter().for_each(Self::spawn);
@@ -170,21 +211,46 @@ impl Etcd {
         cluster: &str,
         member: &str,
     ) -> Self {
-        let root = crate::paths::scratch().join(format!("etcd-{name}-{port}-{}", std::process::id()));
+        let root =
+            crate::paths::scratch().join(format!("etcd-{name}-{port}-{}", std::process::id()));
         drop(std::fs::remove_dir_all(&root));
         static FORGOTTEN: Once = Once::new();
         FORGOTTEN.call_once(|| remove_forgotten(root.parent().unwrap()));
         std::fs::create_dir_all(&root).unwrap();
         // Not kept with the other logs: etcd logs the keys of slow requests, whichever client sent them.
         let log = root.join("log");
-        let scheme = if setup.certificates.is_some() { "https" } else { "http" };
-        let (clients, peers) = (format!("{scheme}://127.0.0.1:{port}"), format!("http://127.0.0.1:{peer}"));
+        let scheme = if setup.certificates.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let (clients, peers) = (
+            format!("{scheme}://127.0.0.1:{port}"),
+            format!("http://127.0.0.1:{peer}"),
+        );
         let data = root.join("data");
         let mut arguments: Vec<String> = ["--name", member, "--data-dir", data.to_str().unwrap()]
             .into_iter()
-            .chain(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
-            .chain(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
-            .chain(["--initial-cluster", cluster, "--logger", "zap", "--log-level", "warn"])
+            .chain([
+                "--listen-client-urls",
+                &clients,
+                "--advertise-client-urls",
+                &clients,
+            ])
+            .chain([
+                "--listen-peer-urls",
+                &peers,
+                "--initial-advertise-peer-urls",
+                &peers,
+            ])
+            .chain([
+                "--initial-cluster",
+                cluster,
+                "--logger",
+                "zap",
+                "--log-level",
+                "warn",
+            ])
             .chain((!setup.durable).then_some("--unsafe-no-fsync"))
             // Two versions of a million items exceed the default of 2 GiB.
             .chain(scale::full().then_some("--quota-backend-bytes=8000000000"))
@@ -192,9 +258,18 @@ impl Etcd {
             .collect();
         if let Some(certificates) = setup.certificates {
             let file = |name: &str| certificates.folder.join(name).display().to_string();
-            arguments.extend(["--cert-file".into(), file("server.crt"), "--key-file".into(), file("server.key")]);
+            arguments.extend([
+                "--cert-file".into(),
+                file("server.crt"),
+                "--key-file".into(),
+                file("server.key"),
+            ]);
             if setup.mutual {
-                arguments.extend(["--trusted-ca-file".into(), file("ca.crt"), "--client-cert-auth".into()]);
+                arguments.extend([
+                    "--trusted-ca-file".into(),
+                    file("ca.crt"),
+                    "--client-cert-auth".into(),
+                ]);
             }
         }
         arguments.extend(setup.options.iter().map(|&option| option.to_owned()));
@@ -202,7 +277,16 @@ impl Etcd {
         let process = Arc::<AtomicI32>::default();
         let (running, files) = (Arc::clone(&process), data.clone());
         gone::with_this_thread(move || end(&running, &files));
-        Self { port, peer, data, log, release, arguments, certificates, process }
+        Self {
+            port,
+            peer,
+            data,
+            log,
+            release,
+            arguments,
+            certificates,
+            process,
+        }
     }
 
     /// Removes this member from its cluster for good and adds a new one without data, at the same client address.
@@ -211,24 +295,45 @@ impl Etcd {
         self.kill();
         let list = other.ctl(&["member", "list"]);
         let (name, port) = (&self.arguments[1], self.port);
-        let gone = list.lines().map(|line| line.split(", ").collect::<Vec<_>>()).find(|words| words[2] == name);
+        let gone = list
+            .lines()
+            .map(|line| line.split(", ").collect::<Vec<_>>())
+            .find(|words| words[2] == name);
         let gone = gone.expect("the cluster lists the member")[0];
         // The member may have been the leader. etcd refuses membership changes until the others have been connected
         // for five seconds.
-        until("the cluster has removed the member", || match other.try_ctl(&["member", "remove", gone]) {
-            Ok(_) => true,
-            Err(error) => error.contains("member not found"),
+        until("the cluster has removed the member", || {
+            match other.try_ctl(&["member", "remove", gone]) {
+                Ok(_) => true,
+                Err(error) => error.contains("member not found"),
+            }
         });
         let (new, peer) = (format!("{name}-new"), port::free());
-        let (way, mut said) = (format!("--peer-urls=http://127.0.0.1:{peer}"), String::new());
+        let (way, mut said) = (
+            format!("--peer-urls=http://127.0.0.1:{peer}"),
+            String::new(),
+        );
         until("the cluster has added the new member", || {
             let added = other.try_ctl(&["member", "add", &new, &way]);
             added.map(|text| said = text).is_ok()
         });
-        let cluster =
-            said.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap().trim_matches('"');
-        let setup = Setup { options: &["--initial-cluster-state=existing"], ..Setup::default() };
-        let member = Self::member(&format!("{new}-{port}"), self.release, &setup, (port, peer), cluster, &new);
+        let cluster = said
+            .lines()
+            .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER="))
+            .unwrap()
+            .trim_matches('"');
+        let setup = Setup {
+            options: &["--initial-cluster-state=existing"],
+            ..Setup::default()
+        };
+        let member = Self::member(
+            &format!("{new}-{port}"),
+            self.release,
+            &setup,
+            (port, peer),
+            cluster,
+            &new,
+        );
         member.spawn();
         member.wait_ready();
         member
@@ -236,13 +341,27 @@ impl Etcd {
 
     /// Starts the process on its existing data. [`Etcd::wait_ready`] waits for it.
     pub fn spawn(&self) {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .unwrap();
         // setpriv makes the kernel kill the server when the test process ends for any reason.
         let mut command = Command::new("setpriv");
-        command.arg("--pdeathsig=KILL").arg(self.release.program()).args(&self.arguments);
+        command
+            .arg("--pdeathsig=KILL")
+            .arg(self.release.program())
+            .args(&self.arguments);
         // etcd also reads options from its environment.
-        command.env_clear().env("PATH", "/usr/bin:/bin").current_dir("/").process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command
+            .env_clear()
+            .env("PATH", "/usr/bin:/bin")
+            .current_dir("/")
+            .process_group(0);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         let (process, begun) = (Arc::clone(&self.process), Arc::new(AtomicBool::new(false)));
         let told = Arc::clone(&begun);
         // The kernel ties that to the thread that started the child, and a test's thread ends with its test.
@@ -259,25 +378,39 @@ impl Etcd {
 
     /// Replaces a command-line option, from the next start on.
     pub fn replace(&mut self, option: &str, by: &str) {
-        self.arguments.iter_mut().filter(|one| *one == option).for_each(|one| by.clone_into(one));
+        self.arguments
+            .iter_mut()
+            .filter(|one| *one == option)
+            .for_each(|one| by.clone_into(one));
     }
 
     /// Waits until the member answers a read that needs a quorum.
     pub fn wait_ready(&self) {
-        until(&format!("etcd answers, see {}", self.log.display()), || self.is_ready());
+        until(&format!("etcd answers, see {}", self.log.display()), || {
+            self.is_ready()
+        });
     }
 
     fn is_ready(&self) -> bool {
         // A server that requires a login is ready too.
         TcpStream::connect(("127.0.0.1", self.port)).is_ok()
-            && match self.try_ctl(&["get", "/", "--keys-only", "--limit=1", "--command-timeout=2s"]) {
+            && match self.try_ctl(&[
+                "get",
+                "/",
+                "--keys-only",
+                "--limit=1",
+                "--command-timeout=2s",
+            ]) {
                 Ok(_) => true,
-                Err(error) => error.contains("user name is empty") || error.contains("permission denied"),
+                Err(error) => {
+                    error.contains("user name is empty") || error.contains("permission denied")
+                }
             }
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
-        let id = rustix::process::Pid::from_raw(self.process.load(Ordering::SeqCst)).expect("the server runs");
+        let id = rustix::process::Pid::from_raw(self.process.load(Ordering::SeqCst))
+            .expect("the server runs");
         rustix::process::kill_process(id, signal).unwrap();
     }
 
@@ -307,15 +440,32 @@ impl Etcd {
     /// Starts this only member again from a snapshot of itself, which `etcdutl` restores with these further options.
     pub fn restore(&self, options: &[&str]) {
         let go_mod = include_str!("../fixtures/etcdutl/go.mod");
-        let version = go_mod.lines().find_map(|line| line.strip_prefix("require go.etcd.io/etcd/etcdutl/v3 v"));
+        let version = go_mod
+            .lines()
+            .find_map(|line| line.strip_prefix("require go.etcd.io/etcd/etcdutl/v3 v"));
         let snapshot = self.data.with_extension("db");
         self.ctl(&["snapshot", "save", snapshot.to_str().unwrap()]);
         self.stop();
         std::fs::remove_dir_all(&self.data).unwrap();
-        let own = ["--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"];
-        let own = self.arguments.windows(2).filter(|pair| own.contains(&&*pair[0])).flatten();
-        let mut etcdutl = Command::new(crate::paths::target().join(format!("fixtures/etcdutl-{}", version.unwrap())));
-        etcdutl.args(["snapshot", "restore"]).arg(snapshot).args(own).args(options);
+        let own = [
+            "--name",
+            "--data-dir",
+            "--initial-cluster",
+            "--initial-advertise-peer-urls",
+        ];
+        let own = self
+            .arguments
+            .windows(2)
+            .filter(|pair| own.contains(&&*pair[0]))
+            .flatten();
+        let mut etcdutl = Command::new(
+            crate::paths::target().join(format!("fixtures/etcdutl-{}", version.unwrap())),
+        );
+        etcdutl
+            .args(["snapshot", "restore"])
+            .arg(snapshot)
+            .args(own)
+            .args(options);
         run(etcdutl, &[]).unwrap();
         self.spawn();
         self.wait_ready();
@@ -333,7 +483,11 @@ impl Etcd {
 
     /// The member's URL, as `peers` lists it.
     pub fn url(&self) -> String {
-        let scheme = if self.certificates.is_some() { "https" } else { "http" };
+        let scheme = if self.certificates.is_some() {
+            "https"
+        } else {
+            "http"
+        };
         format!("{scheme}://127.0.0.1:{}", self.port)
     }
 
@@ -344,8 +498,16 @@ impl Etcd {
         if let Some(certificates) = &self.certificates {
             let file = |name: &str| certificates.folder.join(name);
             command.arg("--cacert").arg(file("ca.crt"));
-            if self.arguments.iter().any(|argument| argument == "--client-cert-auth") {
-                command.arg("--cert").arg(file("root.crt")).arg("--key").arg(file("root.key"));
+            if self
+                .arguments
+                .iter()
+                .any(|argument| argument == "--client-cert-auth")
+            {
+                command
+                    .arg("--cert")
+                    .arg(file("root.crt"))
+                    .arg("--key")
+                    .arg(file("root.key"));
             }
         }
         command.args(arguments);
@@ -354,7 +516,8 @@ impl Etcd {
 
     /// Runs `etcdctl` and returns its output.
     pub fn ctl(&self, arguments: &[&str]) -> String {
-        self.try_ctl(arguments).unwrap_or_else(|error| panic!("etcdctl {arguments:?}: {error}"))
+        self.try_ctl(arguments)
+            .unwrap_or_else(|error| panic!("etcdctl {arguments:?}: {error}"))
     }
 
     /// As [`Etcd::ctl`], but returns the error.
@@ -364,7 +527,8 @@ impl Etcd {
 
     /// Commits puts and deletes as one transaction, through `etcdctl txn`. Keys and values may hold any bytes.
     pub fn write(&self, writes: &[(Vec<u8>, Option<Vec<u8>>)]) {
-        let unleased = |(key, value): &(Vec<u8>, Option<Vec<u8>>)| (key.clone(), value.clone(), None);
+        let unleased =
+            |(key, value): &(Vec<u8>, Option<Vec<u8>>)| (key.clone(), value.clone(), None);
         self.write_leased(&writes.iter().map(unleased).collect::<Vec<_>>());
     }
 
@@ -372,14 +536,17 @@ impl Etcd {
     pub fn write_leased(&self, writes: &[Leased<'_>]) {
         let mut text = String::from("\n");
         for (key, value, lease) in writes {
-            let lease = lease.map(|lease| format!("--lease={lease} ")).unwrap_or_default();
+            let lease = lease
+                .map(|lease| format!("--lease={lease} "))
+                .unwrap_or_default();
             match value {
                 Some(value) => text += &format!("put {lease}{} {}\n", quoted(key), quoted(value)),
                 None => text += &format!("del {}\n", quoted(key)),
             }
         }
         text += "\n\n";
-        run(self.ctl_command(&["txn"]), text.as_bytes()).unwrap_or_else(|error| panic!("etcdctl txn: {error}"));
+        run(self.ctl_command(&["txn"]), text.as_bytes())
+            .unwrap_or_else(|error| panic!("etcdctl txn: {error}"));
     }
 
     /// Puts a key.
@@ -430,12 +597,27 @@ impl Etcd {
         // In pages, because `etcdctl` needs ten times the memory of its answer.
         let (mut all, mut bounds) = (Vec::new(), vec!["--prefix".to_owned(), prefix.to_owned()]);
         loop {
-            let get = ["get", "--limit=200000", "-w", "json", "--command-timeout=300s"].into_iter();
-            let said = self.ctl(&get.chain(bounds.iter().map(String::as_str)).collect::<Vec<_>>());
+            let get = [
+                "get",
+                "--limit=200000",
+                "-w",
+                "json",
+                "--command-timeout=300s",
+            ]
+            .into_iter();
+            let said = self.ctl(
+                &get.chain(bounds.iter().map(String::as_str))
+                    .collect::<Vec<_>>(),
+            );
             let said: Value = serde_json::from_str(&said).unwrap();
             all.extend(said["kvs"].as_array().into_iter().flatten().map(stored));
-            let Some(last) = all.pop_if(|_| said["more"] == true) else { return all };
-            bounds = vec![String::from_utf8(last.key).unwrap(), format!("{prefix}{}", char::MAX)];
+            let Some(last) = all.pop_if(|_| said["more"] == true) else {
+                return all;
+            };
+            bounds = vec![
+                String::from_utf8(last.key).unwrap(),
+                format!("{prefix}{}", char::MAX),
+            ];
         }
     }
 
@@ -449,7 +631,14 @@ impl Etcd {
         self.ctl(&["user", "add", &user(name)]);
         self.ctl(&["role", "add", name]);
         let kind = if write { "readwrite" } else { "read" };
-        self.ctl(&["role", "grant-permission", name, "--prefix=true", kind, prefix]);
+        self.ctl(&[
+            "role",
+            "grant-permission",
+            name,
+            "--prefix=true",
+            kind,
+            prefix,
+        ]);
         self.ctl(&["user", "grant-role", name, name]);
         self.ctl(&["auth", "enable"]);
     }
@@ -533,7 +722,8 @@ pub fn leader(members: &[Etcd]) -> usize {
     let mut found = None;
     until("a member is the leader", || {
         found = members.iter().position(|member| {
-            let said = member.try_ctl(&["endpoint", "status", "-w", "json", "--command-timeout=2s"]);
+            let said =
+                member.try_ctl(&["endpoint", "status", "-w", "json", "--command-timeout=2s"]);
             let said: Option<Value> = said.ok().and_then(|said| serde_json::from_str(&said).ok());
             said.is_some_and(|said| {
                 let status = &said[0]["Status"];
@@ -550,16 +740,28 @@ pub fn leader(members: &[Etcd]) -> usize {
 fn remove_forgotten(parent: &Path) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let process =
-            name.to_str().and_then(|name| name.strip_prefix("etcd-")?.rsplit_once('-')?.1.parse::<u32>().ok());
+        let process = name.to_str().and_then(|name| {
+            name.strip_prefix("etcd-")?
+                .rsplit_once('-')?
+                .1
+                .parse::<u32>()
+                .ok()
+        });
         if process.is_none_or(|process| Path::new("/proc").join(process.to_string()).is_dir()) {
             continue;
         }
         let old = entry
             .metadata()
             .and_then(|meta| meta.modified())
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age > Duration::from_secs(3600)));
-        drop(std::fs::remove_dir_all(if old { entry.path() } else { entry.path().join("data") }));
+            .is_ok_and(|at| {
+                at.elapsed()
+                    .is_ok_and(|age| age > Duration::from_secs(3600))
+            });
+        drop(std::fs::remove_dir_all(if old {
+            entry.path()
+        } else {
+            entry.path().join("data")
+        }));
     }
 }
 
@@ -575,14 +777,21 @@ impl Certificates {
     /// Creates all of them with `openssl`.
     pub fn generate() -> Self {
         let kept = tempfile::tempdir().unwrap();
-        let made = Self { folder: kept.path().to_owned(), _kept: Arc::new(kept) };
+        let made = Self {
+            folder: kept.path().to_owned(),
+            _kept: Arc::new(kept),
+        };
         for authority in ["ca", "other"] {
             made.openssl(&format!(
                 "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj /CN={authority} \
                  -addext basicConstraints=critical,CA:TRUE -keyout {authority}.key -out {authority}.crt"
             ));
         }
-        std::fs::write(made.folder.join("ext"), "subjectAltName=IP:127.0.0.1,DNS:localhost\n").unwrap();
+        std::fs::write(
+            made.folder.join("ext"),
+            "subjectAltName=IP:127.0.0.1,DNS:localhost\n",
+        )
+        .unwrap();
         for (name, authority) in [("server", "ca"), ("root", "ca"), ("stranger", "other")] {
             made.openssl(&format!(
                 "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"
@@ -598,7 +807,10 @@ impl Certificates {
     /// Creates a self-signed server certificate, as `openssl req -x509` makes one, and uses it as the authority, too.
     pub fn self_signed() -> Self {
         let kept = tempfile::tempdir().unwrap();
-        let made = Self { folder: kept.path().to_owned(), _kept: Arc::new(kept) };
+        let made = Self {
+            folder: kept.path().to_owned(),
+            _kept: Arc::new(kept),
+        };
         made.openssl(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj /CN=localhost \
              -addext subjectAltName=IP:127.0.0.1,DNS:localhost -keyout server.key -out server.crt",
@@ -613,8 +825,16 @@ impl Certificates {
     }
 
     fn openssl(&self, arguments: &str) {
-        let output = Command::new("openssl").args(arguments.split(' ')).current_dir(&self.folder).output().unwrap();
-        assert!(output.status.success(), "openssl {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(&self.folder)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "openssl {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
 
@@ -656,12 +876,21 @@ impl Sky {
 
     /// Blocks while the proxy is silent, and returns the weather after that.
     fn after_silence(&self) -> Weather {
-        *self.changed.wait_while(self.weather.lock().unwrap(), |weather| *weather == Weather::Silent).unwrap()
+        *self
+            .changed
+            .wait_while(self.weather.lock().unwrap(), |weather| {
+                *weather == Weather::Silent
+            })
+            .unwrap()
     }
 
     /// Looks at bytes of a client before they are forwarded.
     fn asked(&self, bytes: &[u8]) {
-        let has = |text: &mut &str| bytes.windows(text.len()).any(|part| part == text.as_bytes());
+        let has = |text: &mut &str| {
+            bytes
+                .windows(text.len())
+                .any(|part| part == text.as_bytes())
+        };
         if self.awaited.lock().unwrap().take_if(has).is_some() {
             *self.weather.lock().unwrap() = Weather::Silent;
         }
@@ -683,7 +912,13 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (changed, left, awaited, open) = Default::default();
-        let sky = Arc::new(Sky { weather: Mutex::new(Weather::Fair), changed, left, awaited, open });
+        let sky = Arc::new(Sky {
+            weather: Mutex::new(Weather::Fair),
+            changed,
+            left,
+            awaited,
+            open,
+        });
         let shared = Arc::clone(&sky);
         let target = Arc::new(Mutex::new(target));
         let aim = Arc::clone(&target);
@@ -696,18 +931,27 @@ impl Proxy {
                     continue;
                 }
                 let there = *aim.lock().unwrap();
-                let Ok(server) = TcpStream::connect(("127.0.0.1", there)) else { continue };
+                let Ok(server) = TcpStream::connect(("127.0.0.1", there)) else {
+                    continue;
+                };
                 // Without this, the proxy would delay small packets.
                 drop((client.set_nodelay(true), server.set_nodelay(true)));
                 let sockets = Arc::new([client, server]);
                 open.push(Arc::downgrade(&sockets));
                 for from in 0..2 {
                     let (sockets, sky) = (Arc::clone(&sockets), Arc::clone(&shared));
-                    std::thread::spawn(move || pump(&sockets[from], &sockets[1 - from], &sky, from == 0));
+                    std::thread::spawn(move || {
+                        pump(&sockets[from], &sockets[1 - from], &sky, from == 0)
+                    });
                 }
             }
         });
-        Self { port, sky, target, listener }
+        Self {
+            port,
+            sky,
+            target,
+            listener,
+        }
     }
 
     /// Redirects the proxy to another port and closes open connections.
@@ -723,7 +967,9 @@ impl Proxy {
         *self.sky.weather.lock().unwrap() = weather;
         if weather == Weather::Cut {
             let open = std::mem::take(&mut *self.sky.open.lock().unwrap());
-            open.iter().filter_map(Weak::upgrade).for_each(|sockets| close(&sockets[0], &sockets[1]));
+            open.iter()
+                .filter_map(Weak::upgrade)
+                .for_each(|sockets| close(&sockets[0], &sockets[1]));
         }
         self.sky.changed.notify_all();
     }
@@ -744,15 +990,31 @@ impl Proxy {
         // `BPF_RET | BPF_K` with the value 0: keep no byte of the packet. See Linux's `networking/filter.rst`.
         let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
         self.set(Weather::Silent);
-        socket2::SockRef::from(&self.listener).attach_filter(&drop_all).unwrap();
-        for sockets in self.sky.open.lock().unwrap().iter().filter_map(Weak::upgrade) {
-            socket2::SockRef::from(&sockets[0]).attach_filter(&drop_all).unwrap();
+        socket2::SockRef::from(&self.listener)
+            .attach_filter(&drop_all)
+            .unwrap();
+        for sockets in self
+            .sky
+            .open
+            .lock()
+            .unwrap()
+            .iter()
+            .filter_map(Weak::upgrade)
+        {
+            socket2::SockRef::from(&sockets[0])
+                .attach_filter(&drop_all)
+                .unwrap();
         }
     }
 
     /// Whether a client has connected since the last cut, and the proxy still holds that connection.
     pub fn has_client(&self) -> bool {
-        self.sky.open.lock().unwrap().iter().any(|sockets| sockets.strong_count() > 0)
+        self.sky
+            .open
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|sockets| sockets.strong_count() > 0)
     }
 
     /// Whether the proxy is silent.
@@ -774,7 +1036,10 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
             sky.asked(&bytes[..count]);
         }
         // A silent proxy also holds back the end of a connection.
-        if sky.after_silence() == Weather::Cut || count == 0 || to.write_all(&bytes[..count]).is_err() {
+        if sky.after_silence() == Weather::Cut
+            || count == 0
+            || to.write_all(&bytes[..count]).is_err()
+        {
             return close(from, to);
         }
         sky.passed(count);
@@ -791,12 +1056,18 @@ fn etcdctl_reads_and_writes_both_server_versions() {
     for (server, version) in [(own("new", Release::New, &[]), "3.6."), (old(), "3.4.")] {
         let prefix = prefix("support");
         let key = |name: &[u8]| [prefix.as_bytes(), name].concat();
-        server.write(&[(key(b"\0odd\xff\" "), Some(vec![7; 100_000])), (key(b"empty"), Some(vec![]))]);
+        server.write(&[
+            (key(b"\0odd\xff\" "), Some(vec![7; 100_000])),
+            (key(b"empty"), Some(vec![])),
+        ]);
         let lease = server.grant(600);
         server.put_leased(&format!("{prefix}leased"), "v", &lease);
         let found = server.dump(&prefix);
         assert_eq!(found.len(), 3);
-        assert_eq!((&found[0].key, &found[0].value), (&key(b"\0odd\xff\" "), &vec![7; 100_000]));
+        assert_eq!(
+            (&found[0].key, &found[0].value),
+            (&key(b"\0odd\xff\" "), &vec![7; 100_000])
+        );
         assert!(server.left(found[2].lease).unwrap() > 590);
         assert_eq!(server.left(4711), None);
         server.write(&[(key(b"empty"), None)]);
@@ -811,22 +1082,48 @@ fn etcdctl_reads_and_writes_both_server_versions() {
 #[ignore = "make test-long"]
 fn certificates_users_and_proxy_faults_work() {
     let certificates = Certificates::generate();
-    let setup = Setup { certificates: Some(&certificates), mutual: true, ..Setup::default() };
+    let setup = Setup {
+        certificates: Some(&certificates),
+        mutual: true,
+        ..Setup::default()
+    };
     let server = Etcd::start("certificates", Release::usual(), &setup);
     server.put("/k", "v");
     let server = Etcd::start("users", Release::Old, &Setup::default());
     server.ask_for_users("reader", "/app/", false);
     let user = format!("reader:{PASSWORD}");
-    assert!(server.try_ctl(&["get", "/app/k"]).unwrap_err().contains("user name is empty"));
+    assert!(
+        server
+            .try_ctl(&["get", "/app/k"])
+            .unwrap_err()
+            .contains("user name is empty")
+    );
     server.ctl(&["--user", &user, "get", "/app/k"]);
-    assert!(server.try_ctl(&["--user", &user, "put", "/app/k", "v"]).unwrap_err().contains("permission denied"));
+    assert!(
+        server
+            .try_ctl(&["--user", &user, "put", "/app/k", "v"])
+            .unwrap_err()
+            .contains("permission denied")
+    );
     let proxy = Proxy::to(server.port);
     let through = |weather| {
         proxy.set(weather);
         let mut command = etcdctl();
-        command.args(["--endpoints", &proxy.url(), "--command-timeout=2s", "--dial-timeout=2s", "--user", &user]);
+        command.args([
+            "--endpoints",
+            &proxy.url(),
+            "--command-timeout=2s",
+            "--dial-timeout=2s",
+            "--user",
+            &user,
+        ]);
         command.args(["get", "/app/k"]);
         run(command, b"").is_ok()
     };
-    assert!(through(Weather::Fair) && !through(Weather::Cut) && !through(Weather::Silent) && through(Weather::Fair));
+    assert!(
+        through(Weather::Fair)
+            && !through(Weather::Cut)
+            && !through(Weather::Silent)
+            && through(Weather::Fair)
+    );
 }

@@ -29,7 +29,10 @@ pub type Lines = BTreeMap<String, (String, Option<i128>, String)>;
 impl EtcdDb {
     /// A unique prefix without keys.
     pub fn empty(server: &'static Etcd, hint: &str) -> Self {
-        Self { server, prefix: etcd::prefix(hint) }
+        Self {
+            server,
+            prefix: etcd::prefix(hint),
+        }
     }
 
     /// A unique prefix with these items. Expired items are left out. Expiring items get one of four leases of one to
@@ -37,12 +40,16 @@ impl EtcdDb {
     pub fn create(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
         let db = Self::empty(server, hint);
         let leases: Vec<String> = (0..4).map(|n| server.grant(3_600 + 600 * n)).collect();
-        let live = items.iter().filter(|item| item.expires.is_none_or(|at| at / 1_000 > now_us()));
+        let live = items
+            .iter()
+            .filter(|item| item.expires.is_none_or(|at| at / 1_000 > now_us()));
         let writes: Vec<_> = (0..)
             .zip(live)
             .map(|(n, item)| {
                 let lease = item.expires.map(|_| leases[n % leases.len()].as_str());
-                let value = STANDARD.encode(item.value.as_deref().unwrap_or_default()).into_bytes();
+                let value = STANDARD
+                    .encode(item.value.as_deref().unwrap_or_default())
+                    .into_bytes();
                 (db.stored(&item.key), Some(value), lease)
             })
             .collect();
@@ -59,7 +66,8 @@ impl EtcdDb {
 
     /// Puts an item that does not expire.
     pub fn put(&self, key: &str, value: &[u8]) {
-        self.server.write(&[(self.stored(key), Some(STANDARD.encode(value).into_bytes()))]);
+        self.server
+            .write(&[(self.stored(key), Some(STANDARD.encode(value).into_bytes()))]);
     }
 
     /// Deletes a key.
@@ -69,7 +77,11 @@ impl EtcdDb {
 
     /// The value of `src:` or `dst:`.
     pub fn yaml(&self) -> String {
-        format!("{{ type: etcd, peers: [{:?}], prefix: {:?} }}", self.server.url(), self.prefix)
+        format!(
+            "{{ type: etcd, peers: [{:?}], prefix: {:?} }}",
+            self.server.url(),
+            self.prefix
+        )
     }
 
     /// The existing ones of these leases, with the microsecond at which each ends. `etcdctl` would need one process per
@@ -79,16 +91,21 @@ impl EtcdDb {
         for some in leases.chunks(200) {
             let ask = |lease: &i64| {
                 let data = format!(r#"data = "{{\"ID\":\"{lease}\"}}""#);
-                format!("url = \"{}/v3/lease/timetolive\"\n{data}\nwrite-out = \"\\n\"\n", self.server.url())
+                format!(
+                    "url = \"{}/v3/lease/timetolive\"\n{data}\nwrite-out = \"\\n\"\n",
+                    self.server.url()
+                )
             };
             let questions = some.iter().map(ask).collect::<Vec<_>>().join("next\n");
             let mut curl = Command::new("curl");
             curl.args(["-sS", "--fail", "--config", "-"]);
-            let said = etcd::run(curl, questions.as_bytes()).unwrap_or_else(|error| panic!("curl: {error}"));
+            let said = etcd::run(curl, questions.as_bytes())
+                .unwrap_or_else(|error| panic!("curl: {error}"));
             let now = now_us();
             for line in said.lines() {
                 let said: Value = serde_json::from_str(line).unwrap();
-                let number = |name: &str| said[name].as_str().unwrap_or("0").parse::<i64>().unwrap();
+                let number =
+                    |name: &str| said[name].as_str().unwrap_or("0").parse::<i64>().unwrap();
                 if number("TTL") >= 0 {
                     ends.insert(number("ID"), now + i128::from(number("TTL")) * 1_000_000);
                 }
@@ -100,13 +117,20 @@ impl EtcdDb {
     /// The items that Teleport can read, without locks, as `etcdctl` shows them.
     pub fn dump(&self) -> Lines {
         let rows = self.server.dump(&self.prefix);
-        let leases: BTreeSet<i64> = rows.iter().map(|row| row.lease).filter(|lease| *lease != 0).collect();
+        let leases: BTreeSet<i64> = rows
+            .iter()
+            .map(|row| row.lease)
+            .filter(|lease| *lease != 0)
+            .collect();
         let ends = self.ends(&leases.into_iter().collect::<Vec<_>>());
         let mut lines = Lines::new();
         for row in rows {
             let key = row.key.strip_prefix(self.prefix.as_bytes()).unwrap();
             let ours = matches!(key.first(), Some(b'/' | b'.')) && !key.starts_with(b".locks/");
-            let (Ok(value), true) = (STANDARD.decode(&row.value), ours && !row.value.is_empty()) else { continue };
+            let (Ok(value), true) = (STANDARD.decode(&row.value), ours && !row.value.is_empty())
+            else {
+                continue;
+            };
             let expires = match row.lease {
                 0 => None,
                 // etcd removes a key together with its lease.
@@ -115,7 +139,10 @@ impl EtcdDb {
                     None => continue,
                 },
             };
-            lines.insert(hex(key), (hex(&value), expires, row.mod_revision.to_string()));
+            lines.insert(
+                hex(key),
+                (hex(&value), expires, row.mod_revision.to_string()),
+            );
         }
         lines
     }
@@ -125,8 +152,13 @@ impl EtcdDb {
 pub fn lines(dump: &[String]) -> Lines {
     let line = |line: &String| {
         let parts: Vec<&str> = line.split(' ').collect();
-        let [key, value, expires, revision] = parts[..] else { panic!("expected four words: {line}") };
-        (key.to_owned(), (value.to_owned(), expires.parse().ok(), revision.to_owned()))
+        let [key, value, expires, revision] = parts[..] else {
+            panic!("expected four words: {line}")
+        };
+        (
+            key.to_owned(),
+            (value.to_owned(), expires.parse().ok(), revision.to_owned()),
+        )
     };
     dump.iter().map(line).collect()
 }
@@ -142,21 +174,40 @@ pub fn assert_near(source: &Lines, sink: &Lines, revisions: bool) {
         (Some(a), Some(b)) => a.0 != b.0 || !near(a.1, b.1) || (revisions && a.2 != b.2),
         _ => true,
     };
-    let differing: Vec<_> = source.keys().chain(sink.keys()).filter(differs).take(5).collect();
-    let show =
-        |key: &String| (source.get(key).map(|line| (&line.1, &line.2)), sink.get(key).map(|line| (&line.1, &line.2)));
+    let differing: Vec<_> = source
+        .keys()
+        .chain(sink.keys())
+        .filter(differs)
+        .take(5)
+        .collect();
+    let show = |key: &String| {
+        (
+            source.get(key).map(|line| (&line.1, &line.2)),
+            sink.get(key).map(|line| (&line.1, &line.2)),
+        )
+    };
     assert!(
         differing.is_empty(),
         "{} items in the source, {} in the sink; these differ: {:#?}",
         source.len(),
         sink.len(),
-        differing.iter().map(|key| (key, show(key))).collect::<Vec<_>>()
+        differing
+            .iter()
+            .map(|key| (key, show(key)))
+            .collect::<Vec<_>>()
     );
 }
 
 /// Whether keys and values are equal and expiries close.
 pub fn are_near(source: &Lines, sink: &Lines) -> bool {
-    let near = |a: Option<i128>, b: Option<i128>| a.zip(b).map_or(a == b, |(a, b)| (a - b).abs() <= NEAR_US);
-    let same = |key: &String| source.get(key).zip(sink.get(key)).is_some_and(|(a, b)| a.0 == b.0 && near(a.1, b.1));
+    let near = |a: Option<i128>, b: Option<i128>| {
+        a.zip(b).map_or(a == b, |(a, b)| (a - b).abs() <= NEAR_US)
+    };
+    let same = |key: &String| {
+        source
+            .get(key)
+            .zip(sink.get(key))
+            .is_some_and(|(a, b)| a.0 == b.0 && near(a.1, b.1))
+    };
     source.len() == sink.len() && source.keys().all(same)
 }

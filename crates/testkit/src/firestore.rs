@@ -30,16 +30,39 @@ static EMULATOR: LazyLock<Emulator> = LazyLock::new(|| {
         "install google-cloud-cli-firestore-emulator, and run `make servers`"
     );
     let [mut java, mut python] = ["setpriv"; 2].map(Command::new);
-    java.args(["--pdeathsig=KILL", "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Duser.language=en", "-cp"]);
-    java.arg(folder.join("emulator.jar")).arg("com.google.cloud.datastore.emulator.firestore.CloudFirestore");
+    java.args([
+        "--pdeathsig=KILL",
+        "java",
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-Duser.language=en",
+        "-cp",
+    ]);
+    java.arg(folder.join("emulator.jar"))
+        .arg("com.google.cloud.datastore.emulator.firestore.CloudFirestore");
     let _server = outliving(
-        java.args(["--host=127.0.0.1", &format!("--port={port}")]).stdout(Stdio::null()).stderr(Stdio::null()),
+        java.args(["--host=127.0.0.1", &format!("--port={port}")])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null()),
     );
-    python.arg("--pdeathsig=KILL").arg(folder.join("bin/python")).args(["-c", include_str!("firestore.py")]);
-    python.env("FIRESTORE_EMULATOR_HOST", format!("127.0.0.1:{port}")).env("no_grpc_proxy", "127.0.0.1");
-    let client = Mutex::new(outliving(python.stdin(Stdio::piped()).stdout(Stdio::piped())));
-    crate::until::until("the emulator of Firestore listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    Emulator { port, _server, client }
+    python
+        .arg("--pdeathsig=KILL")
+        .arg(folder.join("bin/python"))
+        .args(["-c", include_str!("firestore.py")]);
+    python
+        .env("FIRESTORE_EMULATOR_HOST", format!("127.0.0.1:{port}"))
+        .env("no_grpc_proxy", "127.0.0.1");
+    let client = Mutex::new(outliving(
+        python.stdin(Stdio::piped()).stdout(Stdio::piped()),
+    ));
+    crate::until::until("the emulator of Firestore listens", || {
+        TcpStream::connect(("127.0.0.1", port)).is_ok()
+    });
+    Emulator {
+        port,
+        _server,
+        client,
+    }
 });
 
 /// The fields of documents, by their ids. Bytes are `{"bytes": "<hex>"}`.
@@ -66,7 +89,8 @@ pub fn text(field: &Value) -> String {
 
 /// Returns the id and the fields with which Teleport stores an item.
 pub fn document(item: &Item) -> (String, Option<Value>) {
-    let mut fields = json!({"key": bytes(&item.key), "value": item.value.as_ref().map(bytes), "timestamp": 1});
+    let mut fields =
+        json!({"key": bytes(&item.key), "value": item.value.as_ref().map(bytes), "timestamp": 1});
     if let Some(at) = item.expires {
         fields["expires"] = json!((at / 1_000_000_000) as i64);
     }
@@ -79,8 +103,13 @@ pub fn document(item: &Item) -> (String, Option<Value>) {
 impl FirestoreDb {
     pub fn create(items: &[Item]) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let db = Self { project: format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed)), port: EMULATOR.port };
-        items.chunks(500).for_each(|items| db.write(items.iter().map(document)));
+        let db = Self {
+            project: format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed)),
+            port: EMULATOR.port,
+        };
+        items
+            .chunks(500)
+            .for_each(|items| db.write(items.iter().map(document)));
         db
     }
 
@@ -94,9 +123,23 @@ impl FirestoreDb {
 
     fn call(&self, function: &str, argument: &Value) -> String {
         let (mut client, mut line) = (EMULATOR.client.lock().unwrap(), String::new());
-        let request = format!("{}\n", json!([function, self.project, "teleport", argument]));
-        client.stdin.as_mut().unwrap().write_all(request.as_bytes()).unwrap();
-        assert!(BufReader::new(client.stdout.as_mut().unwrap()).read_line(&mut line).unwrap() > 0, "the client failed");
+        let request = format!(
+            "{}\n",
+            json!([function, self.project, "teleport", argument])
+        );
+        client
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(request.as_bytes())
+            .unwrap();
+        assert!(
+            BufReader::new(client.stdout.as_mut().unwrap())
+                .read_line(&mut line)
+                .unwrap()
+                > 0,
+            "the client failed"
+        );
         line
     }
 
@@ -119,14 +162,21 @@ impl FirestoreDb {
     pub fn dump(&self) -> Lines {
         let line = |(name, fields): (String, Value)| {
             let (key, revision) = (text(fields.get("key")?), fields["revision"].as_str());
-            assert!(name == id(&key) && fields["expires"] != 0 && revision.is_none_or(|text| text.starts_with("f2:")));
-            let expires = fields["expires"].as_i64().map(|second| i128::from(second) * 1_000_000);
+            assert!(
+                name == id(&key)
+                    && fields["expires"] != 0
+                    && revision.is_none_or(|text| text.starts_with("f2:"))
+            );
+            let expires = fields["expires"]
+                .as_i64()
+                .map(|second| i128::from(second) * 1_000_000);
             let line = (
                 fields["value"]["bytes"].as_str().unwrap_or_default().into(),
                 expires,
                 revision.unwrap_or_default().into(),
             );
-            (!key.starts_with(".locks/") && expires.is_none_or(|at| at > now_us())).then(|| (hex::encode(key), line))
+            (!key.starts_with(".locks/") && expires.is_none_or(|at| at > now_us()))
+                .then(|| (hex::encode(key), line))
         };
         self.read("").into_iter().filter_map(line).collect()
     }

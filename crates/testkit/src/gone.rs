@@ -9,14 +9,26 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// Removes a folder once this process is gone.
-#[expect(clippy::zombie_processes, reason = "the script ends after this process")]
+#[expect(
+    clippy::zombie_processes,
+    reason = "the script ends after this process"
+)]
 pub fn with_this_process(folder: &Path) {
     // The kernel closes the pipe when this process ends. The script runs in its own process group, so that Ctrl-C
     // does not reach it.
     let script = "cat >/dev/null; rm -rf -- \"$1\"";
     let mut command = Command::new("sh");
-    command.args(["-c", script, "sh"]).arg(folder).process_group(0).current_dir("/");
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    command
+        .args(["-c", script, "sh"])
+        .arg(folder)
+        .process_group(0)
+        .current_dir("/");
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     std::mem::forget(child.stdin.take());
 }
 
@@ -41,13 +53,23 @@ pub fn outliving(command: &mut Command) -> Child {
         let (orders, taken) = channel::<Order>();
         std::thread::spawn(move || {
             for (mut command, answer) in taken {
-                answer.send(command.spawn().expect("setpriv (util-linux) starts the process")).unwrap();
+                answer
+                    .send(
+                        command
+                            .spawn()
+                            .expect("setpriv (util-linux) starts the process"),
+                    )
+                    .unwrap();
             }
         });
         Mutex::new(orders)
     });
     let (answer, child) = channel();
     let command = std::mem::replace(command, Command::new("true"));
-    starter.lock().unwrap_or_else(PoisonError::into_inner).send((command, answer)).unwrap();
+    starter
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .send((command, answer))
+        .unwrap();
     child.recv().unwrap()
 }

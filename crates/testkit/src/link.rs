@@ -42,7 +42,10 @@ impl Link {
     /// Starts a link without delay.
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let link = Self { port: listener.local_addr().unwrap().port(), meter: Arc::default() };
+        let link = Self {
+            port: listener.local_addr().unwrap().port(),
+            meter: Arc::default(),
+        };
         let meter = Arc::clone(&link.meter);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -60,9 +63,17 @@ impl Link {
 
     /// Runs `work`, and returns what was spent meanwhile.
     pub fn count(&self, work: impl FnOnce()) -> Spent {
-        let read = || (self.meter.connections.load(SeqCst), self.meter.answered.load(SeqCst));
+        let read = || {
+            (
+                self.meter.connections.load(SeqCst),
+                self.meter.answered.load(SeqCst),
+            )
+        };
         let (before, (), after) = (read(), work(), read());
-        Spent { connections: after.0 - before.0, round_trips: after.1 - before.1 }
+        Spent {
+            connections: after.0 - before.0,
+            round_trips: after.1 - before.1,
+        }
     }
 }
 
@@ -72,16 +83,38 @@ fn serve(client: &TcpStream, target: u16, meter: &Meter) {
     let asked = AtomicU64::new(meter.answered.load(SeqCst) + 1);
     thread::sleep(round_trip);
     meter.answered.fetch_max(asked.load(SeqCst), SeqCst);
-    let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else { return };
+    let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else {
+        return;
+    };
     drop((client.set_nodelay(true), server.set_nodelay(true)));
     thread::scope(|scope| {
-        scope.spawn(|| carry(client, &server, round_trip, || meter.answered.load(SeqCst) + 1, &asked));
-        carry(&server, client, round_trip, || asked.load(SeqCst), &meter.answered);
+        scope.spawn(|| {
+            carry(
+                client,
+                &server,
+                round_trip,
+                || meter.answered.load(SeqCst) + 1,
+                &asked,
+            )
+        });
+        carry(
+            &server,
+            client,
+            round_trip,
+            || asked.load(SeqCst),
+            &meter.answered,
+        );
     });
 }
 
 /// Carries one direction of a connection. Each piece gets a `stamp` when it leaves, which raises `clock` when it arrives.
-fn carry(mut from: &TcpStream, mut to: &TcpStream, round_trip: Duration, stamp: impl Fn() -> u64, clock: &AtomicU64) {
+fn carry(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    round_trip: Duration,
+    stamp: impl Fn() -> u64,
+    clock: &AtomicU64,
+) {
     let sleep_until = |at: Instant| thread::sleep(at.saturating_duration_since(Instant::now()));
     let (send, pieces) = mpsc::sync_channel::<(Instant, u64, Vec<u8>)>(4_096);
     thread::scope(|scope| {
@@ -103,7 +136,10 @@ fn carry(mut from: &TcpStream, mut to: &TcpStream, round_trip: Duration, stamp: 
                 total -= size;
             }
             unacknowledged.push_back((Instant::now(), count));
-            if send.send((Instant::now(), stamp(), buffer[..count].to_vec())).is_err() {
+            if send
+                .send((Instant::now(), stamp(), buffer[..count].to_vec()))
+                .is_err()
+            {
                 break;
             }
         }
@@ -115,7 +151,10 @@ fn carry(mut from: &TcpStream, mut to: &TcpStream, round_trip: Duration, stamp: 
 fn requests_count_once_if_they_do_not_wait_for_each_other() {
     let echo = TcpListener::bind("127.0.0.1:0").unwrap();
     let link = Link::to(echo.local_addr().unwrap().port());
-    thread::spawn(move || echo.accept().and_then(|(peer, _)| std::io::copy(&mut &peer, &mut &peer)));
+    thread::spawn(move || {
+        echo.accept()
+            .and_then(|(peer, _)| std::io::copy(&mut &peer, &mut &peer))
+    });
     link.set(Duration::from_millis(200));
     let begun = Instant::now();
     let spent = link.count(|| {
@@ -125,6 +164,12 @@ fn requests_count_once_if_they_do_not_wait_for_each_other() {
             client.read_exact(&mut vec![0; requests]).unwrap();
         }
     });
-    assert_eq!(spent, Spent { connections: 1, round_trips: 4 });
+    assert_eq!(
+        spent,
+        Spent {
+            connections: 1,
+            round_trips: 4
+        }
+    );
     assert!(begun.elapsed() >= Duration::from_millis(800));
 }

@@ -13,7 +13,10 @@ pub struct Lines(Arc<Mutex<Vec<u8>>>);
 impl Lines {
     /// Captures what a future logs while it is polled.
     pub fn during<F: Future>(&self, future: F) -> WithDispatch<F> {
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(self.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(self.clone())
+            .finish();
         future.with_subscriber(subscriber)
     }
 

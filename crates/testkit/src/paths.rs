@@ -5,7 +5,12 @@ use std::path::PathBuf;
 /// Cargo's target folder. `make servers` puts the servers into its `fixtures`.
 pub fn target() -> PathBuf {
     // A test runs as `<target>/<profile>/deps/<name>`.
-    std::env::current_exe().unwrap().ancestors().nth(3).unwrap().to_owned()
+    std::env::current_exe()
+        .unwrap()
+        .ancestors()
+        .nth(3)
+        .unwrap()
+        .to_owned()
 }
 
 /// A folder for the data and logs of servers.
@@ -17,5 +22,6 @@ pub fn scratch() -> PathBuf {
 
 /// The program `driftless`.
 pub fn program() -> String {
-    std::env::var("CARGO_BIN_EXE_driftless").expect("cargo names the program to the tests of the package `driftless`")
+    std::env::var("CARGO_BIN_EXE_driftless")
+        .expect("cargo names the program to the tests of the package `driftless`")
 }

@@ -96,13 +96,21 @@ fn unprivileged(program: &Path) -> Command {
     if is_root() {
         command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
     }
-    command.current_dir("/").env_clear().env("PATH", "/usr/bin:/bin").stdin(Stdio::null());
+    command
+        .current_dir("/")
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .stdin(Stdio::null());
     command
 }
 
 fn succeed(command: &mut Command) {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Creates a new folder that the server's user owns. It is not in the checkout, which may be in a private home.
@@ -131,7 +139,15 @@ fn new_cluster(data: &Path) {
         std::fs::write(&password, VERIFIER).unwrap();
         succeed(
             unprivileged(&bin_dir().join("initdb"))
-                .args(["-U", "postgres", "-E", "UTF8", "--locale=C", "--no-sync", "-D"])
+                .args([
+                    "-U",
+                    "postgres",
+                    "-E",
+                    "UTF8",
+                    "--locale=C",
+                    "--no-sync",
+                    "-D",
+                ])
                 .arg(&data)
                 .arg(format!("--pwfile={}", password.display()))
                 .args(["--auth-local=trust", "--auth-host=scram-sha-256"]),
@@ -142,9 +158,16 @@ fn new_cluster(data: &Path) {
     // Copies would count as one cluster, because they have the same system identifier. It is the first field of
     // `pg_control` (`ControlFileData` in pg_control.h). `pg_resetwal` corrects the checksum, and the WAL's header.
     let identifier = uuid::Uuid::new_v4().as_u64_pair().0 >> 1;
-    let control = std::fs::OpenOptions::new().write(true).open(data.join("global/pg_control")).unwrap();
+    let control = std::fs::OpenOptions::new()
+        .write(true)
+        .open(data.join("global/pg_control"))
+        .unwrap();
     control.write_all_at(&identifier.to_ne_bytes(), 0).unwrap();
-    succeed(unprivileged(&bin_dir().join("pg_resetwal")).arg("--force").arg(data));
+    succeed(
+        unprivileged(&bin_dir().join("pg_resetwal"))
+            .arg("--force")
+            .arg(data),
+    );
 }
 
 impl Pg {
@@ -163,9 +186,16 @@ impl Pg {
     fn create(name: &str, settings: &[&str]) -> Self {
         let folder = new_folder(name);
         let kept = |kept: PathBuf| {
-            kept.join(format!("server-{}-{}", folder.file_name().unwrap().display(), std::process::id()))
+            kept.join(format!(
+                "server-{}-{}",
+                folder.file_name().unwrap().display(),
+                std::process::id()
+            ))
         };
-        let (data, log) = (folder.join("data"), crate::scale::kept_logs().map_or(folder.join("log"), kept));
+        let (data, log) = (
+            folder.join("data"),
+            crate::scale::kept_logs().map_or(folder.join("log"), kept),
+        );
         new_cluster(&data);
         let server = Self::serve(data, log, settings);
         if crate::scale::kept_logs().is_some() {
@@ -175,7 +205,12 @@ impl Pg {
     }
 
     fn serve(data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
-        let server = Self { port: crate::port::free(), data, bin: bin_dir(), log };
+        let server = Self {
+            port: crate::port::free(),
+            data,
+            bin: bin_dir(),
+            log,
+        };
         server.spawn(settings);
         server.wait_ready();
         server
@@ -187,7 +222,14 @@ impl Pg {
         let (data, log) = (root.join(name).join("data"), self.log.with_extension(name));
         succeed(
             unprivileged(&self.bin.join("pg_basebackup"))
-                .args(["-U", "postgres", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "-h"])
+                .args([
+                    "-U",
+                    "postgres",
+                    "--write-recovery-conf",
+                    "--checkpoint=fast",
+                    "--no-sync",
+                    "-h",
+                ])
                 .arg(root)
                 .args(["-p", &self.port.to_string(), "-D"])
                 .arg(&data),
@@ -204,14 +246,23 @@ impl Pg {
 
     /// Starts the server process on its existing data. [`Pg::wait_ready`] waits for it.
     pub fn spawn(&self, settings: &[&str]) {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .unwrap();
         // setpriv makes the kernel stop the server when the test process ends for any reason.
         let mut command = Command::new("setpriv");
         command.arg("--pdeathsig=QUIT");
         if is_root() {
             command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
         }
-        command.arg(self.bin.join("postgres")).arg("-D").arg(&self.data).arg("-p").arg(self.port.to_string());
+        command
+            .arg(self.bin.join("postgres"))
+            .arg("-D")
+            .arg(&self.data)
+            .arg("-p")
+            .arg(self.port.to_string());
         for setting in [
             "listen_addresses=127.0.0.1",
             "wal_level=logical",
@@ -232,11 +283,20 @@ impl Pg {
         {
             command.arg("-c").arg(setting);
         }
-        command.arg("-c").arg(format!("unix_socket_directories={}", self.data.parent().unwrap().display()));
-        command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.arg("-c").arg(format!(
+            "unix_socket_directories={}",
+            self.data.parent().unwrap().display()
+        ));
+        command
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         // The kernel ties that to the thread that started the child, and a test's thread ends with its test.
         std::thread::spawn(move || {
-            let mut child = command.spawn().expect("setpriv (util-linux) starts PostgreSQL");
+            let mut child = command
+                .spawn()
+                .expect("setpriv (util-linux) starts PostgreSQL");
             drop(child.wait());
         });
     }
@@ -257,7 +317,9 @@ impl Pg {
         rustix::process::kill_process(server, Signal::STOP).unwrap();
         let children = children(server);
         rustix::process::kill_process(server, Signal::KILL).unwrap();
-        until("PostgreSQL is gone", || !exists(server) && children.iter().all(|child| !runs(*child)));
+        until("PostgreSQL is gone", || {
+            !exists(server) && children.iter().all(|child| !runs(*child))
+        });
     }
 
     /// Freezes all of the server's processes. Its connections stay open, but it does not answer.
@@ -287,14 +349,21 @@ impl Pg {
 
     /// Waits until the server accepts connections.
     pub fn wait_ready(&self) {
-        until(&format!("PostgreSQL answers, see {}", self.log.display()), || {
-            self.try_psql("postgres", "select 1").is_ok_and(|answer| answer == "1")
-        });
+        until(
+            &format!("PostgreSQL answers, see {}", self.log.display()),
+            || {
+                self.try_psql("postgres", "select 1")
+                    .is_ok_and(|answer| answer == "1")
+            },
+        );
     }
 
     /// A connection string for a database.
     pub fn url(&self, database: &str) -> String {
-        format!("postgresql://postgres:{PASSWORD}@127.0.0.1:{}/{database}?sslmode=disable", self.port)
+        format!(
+            "postgresql://postgres:{PASSWORD}@127.0.0.1:{}/{database}?sslmode=disable",
+            self.port
+        )
     }
 
     /// Creates a database with a unique name.
@@ -302,8 +371,16 @@ impl Pg {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("{hint}_{}", COUNT.fetch_add(1, Ordering::Relaxed));
         // From 15 on, PostgreSQL writes each new database to the WAL by default, and every walsender must read it.
-        let major: u32 = std::fs::read_to_string(self.data.join("PG_VERSION")).unwrap().trim().parse().unwrap();
-        let strategy = if major >= 15 { "strategy file_copy" } else { "" };
+        let major: u32 = std::fs::read_to_string(self.data.join("PG_VERSION"))
+            .unwrap()
+            .trim()
+            .parse()
+            .unwrap();
+        let strategy = if major >= 15 {
+            "strategy file_copy"
+        } else {
+            ""
+        };
         self.psql("postgres", &format!("create database {name} {strategy}"));
         name
     }
@@ -312,12 +389,17 @@ impl Pg {
     /// most statements.
     pub fn psql_program(&self) -> PathBuf {
         let own = self.bin.join("psql");
-        if own.is_file() { own } else { PathBuf::from("psql") }
+        if own.is_file() {
+            own
+        } else {
+            PathBuf::from("psql")
+        }
     }
 
     /// Runs SQL through `psql` and returns its unaligned, tuples-only output.
     pub fn psql(&self, database: &str, sql: &str) -> String {
-        self.try_psql(database, sql).unwrap_or_else(|error| panic!("psql {database}: {error}\n{sql}"))
+        self.try_psql(database, sql)
+            .unwrap_or_else(|error| panic!("psql {database}: {error}\n{sql}"))
     }
 
     /// As [`Pg::psql`], but returns the error.
@@ -325,11 +407,23 @@ impl Pg {
         let output = Command::new(self.psql_program())
             .args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-h"])
             .arg(self.data.parent().unwrap())
-            .args(["-p", &self.port.to_string(), "-U", "postgres", "-d", database, "-c", sql])
+            .args([
+                "-p",
+                &self.port.to_string(),
+                "-U",
+                "postgres",
+                "-d",
+                database,
+                "-c",
+                sql,
+            ])
             .output()
             .expect("psql is installed: run `make servers`");
         match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap().trim_end().to_owned()),
+            true => Ok(String::from_utf8(output.stdout)
+                .unwrap()
+                .trim_end()
+                .to_owned()),
             false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
         }
     }
@@ -351,7 +445,10 @@ fn end(data: &Path) {
         // On SIGQUIT the server ends its children, and frees its shared memory.
         let signal = |process, signal| rustix::process::kill_process(process, signal).unwrap_or(());
         if stat(server).is_some_and(|(state, _)| state == 'T') {
-            children(server).into_iter().chain([server]).for_each(|process| signal(process, Signal::CONT));
+            children(server)
+                .into_iter()
+                .chain([server])
+                .for_each(|process| signal(process, Signal::CONT));
         }
         signal(server, Signal::QUIT);
         until("PostgreSQL stops", || !exists(server));
@@ -360,7 +457,9 @@ fn end(data: &Path) {
 }
 
 fn exists(process: Pid) -> bool {
-    Path::new("/proc").join(process.as_raw_nonzero().to_string()).is_dir()
+    Path::new("/proc")
+        .join(process.as_raw_nonzero().to_string())
+        .is_dir()
 }
 
 /// The state of a process and the id of its parent, from `/proc/<pid>/stat` (proc(5)).
@@ -379,7 +478,9 @@ fn runs(process: Pid) -> bool {
 fn children(of: Pid) -> Vec<Pid> {
     let all = std::fs::read_dir("/proc").unwrap().flatten();
     all.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
-        .filter(|process| stat(*process).is_some_and(|(_, parent)| parent == of.as_raw_nonzero().get()))
+        .filter(|process| {
+            stat(*process).is_some_and(|(_, parent)| parent == of.as_raw_nonzero().get())
+        })
         .collect()
 }
 
@@ -387,12 +488,22 @@ fn children(of: Pid) -> Vec<Pid> {
 fn remove_forgotten(parent: &Path) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let process = name.to_str().and_then(|name| name.strip_prefix("pg-")?.rsplit_once('-')?.1.parse::<u32>().ok());
-        let gone = process.is_some_and(|process| !Path::new("/proc").join(process.to_string()).is_dir());
+        let process = name.to_str().and_then(|name| {
+            name.strip_prefix("pg-")?
+                .rsplit_once('-')?
+                .1
+                .parse::<u32>()
+                .ok()
+        });
+        let gone =
+            process.is_some_and(|process| !Path::new("/proc").join(process.to_string()).is_dir());
         let old = entry
             .metadata()
             .and_then(|meta| meta.modified())
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age > Duration::from_secs(3600)));
+            .is_ok_and(|at| {
+                at.elapsed()
+                    .is_ok_and(|age| age > Duration::from_secs(3600))
+            });
         if gone && old {
             drop(std::fs::remove_dir_all(entry.path()));
         }

@@ -17,12 +17,24 @@ pub struct Secure {
 }
 
 fn openssl(dir: &Path, args: &[&str]) {
-    let output = Command::new("openssl").args(args).current_dir(dir).output().expect("openssl is installed");
-    assert!(output.status.success(), "openssl {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("openssl")
+        .args(args)
+        .current_dir(dir)
+        .output()
+        .expect("openssl is installed");
+    assert!(
+        output.status.success(),
+        "openssl {args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 fn authority(dir: &Path, name: &str) {
-    let (key, crt, subject) = (format!("{name}.key"), format!("{name}.crt"), format!("/CN={name}"));
+    let (key, crt, subject) = (
+        format!("{name}.key"),
+        format!("{name}.crt"),
+        format!("/CN={name}"),
+    );
     openssl(
         dir,
         &[
@@ -51,12 +63,33 @@ fn authority(dir: &Path, name: &str) {
 
 /// Creates a key and a certificate that `ca` signs, with extra arguments for the signature.
 fn certificate(dir: &Path, name: &str, subject: &str, extensions: &str, signature: &[&str]) {
-    let (key, csr, crt, ext) =
-        (format!("{name}.key"), format!("{name}.csr"), format!("{name}.crt"), format!("{name}.ext"));
+    let (key, csr, crt, ext) = (
+        format!("{name}.key"),
+        format!("{name}.csr"),
+        format!("{name}.crt"),
+        format!("{name}.ext"),
+    );
     std::fs::write(dir.join(&ext), extensions).unwrap();
-    openssl(dir, &["req", "-new", "-newkey", "rsa:2048", "-nodes", "-subj", subject, "-keyout", &key, "-out", &csr]);
-    let mut args =
-        vec!["x509", "-req", "-in", &csr, "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "2"];
+    openssl(
+        dir,
+        &[
+            "req", "-new", "-newkey", "rsa:2048", "-nodes", "-subj", subject, "-keyout", &key,
+            "-out", &csr,
+        ],
+    );
+    let mut args = vec![
+        "x509",
+        "-req",
+        "-in",
+        &csr,
+        "-CA",
+        "ca.crt",
+        "-CAkey",
+        "ca.key",
+        "-CAcreateserial",
+        "-days",
+        "2",
+    ];
     args.extend(["-out", &crt, "-extfile", &ext]);
     args.extend(signature);
     openssl(dir, &args);
@@ -75,8 +108,24 @@ fn certificates() -> &'static Path {
         authority(&certs, "other");
         let server = "subjectAltName=DNS:localhost,IP:0.0.0.0\nextendedKeyUsage=serverAuth\n";
         certificate(&certs, "server", "/CN=localhost", server, &["-sha384"]);
-        certificate(&certs, "client", "/CN=cert_user", "extendedKeyUsage=clientAuth\n", &[]);
-        openssl(&certs, &["rsa", "-in", "client.key", "-traditional", "-out", "client.pkcs1.key"]);
+        certificate(
+            &certs,
+            "client",
+            "/CN=cert_user",
+            "extendedKeyUsage=clientAuth\n",
+            &[],
+        );
+        openssl(
+            &certs,
+            &[
+                "rsa",
+                "-in",
+                "client.key",
+                "-traditional",
+                "-out",
+                "client.pkcs1.key",
+            ],
+        );
         let key = certs.join("server.key");
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         if rustix::process::geteuid().is_root() {
@@ -113,8 +162,18 @@ fn start_secure() -> Secure {
                    host all trust_user 127.0.0.1/32 trust\n\
                    host all all 127.0.0.1/32 scram-sha-256\n";
     std::fs::write(pg.data.join("pg_hba.conf"), hba).unwrap();
-    for role in ["cert_user", "tls_user", "clear_user", "password_user", "trust_user", "scram_user"] {
-        pg.psql("postgres", &format!("create role {role} login replication password '{SECRET}'"));
+    for role in [
+        "cert_user",
+        "tls_user",
+        "clear_user",
+        "password_user",
+        "trust_user",
+        "scram_user",
+    ] {
+        pg.psql(
+            "postgres",
+            &format!("create role {role} login replication password '{SECRET}'"),
+        );
     }
     let md5 = "set password_encryption = md5; create role md5_user login replication password";
     pg.psql("postgres", &format!("{md5} '{SECRET}'"));
@@ -132,5 +191,8 @@ pub fn secured(user: &str, more: &str) -> String {
 
 /// An address that leads to this machine, but does not look like it.
 pub fn elsewhere(port: u16, more: &str) -> String {
-    format!("host=0.0.0.0 port={port} dbname=postgres user=postgres password={} {more}", pg::PASSWORD)
+    format!(
+        "host=0.0.0.0 port={port} dbname=postgres user=postgres password={} {more}",
+        pg::PASSWORD
+    )
 }

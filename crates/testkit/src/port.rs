@@ -13,7 +13,9 @@ pub fn free() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Concurrent test runs start at different ports.
     let begin = std::process::id().wrapping_mul(499);
-    let candidate = || PORTS.start + begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    let candidate = || {
+        PORTS.start + begin.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32
+    };
     (0..PORTS.len())
         .map(|_| u16::try_from(candidate()).unwrap())
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
@@ -31,10 +33,19 @@ pub fn relay(target: u16, each: impl Fn(&[u8]) + Clone + Send + 'static) -> u16 
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let (mut server, each) = (TcpStream::connect(("127.0.0.1", target)).unwrap(), each.clone());
+            let (mut server, each) = (
+                TcpStream::connect(("127.0.0.1", target)).unwrap(),
+                each.clone(),
+            );
             drop((client.set_nodelay(true), server.set_nodelay(true)));
-            let (mut answers, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            std::thread::spawn(move || drop((std::io::copy(&mut answers, &mut back), back.shutdown(Shutdown::Both))));
+            let (mut answers, mut back) =
+                (server.try_clone().unwrap(), client.try_clone().unwrap());
+            std::thread::spawn(move || {
+                drop((
+                    std::io::copy(&mut answers, &mut back),
+                    back.shutdown(Shutdown::Both),
+                ))
+            });
             std::thread::spawn(move || {
                 let mut buffer = vec![0; 64 << 10];
                 while let Ok(count @ 1..) = client.read(&mut buffer) {

@@ -67,15 +67,24 @@ impl Site {
         let kept = scale::kept_logs();
         let watched = kept.is_some();
         let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
-        let site =
-            Self { folder, log, watched, within: Vec::new(), program: None, timing: Mutex::new(timing::variable()) };
+        let site = Self {
+            folder,
+            log,
+            watched,
+            within: Vec::new(),
+            program: None,
+            timing: Mutex::new(timing::variable()),
+        };
         site.configure(yaml);
         site
     }
 
     /// As [`Site::new`], but always watched: verbose logs, and saved pages.
     pub fn watched(name: &str, yaml: &str) -> Self {
-        let site = Self { watched: true, ..Self::new(name, "") };
+        let site = Self {
+            watched: true,
+            ..Self::new(name, "")
+        };
         site.configure(yaml);
         site
     }
@@ -88,7 +97,11 @@ impl Site {
             (false, true) => format!("listen: \"${{{LISTEN}}}\"\n"),
             (false, false) => "listen: false\n".to_owned(),
         };
-        std::fs::write(self.config(), format!("{yaml}\nstate_dir: {}\n{listen}", state.display())).unwrap();
+        std::fs::write(
+            self.config(),
+            format!("{yaml}\nstate_dir: {}\n{listen}", state.display()),
+        )
+        .unwrap();
     }
 
     /// Sets a command prefix for all programs started from now on, for example of `nsenter`.
@@ -118,7 +131,10 @@ impl Site {
 
     /// Returns a command of the program with this configuration.
     pub fn command(&self, verb: &str, options: &[&str]) -> Command {
-        self.command_alone(verb, &[&["-c", self.config().to_str().unwrap()], options].concat())
+        self.command_alone(
+            verb,
+            &[&["-c", self.config().to_str().unwrap()], options].concat(),
+        )
     }
 
     fn command_alone(&self, verb: &str, options: &[&str]) -> Command {
@@ -129,7 +145,10 @@ impl Site {
         if self.watched {
             command.arg("-vvv").env(LISTEN, "127.0.0.1:0");
         }
-        command.env(driftless_core::timing::VARIABLE, &*self.timing.lock().unwrap());
+        command.env(
+            driftless_core::timing::VARIABLE,
+            &*self.timing.lock().unwrap(),
+        );
         command.stdin(Stdio::null()).current_dir(self.folder.path());
         command
     }
@@ -152,30 +171,48 @@ impl Site {
     fn listens(&self) -> Option<SocketAddr> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let text = std::fs::read_to_string(self.config()).unwrap_or_default();
-        let named = text.lines().find_map(|line| line.strip_prefix("listen:"))?.trim();
+        let named = text
+            .lines()
+            .find_map(|line| line.strip_prefix("listen:"))?
+            .trim();
         if !named.contains(LISTEN) {
             return named.parse().ok();
         }
-        let (run, n) = (std::process::id() % 250, COUNT.fetch_add(1, Ordering::Relaxed));
-        let address = [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
+        let (run, n) = (
+            std::process::id() % 250,
+            COUNT.fetch_add(1, Ordering::Relaxed),
+        );
+        let address =
+            [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
         Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
     }
 
     /// Returns the age recipient of the site's file `identity`, and creates that if it is missing.
     pub fn recipient(&self) -> String {
         let script = "[ -e identity ] || age-keygen -o identity; age-keygen -y identity";
-        let made = Command::new("sh").args(["-c", script]).current_dir(self.folder()).output().unwrap();
+        let made = Command::new("sh")
+            .args(["-c", script])
+            .current_dir(self.folder())
+            .output()
+            .unwrap();
         assert!(made.status.success(), "age is missing: run `make servers`");
         String::from_utf8(made.stdout).unwrap().trim().to_owned()
     }
 
     /// Starts `run` with a backup in place of `dst: {…}`, so that changes reach the journal and no destination.
     pub fn capture(&self) -> Running {
-        let yaml =
-            std::fs::read_to_string(self.config()).unwrap().replace("snapshot_every: never", "snapshot_every: 24h");
+        let yaml = std::fs::read_to_string(self.config())
+            .unwrap()
+            .replace("snapshot_every: never", "snapshot_every: 24h");
         let (before, after) = yaml.split_once("dst: {").unwrap();
-        let (folder, recipient, rest) = (self.folder().display(), self.recipient(), after.split_once('}').unwrap().1);
-        let yaml = format!("{before}backup: {{ uri: 'file://{folder}/backup', recipients: [{recipient}] }}{rest}");
+        let (folder, recipient, rest) = (
+            self.folder().display(),
+            self.recipient(),
+            after.split_once('}').unwrap().1,
+        );
+        let yaml = format!(
+            "{before}backup: {{ uri: 'file://{folder}/backup', recipients: [{recipient}] }}{rest}"
+        );
         std::fs::write(self.folder().join("capture.yaml"), yaml).unwrap();
         self.spawn(self.command_alone("run", &["-c", "capture.yaml"]))
     }
@@ -196,13 +233,20 @@ impl Site {
         use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
         command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
         let running = self.spawn(command);
-        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        let options = WaitIdOptions::STOPPED
+            | WaitIdOptions::EXITED
+            | WaitIdOptions::NOWAIT
+            | WaitIdOptions::NOHANG;
         let (what, mut status) = (format!("the program stops at {failpoint}:{n}"), None);
         self.wait(&what, PATIENCE, || {
             status = waitid(WaitId::Pid(Pid::from_child(&running.child)), options).unwrap();
             status.is_some()
         });
-        assert!(status.unwrap().stopped(), "the program has ended before {failpoint}:{n}\n{}", self.log());
+        assert!(
+            status.unwrap().stopped(),
+            "the program has ended before {failpoint}:{n}\n{}",
+            self.log()
+        );
         running
     }
 
@@ -213,19 +257,27 @@ impl Site {
         }
         command.stdout(self.log_file()).stderr(self.log_file());
         let child = command.spawn().unwrap();
-        Running { child, pages: listens.map(|address| Pages::read(address, self.pages_file())) }
+        Running {
+            child,
+            pages: listens.map(|address| Pages::read(address, self.pages_file())),
+        }
     }
 
     /// Runs a command to its end. Its output also goes to the log.
     pub fn run(&self, verb: &str, options: &[&str]) -> Finished {
-        self.run_alone(verb, &[&["-c", self.config().to_str().unwrap()], options].concat())
+        self.run_alone(
+            verb,
+            &[&["-c", self.config().to_str().unwrap()], options].concat(),
+        )
     }
 
     /// The same without the configuration.
     pub fn run_alone(&self, verb: &str, options: &[&str]) -> Finished {
         let output = self.command_alone(verb, options).output().unwrap();
         let mut log = self.log_file();
-        log.write_all(&output.stdout).and_then(|()| log.write_all(&output.stderr)).unwrap();
+        log.write_all(&output.stdout)
+            .and_then(|()| log.write_all(&output.stderr))
+            .unwrap();
         Finished {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -237,7 +289,13 @@ impl Site {
     pub fn done(&self, verb: &str, options: &[&str]) -> Value {
         let options: Vec<&str> = options.iter().copied().chain(["--json"]).collect();
         let finished = self.run(verb, &options);
-        assert_eq!(finished.code, Some(0), "{verb}: {}\n{}", finished.stdout, finished.stderr);
+        assert_eq!(
+            finished.code,
+            Some(0),
+            "{verb}: {}\n{}",
+            finished.stdout,
+            finished.stderr
+        );
         finished.json()
     }
 
@@ -248,8 +306,13 @@ impl Site {
 
     /// The status that the running program reports, if the site has only one pipeline.
     pub fn ask_control_socket(&self) -> Option<Value> {
-        let pipelines: Vec<_> = std::fs::read_dir(self.folder().join("state")).ok()?.flatten().collect();
-        let [pipeline] = &pipelines[..] else { return None };
+        let pipelines: Vec<_> = std::fs::read_dir(self.folder().join("state"))
+            .ok()?
+            .flatten()
+            .collect();
+        let [pipeline] = &pipelines[..] else {
+            return None;
+        };
         let mut socket = UnixStream::connect(pipeline.path().join("control.sock")).ok()?;
         socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
         socket.write_all(b"GET /status HTTP/1.0\r\n\r\n").ok()?;
@@ -265,16 +328,29 @@ impl Site {
     }
 
     /// Waits until the status of the first pipeline is as wanted, and returns it. On a timeout it fails with `what`.
-    pub fn until(&self, what: &str, patience: Duration, mut wanted: impl FnMut(&Value) -> bool) -> Value {
+    pub fn until(
+        &self,
+        what: &str,
+        patience: Duration,
+        mut wanted: impl FnMut(&Value) -> bool,
+    ) -> Value {
         let mut status = Value::Null;
         let is_wanted = within(patience, || {
             // The `status` command prints the socket's answer, but a start of the program costs far more.
             // A watched site always runs the command, because the search for leaked secrets must cover its output.
-            let answer = if self.watched { None } else { self.ask_control_socket() };
+            let answer = if self.watched {
+                None
+            } else {
+                self.ask_control_socket()
+            };
             status = answer.unwrap_or_else(|| self.status());
             wanted(&status)
         });
-        assert!(is_wanted, "{what}: not within {patience:?}; {status}\n{}", self.log());
+        assert!(
+            is_wanted,
+            "{what}: not within {patience:?}; {status}\n{}",
+            self.log()
+        );
         status
     }
 
@@ -287,7 +363,9 @@ impl Site {
     /// Waits until the destination is consistent and has everything that the source had at the time of the call.
     pub fn until_caught_up(&self, patience: Duration) -> Value {
         let fresh = self.fresh_head();
-        self.until("the replica has caught up", patience, |status| has_passed(status, fresh))
+        self.until("the replica has caught up", patience, |status| {
+            has_passed(status, fresh)
+        })
     }
 }
 
@@ -302,8 +380,13 @@ pub fn has_passed(status: &Value, head: u64) -> bool {
 impl Finished {
     /// The last result on stdout, as JSON. The steps after a receipt are none.
     pub fn json(&self) -> Value {
-        let last = self.stdout.lines().rfind(|line| !line.starts_with(r#"{"event":"steps""#)).unwrap_or_default();
-        serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {:?}\n{}", self.stdout, self.stderr))
+        let last = self
+            .stdout
+            .lines()
+            .rfind(|line| !line.starts_with(r#"{"event":"steps""#))
+            .unwrap_or_default();
+        serde_json::from_str(last)
+            .unwrap_or_else(|error| panic!("{error}: {:?}\n{}", self.stdout, self.stderr))
     }
 }
 
@@ -321,7 +404,10 @@ impl Running {
     /// The peak resident set size in bytes (`VmHWM`).
     pub fn peak_memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
     }
 
@@ -350,10 +436,18 @@ impl Running {
             let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
             waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped).unwrap();
             let process = PathBuf::from(format!("/proc/{}", self.pid()));
-            let is_locked = std::fs::read_dir(process.join("fd")).unwrap().map(Result::unwrap).any(|open| {
-                let details = std::fs::read_to_string(process.join("fdinfo").join(open.file_name())).unwrap();
-                details.contains("lock:") && std::fs::read_link(open.path()).unwrap().ends_with("sqlite.db")
-            });
+            let is_locked = std::fs::read_dir(process.join("fd"))
+                .unwrap()
+                .map(Result::unwrap)
+                .any(|open| {
+                    let details =
+                        std::fs::read_to_string(process.join("fdinfo").join(open.file_name()))
+                            .unwrap();
+                    details.contains("lock:")
+                        && std::fs::read_link(open.path())
+                            .unwrap()
+                            .ends_with("sqlite.db")
+                });
             if is_locked {
                 self.thaw();
             }
@@ -382,7 +476,11 @@ impl Running {
 
     /// Waits until the process ends by itself.
     pub fn ended(mut self, patience: Duration) -> ExitStatus {
-        assert!(within(patience, || !self.is_running()), "process {} has not ended within {patience:?}", self.pid());
+        assert!(
+            within(patience, || !self.is_running()),
+            "process {} has not ended within {patience:?}",
+            self.pid()
+        );
         self.child.wait().unwrap()
     }
 }
@@ -400,14 +498,23 @@ impl Pages {
                 std::thread::park_timeout(Duration::from_millis(200));
             }
         });
-        Self { address, file, stop, reader: Some(reader) }
+        Self {
+            address,
+            file,
+            stop,
+            reader: Some(reader),
+        }
     }
 
     /// Saves those pages that have changed since the last time.
     fn keep(address: SocketAddr, file: &Path, last: &mut [String; 4]) {
         for (path, last) in Self::PATHS.into_iter().zip(last) {
-            let Some(page) = get(address, path).filter(|page| page != last) else { continue };
-            secrets::appended(file).write_all(format!("GET {path}\n{page}\n").as_bytes()).unwrap();
+            let Some(page) = get(address, path).filter(|page| page != last) else {
+                continue;
+            };
+            secrets::appended(file)
+                .write_all(format!("GET {path}\n{page}\n").as_bytes())
+                .unwrap();
             *last = page;
         }
     }
@@ -416,8 +523,14 @@ impl Pages {
 /// Fetches a page, if the program serves it.
 pub fn get(address: SocketAddr, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(30))).ok()?;
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
+    stream
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .ok()?;
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"
+    )
+    .ok()?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).ok()?;
     Some(answer)

@@ -31,7 +31,9 @@ pub fn session(n: u64) -> String {
 pub fn contents(seed: u64, size: usize) -> Vec<u8> {
     let mut bytes = vec![0; size.next_multiple_of(8)];
     for (index, word) in (1_u64..).zip(bytes.as_chunks_mut::<8>().0) {
-        *word = (index ^ seed.rotate_left(32)).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes();
+        *word = (index ^ seed.rotate_left(32))
+            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            .to_le_bytes();
     }
     bytes.truncate(size);
     bytes
@@ -40,7 +42,12 @@ pub fn contents(seed: u64, size: usize) -> Vec<u8> {
 /// Creates a site whose programs have the server's credentials, and the variables `more`, in their environment.
 pub fn site(name: &str, yaml: &str, more: &[String]) -> Site {
     let mut site = Site::new(name, yaml);
-    let words = ["env", "AWS_ACCESS_KEY_ID=test", &format!("AWS_SECRET_ACCESS_KEY={SECRET}")].map(str::to_owned);
+    let words = [
+        "env",
+        "AWS_ACCESS_KEY_ID=test",
+        &format!("AWS_SECRET_ACCESS_KEY={SECRET}"),
+    ]
+    .map(str::to_owned);
     site.start_within([&words[..], more].concat());
     site
 }
@@ -54,9 +61,17 @@ pub fn pipeline(layout: &str, from: &str, to: &str) -> String {
 /// Runs rclone, and returns what it prints.
 pub fn rclone(arguments: &[&str]) -> String {
     let mut command = Command::new("rclone");
-    let output = command.args(["--config", "", "-q"]).args(arguments).env_remove("AWS_CA_BUNDLE").output();
+    let output = command
+        .args(["--config", "", "-q"])
+        .args(arguments)
+        .env_remove("AWS_CA_BUNDLE")
+        .output();
     let output = output.expect("rclone is installed: run `make servers`");
-    assert!(output.status.success(), "rclone {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "rclone {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -69,23 +84,56 @@ pub fn assert_same(one: &str, other: &str) {
 #[allow(clippy::zombie_processes)] // Nothing is left to wait for it.
 pub fn odd_bucket(objects: &Value) -> [String; 2] {
     let (port, mut server) = (crate::port::free(), Command::new("setpriv"));
-    server.args(["--pdeathsig=KILL", crate::dynamodb::python(), "-c", include_str!("odd_bucket.py")]);
-    server.args([port.to_string(), objects.to_string()]).spawn().unwrap();
-    until("the odd bucket listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-    ["s3", "gs"].map(|scheme| format!("{scheme}://odd?region=us-east-1&endpoint=http://127.0.0.1:{port}"))
+    server.args([
+        "--pdeathsig=KILL",
+        crate::dynamodb::python(),
+        "-c",
+        include_str!("odd_bucket.py"),
+    ]);
+    server
+        .args([port.to_string(), objects.to_string()])
+        .spawn()
+        .unwrap();
+    until("the odd bucket listens", || {
+        TcpStream::connect(("127.0.0.1", port)).is_ok()
+    });
+    ["s3", "gs"]
+        .map(|scheme| format!("{scheme}://odd?region=us-east-1&endpoint=http://127.0.0.1:{port}"))
 }
 
 fn serve(folder: &Path, port: u16, region: &str) -> Child {
     let module = include_str!("../fixtures/s3/go.mod");
-    let version = module.lines().find_map(|line| line.strip_prefix("require github.com/versity/versitygw v")).unwrap();
-    let program = crate::paths::target().join("fixtures").join(format!("s3-{version}"));
-    assert!(program.is_file(), "{} is missing: run `make servers`", program.display());
+    let version = module
+        .lines()
+        .find_map(|line| line.strip_prefix("require github.com/versity/versitygw v"))
+        .unwrap();
+    let program = crate::paths::target()
+        .join("fixtures")
+        .join(format!("s3-{version}"));
+    assert!(
+        program.is_file(),
+        "{} is missing: run `make servers`",
+        program.display()
+    );
     let mut server = Command::new("setpriv");
-    server.arg("--pdeathsig=KILL").arg(program).args(["--quiet", "--region", region, "--port"]);
-    server.arg(format!("127.0.0.1:{port}")).args(["posix", "--versioning-dir"]);
-    server.args([folder.join("versions"), folder.join("buckets")]).stdout(Stdio::null());
-    let child = server.env("ROOT_ACCESS_KEY", "test").env("ROOT_SECRET_KEY", SECRET).spawn().unwrap();
-    until("the S3 server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    server
+        .arg("--pdeathsig=KILL")
+        .arg(program)
+        .args(["--quiet", "--region", region, "--port"]);
+    server
+        .arg(format!("127.0.0.1:{port}"))
+        .args(["posix", "--versioning-dir"]);
+    server
+        .args([folder.join("versions"), folder.join("buckets")])
+        .stdout(Stdio::null());
+    let child = server
+        .env("ROOT_ACCESS_KEY", "test")
+        .env("ROOT_SECRET_KEY", SECRET)
+        .spawn()
+        .unwrap();
+    until("the S3 server listens", || {
+        TcpStream::connect(("127.0.0.1", port)).is_ok()
+    });
     child
 }
 
@@ -98,17 +146,35 @@ impl S3 {
     /// Starts a server that refuses requests for other regions. boto3 reaches only one of `us-east-1`.
     pub fn start_in(region: &'static str) -> Self {
         let (folder, port) = (tempfile::tempdir().unwrap(), crate::port::free());
-        ["versions", "buckets"].iter().for_each(|name| std::fs::create_dir(folder.path().join(name)).unwrap());
+        ["versions", "buckets"]
+            .iter()
+            .for_each(|name| std::fs::create_dir(folder.path().join(name)).unwrap());
         let boto = Boto::of("s3", &format!("http://127.0.0.1:{port}"));
-        Self { child: serve(folder.path(), port, region), folder, port, region, boto }
+        Self {
+            child: serve(folder.path(), port, region),
+            folder,
+            port,
+            region,
+            boto,
+        }
     }
 
     /// Starts a proxy through which this server answers the client of GCS. Returns the proxy and its port.
     pub fn as_gcs(&self) -> (Child, u16) {
         let (port, mut proxy) = (crate::port::free(), Command::new("setpriv"));
-        proxy.args(["--pdeathsig=KILL", crate::dynamodb::python(), "-c", include_str!("gcs.py")]);
-        let child = proxy.args([&port.to_string(), &self.port.to_string(), SECRET]).spawn().unwrap();
-        until("the stand-in for GCS listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        proxy.args([
+            "--pdeathsig=KILL",
+            crate::dynamodb::python(),
+            "-c",
+            include_str!("gcs.py"),
+        ]);
+        let child = proxy
+            .args([&port.to_string(), &self.port.to_string(), SECRET])
+            .spawn()
+            .unwrap();
+        until("the stand-in for GCS listens", || {
+            TcpStream::connect(("127.0.0.1", port)).is_ok()
+        });
         (child, port)
     }
 
@@ -174,7 +240,9 @@ impl S3 {
     pub fn versions(&self, bucket: &str) -> Vec<String> {
         let listed = self.call("list_object_versions", &json!({"Bucket": bucket}));
         let versions = listed["Versions"].as_array().into_iter().flatten();
-        versions.map(|version| version["Key"].as_str().unwrap().to_owned()).collect()
+        versions
+            .map(|version| version["Key"].as_str().unwrap().to_owned())
+            .collect()
     }
 }
 

@@ -20,7 +20,10 @@ const EXAMPLE: &str = "postgresql://user@host/database";
 /// The lines of a text that reveal a secret.
 pub fn leaks(text: &str) -> Vec<String> {
     let text = text.replace(CANARY, "").replace(EXAMPLE, "");
-    text.lines().filter(|line| tells(line)).map(str::to_owned).collect()
+    text.lines()
+        .filter(|line| tells(line))
+        .map(str::to_owned)
+        .collect()
 }
 
 fn tells(line: &str) -> bool {
@@ -35,23 +38,32 @@ fn tells(line: &str) -> bool {
         || folded.contains(&hex)
         || unspaced.contains(&numbers.join(","))
         || base64.iter().any(|spelling| line.contains(spelling))
-        || ["postgres://", "postgresql://"].iter().any(|scheme| is_followed(&folded, scheme))
+        || ["postgres://", "postgresql://"]
+            .iter()
+            .any(|scheme| is_followed(&folded, scheme))
         || line.contains("PRIVATE KEY")
         || is_connection_string(&folded)
 }
 
 /// Whether anything but a space or the end follows `scheme`. The scheme alone is harmless.
 fn is_followed(line: &str, scheme: &str) -> bool {
-    line.split(scheme).skip(1).any(|rest| rest.starts_with(|c: char| !c.is_whitespace()))
+    line.split(scheme)
+        .skip(1)
+        .any(|rest| rest.starts_with(|c: char| !c.is_whitespace()))
 }
 
 /// Whether the line has two neighbouring `key=value` pairs of libpq, the first of which names a host, port, user,
 /// database or password.
 fn is_connection_string(line: &str) -> bool {
-    let keys = ["host", "hostaddr", "port", "user", "dbname", "password", "passfile", "sslmode"];
+    let keys = [
+        "host", "hostaddr", "port", "user", "dbname", "password", "passfile", "sslmode",
+    ];
     let words: Vec<Option<&str>> = line
         .split_whitespace()
-        .map(|word| word.split_once('=').map(|(key, _)| key.trim_start_matches(['"', '\'', '`', '('])))
+        .map(|word| {
+            word.split_once('=')
+                .map(|(key, _)| key.trim_start_matches(['"', '\'', '`', '(']))
+        })
         .collect();
     words.windows(2).any(|pair| match pair {
         [Some(first), Some(second)] => keys[..6].contains(first) && keys.contains(second),
@@ -79,7 +91,9 @@ pub fn hear_the_library() {
     if let Some(kept) = scale::kept_logs() {
         let path = kept.join(format!("driftless-library-{}.log", std::process::id()));
         let file = appended(&path);
-        let logs = tracing_subscriber::fmt().with_env_filter("warn,driftless=trace").with_ansi(false);
+        let logs = tracing_subscriber::fmt()
+            .with_env_filter("warn,driftless=trace")
+            .with_ansi(false);
         // An earlier test of this process may have done the same.
         drop(logs.with_writer(Mutex::new(file)).try_init());
     }
@@ -87,7 +101,11 @@ pub fn hear_the_library() {
 
 /// Opens a file for appending.
 pub fn appended(path: &Path) -> File {
-    OpenOptions::new().create(true).append(true).open(path).unwrap()
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .unwrap()
 }
 
 #[test]
@@ -132,6 +150,9 @@ fn log_entries_of_other_clients_are_removed_with_all_their_lines() {
                2026-01-01 10:00:01.000 UTC [2] [psql] STATEMENT:  select\n\tplanted-1\n\
                2026-01-01 10:00:02.000 UTC [3] [driftless s] ERROR:  duplicate\n\tplanted-2\n";
     let ours = of_driftless(log);
-    assert!(!ours.contains("planted-1") && ours.contains("starting"), "{ours}");
+    assert!(
+        !ours.contains("planted-1") && ours.contains("starting"),
+        "{ours}"
+    );
     assert_eq!(leaks(&ours), ["\tplanted-2"]);
 }

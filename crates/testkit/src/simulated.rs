@@ -19,14 +19,17 @@ pub struct Simulated {
 impl Simulated {
     /// Starts a simulator with these options, whose virtual time runs `speed` times as fast as real time.
     pub fn start(options: &Value, speed: u32) -> Self {
-        let simulated = Self { service: simulator_at(speed, options) };
+        let simulated = Self {
+            service: simulator_at(speed, options),
+        };
         simulated.create();
         simulated
     }
 
     fn create(&self) {
         let mut table = teleport_table(TABLE);
-        table["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
+        table["StreamSpecification"] =
+            json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
         self.insist("CreateTable", &table);
     }
 
@@ -42,7 +45,10 @@ impl Simulated {
 
     /// Deletes an item, with the same retries.
     pub fn delete(&self, key: &str) {
-        self.insist("DeleteItem", &json!({"TableName": TABLE, "Key": teleport_key(key)}));
+        self.insist(
+            "DeleteItem",
+            &json!({"TableName": TABLE, "Key": teleport_key(key)}),
+        );
     }
 
     fn insist(&self, call: &str, body: &Value) {
@@ -52,8 +58,13 @@ impl Simulated {
             match answer {
                 Some(answer) if answer.status == 200 => return,
                 // The table exists: an earlier call created it, but its response was lost.
-                Some(answer) if answer.body["__type"].to_string().contains("ResourceInUse") => return,
-                Some(answer) if answer.status == 400 && answer.body["__type"].to_string().contains("Validation") => {
+                Some(answer) if answer.body["__type"].to_string().contains("ResourceInUse") => {
+                    return;
+                }
+                Some(answer)
+                    if answer.status == 400
+                        && answer.body["__type"].to_string().contains("Validation") =>
+                {
                     panic!("{call}: {}", answer.body)
                 }
                 answer => said = answer.map(|answer| answer.body),
@@ -78,14 +89,18 @@ impl Simulated {
 
     /// The simulator's internal state of the table and its streams.
     pub fn world(&self) -> Value {
-        self.service.simulate("world", &json!({"table": TABLE, "items": true}))
+        self.service
+            .simulate("world", &json!({"table": TABLE, "items": true}))
     }
 
     /// The ids of all shards, including those that `DescribeStream` does not list yet.
     pub fn listed(&self) -> Vec<String> {
         let world = self.world();
         let shards = world["streams"][0]["shards"].as_array().unwrap();
-        shards.iter().map(|shard| shard["id"].as_str().unwrap().to_owned()).collect()
+        shards
+            .iter()
+            .map(|shard| shard["id"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// The ids of the open shards.
@@ -93,7 +108,8 @@ impl Simulated {
         let world = self.world();
         let shards = world["streams"][0]["shards"].as_array().unwrap();
         let open = shards.iter().filter(|shard| shard["closed"].is_null());
-        open.map(|shard| shard["id"].as_str().unwrap().to_owned()).collect()
+        open.map(|shard| shard["id"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// All items in the simulator: key to value.
@@ -102,8 +118,18 @@ impl Simulated {
         let items = world["tables"][0]["content"].as_array().unwrap();
         let mut all = BTreeMap::new();
         for item in items {
-            let key = item["FullPath"]["S"].as_str().unwrap().strip_prefix("teleport").unwrap().to_owned();
-            all.insert(key, STANDARD.decode(item["Value"]["B"].as_str().unwrap()).unwrap());
+            let key = item["FullPath"]["S"]
+                .as_str()
+                .unwrap()
+                .strip_prefix("teleport")
+                .unwrap()
+                .to_owned();
+            all.insert(
+                key,
+                STANDARD
+                    .decode(item["Value"]["B"].as_str().unwrap())
+                    .unwrap(),
+            );
         }
         all
     }
@@ -118,19 +144,28 @@ pub struct OtherReader<'a> {
 impl<'a> OtherReader<'a> {
     pub fn of(source: &'a Simulated) -> Self {
         let stream = &source.world()["streams"][0];
-        let body =
-            json!({"StreamArn": stream["arn"], "ShardId": stream["shards"][0]["id"], "ShardIteratorType": "LATEST"});
-        Self { source, iterator: source.service.call("GetShardIterator", &body).body["ShardIterator"].take() }
+        let body = json!({"StreamArn": stream["arn"], "ShardId": stream["shards"][0]["id"], "ShardIteratorType": "LATEST"});
+        Self {
+            source,
+            iterator: source.service.call("GetShardIterator", &body).body["ShardIterator"].take(),
+        }
     }
 
     /// Requests a page, and returns whether it was served. A refusal ends an auth server's stream and empties its
     /// caches.
     pub fn is_served(&mut self) -> bool {
-        let mut said = self.source.service.call("GetRecords", &json!({"ShardIterator": self.iterator}));
+        let mut said = self
+            .source
+            .service
+            .call("GetRecords", &json!({"ShardIterator": self.iterator}));
         if said.status == 200 {
             self.iterator = said.body["NextShardIterator"].take();
         } else {
-            assert!(said.body["__type"].to_string().contains("LimitExceeded"), "{}", said.body);
+            assert!(
+                said.body["__type"].to_string().contains("LimitExceeded"),
+                "{}",
+                said.body
+            );
         }
         said.status == 200
     }

@@ -12,11 +12,17 @@ impl Locked {
         // Without these options, `sqlite3` would continue without the lock if another writer has it.
         let mut sqlite3 = Command::new("sqlite3");
         sqlite3.args(["-bail", "-cmd", ".timeout 60000"]).arg(file);
-        let mut child = sqlite3.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = sqlite3
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let stdin = child.stdin.as_mut().unwrap();
         writeln!(stdin, "{begin};\nselect 'locked';").unwrap();
         let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
         assert_eq!(line.trim(), "locked");
         Self(child)
     }
@@ -36,7 +42,10 @@ pub fn leave_hot_journal(file: &Path) {
         with recursive n(i) as (select 1 union all select i + 1 from n where i < 2000)
         insert into kv (key, modified, value) select '/half/' || i, 1, randomblob(500) from n";
     drop(Locked::by_another_process(file, half));
-    assert!(file.with_extension("db-journal").metadata().unwrap().len() > 0, "SQLite must leave a journal");
+    assert!(
+        file.with_extension("db-journal").metadata().unwrap().len() > 0,
+        "SQLite must leave a journal"
+    );
 }
 
 #[cfg(test)]

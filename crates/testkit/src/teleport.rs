@@ -35,17 +35,38 @@ pub struct Item {
 
 impl Item {
     fn new(key: &str, value: &[u8], expires: Option<i128>) -> Self {
-        Self { key: key.to_owned(), value: Some(value.to_vec()), expires, revision: REVISION.to_owned() }
+        Self {
+            key: key.to_owned(),
+            value: Some(value.to_vec()),
+            expires,
+            revision: REVISION.to_owned(),
+        }
     }
 }
 
 /// The fixed examples: each sort of key, value and expiry that has caused a bug.
 pub fn vectors() -> Vec<Item> {
     let mut all = vec![
-        Item::new("/authorities/host/example.com", br#"{"kind":"cert_authority"}"#, None),
-        Item::new("/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55", br#"{"kind":"node"}"#, Some(FUTURE)),
-        Item::new("/web/users/alice/pwd", b"$2a$10$abcdefghijklmnopqrstuv", None),
-        Item::new("/semaphores/connection/alice/lock1", &[0x00, 0xff, 0x10], Some(FUTURE)),
+        Item::new(
+            "/authorities/host/example.com",
+            br#"{"kind":"cert_authority"}"#,
+            None,
+        ),
+        Item::new(
+            "/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55",
+            br#"{"kind":"node"}"#,
+            Some(FUTURE),
+        ),
+        Item::new(
+            "/web/users/alice/pwd",
+            b"$2a$10$abcdefghijklmnopqrstuv",
+            None,
+        ),
+        Item::new(
+            "/semaphores/connection/alice/lock1",
+            &[0x00, 0xff, 0x10],
+            Some(FUTURE),
+        ),
         // Locks are never copied, whether held or expired: one cluster's locks must not stop the other.
         Item::new(".locks/athena_lock", b"hello", Some(FUTURE)),
         Item::new(".locks/forgotten", b"hello", Some(PAST)),
@@ -53,21 +74,57 @@ pub fn vectors() -> Vec<Item> {
         Item::new(".flags/migrated", b"1", None),
         Item::new("/a?>b/ÿ~", b"{}", None),
         // Fractions of a second: tens of milliseconds, microseconds, and nanoseconds, which PostgreSQL rounds up.
-        Item::new("/nodes/default/fraction-2", b"{}", Some(FUTURE + 120_000_000)),
-        Item::new("/nodes/default/fraction-6", b"{}", Some(FUTURE + 123_456_000)),
-        Item::new("/nodes/default/fraction-9", b"{}", Some(FUTURE + 123_456_789)),
-        Item::new("/nodes/default/fraction-carries", b"{}", Some(FUTURE + 999_999_999)),
+        Item::new(
+            "/nodes/default/fraction-2",
+            b"{}",
+            Some(FUTURE + 120_000_000),
+        ),
+        Item::new(
+            "/nodes/default/fraction-6",
+            b"{}",
+            Some(FUTURE + 123_456_000),
+        ),
+        Item::new(
+            "/nodes/default/fraction-9",
+            b"{}",
+            Some(FUTURE + 123_456_789),
+        ),
+        Item::new(
+            "/nodes/default/fraction-carries",
+            b"{}",
+            Some(FUTURE + 999_999_999),
+        ),
         // Expired items must be neither written nor brought back.
         Item::new("/nodes/default/expired", br#"{"kind":"node"}"#, Some(PAST)),
-        Item::new("/nodes/default/expired-fraction", br#"{"kind":"node"}"#, Some(PAST + 120_000_000)),
+        Item::new(
+            "/nodes/default/expired-fraction",
+            br#"{"kind":"node"}"#,
+            Some(PAST + 120_000_000),
+        ),
         Item::new("/tokens/empty", b"", None),
-        Item::new("/legacy//name/with\ttab and 'quote' \\ and \"more\"", b"line\nfeed\r\0", None),
+        Item::new(
+            "/legacy//name/with\ttab and 'quote' \\ and \"more\"",
+            b"line\nfeed\r\0",
+            None,
+        ),
     ];
-    all.push(Item { value: None, ..Item::new("/tokens/null", b"", None) });
-    all.push(Item { revision: String::new(), ..Item::new("/tokens/blank-revision", b"{}", None) });
+    all.push(Item {
+        value: None,
+        ..Item::new("/tokens/null", b"", None)
+    });
+    all.push(Item {
+        revision: String::new(),
+        ..Item::new("/tokens/blank-revision", b"{}", None)
+    });
     // If a page ends at the first of these keys and the next page starts at the end of its range (`/apps/fop`),
     // three keys are lost.
-    for key in ["/apps/foo", "/apps/foo-bar", "/apps/foo/bar", "/apps/foo0", "/apps/fop"] {
+    for key in [
+        "/apps/foo",
+        "/apps/foo-bar",
+        "/apps/foo/bar",
+        "/apps/foo0",
+        "/apps/fop",
+    ] {
         all.push(Item::new(key, key.as_bytes(), None));
     }
     all
@@ -89,15 +146,25 @@ pub fn items(count: usize) -> Vec<Item> {
         };
         // Presence items expire. Their fractions of a second vary, so that rounding is tested.
         let expires = (n % 5 == 3).then(|| FUTURE + family as i128 * 1_000_000_123);
-        all.push(Item { key, value: Some(value(n)), expires, revision: uuid(n as u64 + 1_000_000_000) });
+        all.push(Item {
+            key,
+            value: Some(value(n)),
+            expires,
+            revision: uuid(n as u64 + 1_000_000_000),
+        });
     }
     all
 }
 
 /// A value of 60 bytes to 1 KiB; every 5000th has 64 KiB.
 fn value(n: usize) -> Vec<u8> {
-    let size = if n % 5000 == 4999 { 64 << 10 } else { 60 + (n * 7919) % 964 };
-    let mut text = format!("{{\"kind\":\"thing\",\"secret\":\"{PLANTED}{n}\",\"fill\":\"").into_bytes();
+    let size = if n % 5000 == 4999 {
+        64 << 10
+    } else {
+        60 + (n * 7919) % 964
+    };
+    let mut text =
+        format!("{{\"kind\":\"thing\",\"secret\":\"{PLANTED}{n}\",\"fill\":\"").into_bytes();
     // Part of the value is binary, so that an encoding that expects text fails.
     while text.len() < size {
         text.push((n.wrapping_mul(31) + text.len() * 17) as u8);
@@ -122,11 +189,18 @@ pub fn uuid(n: u64) -> String {
 /// Formats nanoseconds as Teleport's SQLite backend writes a time: UTC, up to nine digits, no trailing zeros,
 /// no empty fraction.
 pub fn sqlite_time(nanoseconds: i128) -> String {
-    let (seconds, fraction) = (nanoseconds.div_euclid(1_000_000_000), nanoseconds.rem_euclid(1_000_000_000));
+    let (seconds, fraction) = (
+        nanoseconds.div_euclid(1_000_000_000),
+        nanoseconds.rem_euclid(1_000_000_000),
+    );
     let (year, month, day) = civil(seconds.div_euclid(86_400));
     let clock = seconds.rem_euclid(86_400);
-    let mut text =
-        format!("{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}", clock / 3600, clock / 60 % 60, clock % 60);
+    let mut text = format!(
+        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",
+        clock / 3600,
+        clock / 60 % 60,
+        clock % 60
+    );
     if fraction > 0 {
         let digits = format!("{fraction:09}");
         write!(text, ".{}", digits.trim_end_matches('0')).unwrap();
@@ -142,18 +216,32 @@ fn civil(days: i128) -> (i128, i128, i128) {
     let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
     let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted = (5 * of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    (year_of_era + era * 400 + i128::from(month <= 2), month, of_year - (153 * shifted + 2) / 5 + 1)
+    let month = if shifted < 10 {
+        shifted + 3
+    } else {
+        shifted - 9
+    };
+    (
+        year_of_era + era * 400 + i128::from(month <= 2),
+        month,
+        of_year - (153 * shifted + 2) / 5 + 1,
+    )
 }
 
 /// Parses a time that Teleport's SQLite backend wrote, in microseconds, rounded up. Panics at any other format:
 /// Teleport compares these times as text, so a sink that writes another format is wrong.
 pub fn microseconds(text: &str) -> i128 {
-    let number =
-        |from: usize, to: usize| text[from..to].parse::<i128>().unwrap_or_else(|_| panic!("not a time: {text:?}"));
+    let number = |from: usize, to: usize| {
+        text[from..to]
+            .parse::<i128>()
+            .unwrap_or_else(|_| panic!("not a time: {text:?}"))
+    };
     let (rest, zone) = text.split_at(text.len() - 6);
     assert_eq!(zone, "+00:00", "{text:?}");
-    let shape: String = text[..19].chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
+    let shape: String = text[..19]
+        .chars()
+        .map(|c| if c.is_ascii_digit() { '0' } else { c })
+        .collect();
     assert_eq!(shape, "0000-00-00 00:00:00", "{text:?}");
     let fraction = match rest[19..].strip_prefix('.') {
         None => {
@@ -161,7 +249,10 @@ pub fn microseconds(text: &str) -> i128 {
             0
         }
         Some(digits) => {
-            assert!((1..=9).contains(&digits.len()) && !digits.ends_with('0'), "{text:?}");
+            assert!(
+                (1..=9).contains(&digits.len()) && !digits.ends_with('0'),
+                "{text:?}"
+            );
             format!("{digits:0<9}").parse::<i128>().unwrap()
         }
     };
@@ -183,41 +274,70 @@ pub fn hex(bytes: &[u8]) -> String {
     // Dumps have megabytes, and `write!` is slow in a debug build.
     let (digits, mut text) = (b"0123456789abcdef", vec![0; 2 * bytes.len()]);
     for (at, byte) in bytes.iter().enumerate() {
-        (text[2 * at], text[2 * at + 1]) = (digits[usize::from(byte >> 4)], digits[usize::from(byte & 15)]);
+        (text[2 * at], text[2 * at + 1]) = (
+            digits[usize::from(byte >> 4)],
+            digits[usize::from(byte & 15)],
+        );
     }
     String::from_utf8(text).unwrap()
 }
 
 /// Writes to a program's standard input. Fails with the program's standard error.
 fn feed(mut command: Command, text: &str) {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut input = child.stdin.take().unwrap();
     // A program that fails early closes its input. Its own error message matters, not this write error.
     drop(input.write_all(text.as_bytes()));
     drop(input);
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// The lines that a program prints, each converted by `canonical`. Lines for which that returns `None` are left out.
 fn lines(mut command: Command, mut canonical: impl FnMut(&str) -> Option<String>) -> Vec<String> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap();
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::inherit())
+        .spawn()
+        .unwrap();
     let output = BufReader::new(child.stdout.take().unwrap());
-    let found = output.lines().filter_map(|line| canonical(&line.unwrap())).collect();
+    let found = output
+        .lines()
+        .filter_map(|line| canonical(&line.unwrap()))
+        .collect();
     assert!(child.wait().unwrap().success(), "{command:?}");
     found
 }
 
 /// One canonical line: key and value in hexadecimal, expiry in microseconds (rounded up) or `never`, revision. `None`
 /// for a lock, and for an item that has expired at `now_us`.
-pub fn canonical(key: &str, value: &str, expires: Option<i128>, revision: &str, now_us: i128) -> Option<String> {
+pub fn canonical(
+    key: &str,
+    value: &str,
+    expires: Option<i128>,
+    revision: &str,
+    now_us: i128,
+) -> Option<String> {
     let key = key.to_lowercase();
     if key.starts_with(&hex(b".locks/")) || expires.is_some_and(|at| at <= now_us) {
         return None;
     }
     let revision = if revision.is_empty() { BLANK } else { revision };
     let expires = expires.map_or("never".to_owned(), |at| at.to_string());
-    Some(format!("{key} {} {expires} {revision}", value.to_lowercase()))
+    Some(format!(
+        "{key} {} {expires} {revision}",
+        value.to_lowercase()
+    ))
 }
 
 /// The expected dump of these items.
@@ -241,7 +361,9 @@ pub fn expected(items: &[Item], now_us: i128) -> Vec<String> {
 
 /// The current time in microseconds. Read it once for both sides of a comparison.
 pub fn now_us() -> i128 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap();
     i128::try_from(now.as_micros()).unwrap()
 }
 
@@ -252,7 +374,11 @@ pub fn assert_same(source: &[String], sink: &[String]) {
     }
     let only = |a: &[String], b: &[String]| -> Vec<String> {
         let other: std::collections::HashSet<&String> = b.iter().collect();
-        a.iter().filter(|line| !other.contains(line)).take(5).map(|line| line.chars().take(300).collect()).collect()
+        a.iter()
+            .filter(|line| !other.contains(line))
+            .take(5)
+            .map(|line| line.chars().take(300).collect())
+            .collect()
     };
     panic!(
         "{} items in the source, {} in the sink\nonly in the source: {:#?}\nonly in the sink: {:#?}",
@@ -280,7 +406,9 @@ create index events_created on events (created);
 impl SqliteDb {
     /// Refers to a folder without touching it.
     pub fn at(folder: impl AsRef<Path>) -> Self {
-        Self { folder: folder.as_ref().to_owned() }
+        Self {
+            folder: folder.as_ref().to_owned(),
+        }
     }
 
     /// Creates a backend with these items and an empty event log, as a cluster leaves it after its log was trimmed.
@@ -298,7 +426,10 @@ impl SqliteDb {
 
     /// The value of `src:` or `dst:`.
     pub fn yaml(&self) -> String {
-        format!("{{ type: sqlite, path: {:?} }}", self.folder.display().to_string())
+        format!(
+            "{{ type: sqlite, path: {:?} }}",
+            self.folder.display().to_string()
+        )
     }
 
     /// The database file.
@@ -309,17 +440,32 @@ impl SqliteDb {
     /// Runs statements through `sqlite3`. Waits up to a minute for locks.
     pub fn run(&self, sql: &str) {
         let mut command = Command::new("sqlite3");
-        command.args(["-batch", "-bail", "-cmd", ".timeout 60000"]).arg(self.file());
+        command
+            .args(["-batch", "-bail", "-cmd", ".timeout 60000"])
+            .arg(self.file());
         feed(command, sql);
     }
 
     /// A `sqlite3` that creates no database and changes no row. It is not `-readonly`, because it must roll back the
     /// commit of a killed writer, as Teleport would: <https://www.sqlite.org/lockingv3.html#hot_journals>.
     fn reader(&self, separator: &str, sql: &str) -> Command {
-        assert!(self.file().is_file(), "{} is missing", self.file().display());
+        assert!(
+            self.file().is_file(),
+            "{} is missing",
+            self.file().display()
+        );
         let mut command = Command::new("sqlite3");
-        command.args(["-batch", "-bail", "-separator", separator, "-cmd", ".timeout 60000"]);
-        command.arg(self.file()).args(["pragma query_only = on", sql]);
+        command.args([
+            "-batch",
+            "-bail",
+            "-separator",
+            separator,
+            "-cmd",
+            ".timeout 60000",
+        ]);
+        command
+            .arg(self.file())
+            .args(["pragma query_only = on", sql]);
         command
     }
 
@@ -330,25 +476,40 @@ impl SqliteDb {
 
     /// Puts an item as Teleport does: the row and its event in one transaction.
     pub fn put(&self, item: &Item) {
-        self.run(&format!("begin immediate;\n{};\n{};\ncommit;", insert(item), event(item, 1)));
+        self.run(&format!(
+            "begin immediate;\n{};\n{};\ncommit;",
+            insert(item),
+            event(item, 1)
+        ));
     }
 
     /// Deletes a key as Teleport does.
     pub fn delete(&self, key: &str) {
-        let gone = Item { value: None, expires: None, ..Item::new(key, b"", None) };
+        let gone = Item {
+            value: None,
+            expires: None,
+            ..Item::new(key, b"", None)
+        };
         let remove = format!("delete from kv where key = {}", sqlite_text(key));
-        self.run(&format!("begin immediate;\n{remove};\n{};\ncommit;", event(&gone, 2)));
+        self.run(&format!(
+            "begin immediate;\n{remove};\n{};\ncommit;",
+            event(&gone, 2)
+        ));
     }
 
     /// All items in canonical lines, sorted, read by `sqlite3`.
     pub fn dump(&self, now_us: i128) -> Vec<String> {
-        let sql = "select hex(key), hex(value), typeof(expires), coalesce(expires, ''), revision from kv";
+        let sql =
+            "select hex(key), hex(value), typeof(expires), coalesce(expires, ''), revision from kv";
         let mut all = lines(self.reader(" ", sql), |line| {
             let (key, rest) = line.split_once(' ').unwrap();
             let (value, rest) = rest.split_once(' ').unwrap();
             let (storage, rest) = rest.split_once(' ').unwrap();
             let (expires, revision) = rest.rsplit_once(' ').unwrap();
-            assert!(matches!(storage, "text" | "null"), "an expiry is stored as {storage}");
+            assert!(
+                matches!(storage, "text" | "null"),
+                "an expiry is stored as {storage}"
+            );
             let expires = (!expires.is_empty()).then(|| microseconds(expires));
             canonical(key, value, expires, revision, now_us)
         });
@@ -363,9 +524,19 @@ fn sqlite_text(text: &str) -> String {
 }
 
 fn sqlite_columns(item: &Item) -> (String, String, String, String) {
-    let value = item.value.as_ref().map_or("NULL".to_owned(), |value| format!("X'{}'", hex(value)));
-    let expires = item.expires.map_or("NULL".to_owned(), |at| format!("'{}'", sqlite_time(at)));
-    (sqlite_text(&item.key), expires, value, format!("'{}'", item.revision))
+    let value = item
+        .value
+        .as_ref()
+        .map_or("NULL".to_owned(), |value| format!("X'{}'", hex(value)));
+    let expires = item
+        .expires
+        .map_or("NULL".to_owned(), |at| format!("'{}'", sqlite_time(at)));
+    (
+        sqlite_text(&item.key),
+        expires,
+        value,
+        format!("'{}'", item.revision),
+    )
 }
 
 /// The statement with which Teleport puts a row.
@@ -403,7 +574,10 @@ insert into backend_version (version) values (2);
 impl PgDb {
     /// Creates an empty database with a unique name.
     pub fn empty(server: &'static crate::pg::Pg, hint: &str) -> Self {
-        Self { server, name: server.database(hint) }
+        Self {
+            server,
+            name: server.database(hint),
+        }
     }
 
     /// Creates a database with a unique name and these items.
@@ -411,9 +585,18 @@ impl PgDb {
         let database = Self::empty(server, hint);
         let mut sql = format!("{PG_SCHEMA}copy kv (key, value, expires, revision) from stdin;\n");
         for item in items {
-            let expires = item.expires.map_or("\\N".to_owned(), |at| sqlite_time((at + 999).div_euclid(1000) * 1000));
-            let revision = if item.revision.is_empty() { BLANK } else { &item.revision };
-            let (key, value) = (hex(item.key.as_bytes()), hex(item.value.as_deref().unwrap_or(&[])));
+            let expires = item.expires.map_or("\\N".to_owned(), |at| {
+                sqlite_time((at + 999).div_euclid(1000) * 1000)
+            });
+            let revision = if item.revision.is_empty() {
+                BLANK
+            } else {
+                &item.revision
+            };
+            let (key, value) = (
+                hex(item.key.as_bytes()),
+                hex(item.value.as_deref().unwrap_or(&[])),
+            );
             writeln!(sql, "\\\\x{key}\t\\\\x{value}\t{expires}\t{revision}").unwrap();
         }
         sql.push_str("\\.\n");
@@ -428,7 +611,9 @@ impl PgDb {
 
     /// The value of `src:` or `dst:`, with another port.
     pub fn yaml_by(&self, port: u16) -> String {
-        let url = self.url().replace(&format!(":{}/", self.server.port), &format!(":{port}/"));
+        let url = self
+            .url()
+            .replace(&format!(":{}/", self.server.port), &format!(":{port}/"));
         format!("{{ type: postgresql, conn_string: {url:?} }}")
     }
 
@@ -440,18 +625,34 @@ impl PgDb {
     /// A `psql` command that connects to this database.
     pub fn psql(&self) -> Command {
         let mut command = Command::new(self.server.psql_program());
-        command.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-h"]).arg(self.server.data.parent().unwrap());
-        command.args(["-p", &self.server.port.to_string(), "-U", "postgres", "-d", &self.name]);
+        command
+            .args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-h"])
+            .arg(self.server.data.parent().unwrap());
+        command.args([
+            "-p",
+            &self.server.port.to_string(),
+            "-U",
+            "postgres",
+            "-d",
+            &self.name,
+        ]);
         command
     }
 
     /// Puts an item.
     pub fn put(&self, item: &Item) {
-        let expires = item
-            .expires
-            .map_or("null".to_owned(), |at| format!("'{}'", sqlite_time((at + 999).div_euclid(1000) * 1000)));
-        let revision = if item.revision.is_empty() { BLANK } else { &item.revision };
-        let (key, value) = (hex(item.key.as_bytes()), hex(item.value.as_deref().unwrap_or(&[])));
+        let expires = item.expires.map_or("null".to_owned(), |at| {
+            format!("'{}'", sqlite_time((at + 999).div_euclid(1000) * 1000))
+        });
+        let revision = if item.revision.is_empty() {
+            BLANK
+        } else {
+            &item.revision
+        };
+        let (key, value) = (
+            hex(item.key.as_bytes()),
+            hex(item.value.as_deref().unwrap_or(&[])),
+        );
         self.run(&format!(
             "insert into kv (key, value, expires, revision) values ('\\x{key}', '\\x{value}', {expires}, '{revision}')
              on conflict (key) do update set value = excluded.value, expires = excluded.expires, revision = excluded.revision"
@@ -460,7 +661,10 @@ impl PgDb {
 
     /// Deletes a key.
     pub fn delete(&self, key: &str) {
-        self.run(&format!("delete from kv where key = '\\x{}'", hex(key.as_bytes())));
+        self.run(&format!(
+            "delete from kv where key = '\\x{}'",
+            hex(key.as_bytes())
+        ));
     }
 
     /// All items in canonical lines, sorted, read by `psql`.
@@ -469,11 +673,14 @@ impl PgDb {
         // Microseconds since 1970 stay below 2^53, so the result is exact even in releases whose extract
         // returns a double.
         let micros = "coalesce((extract(epoch from expires) * 1000000)::bigint::text, '')";
-        let sql = format!("select encode(key, 'hex'), encode(value, 'hex'), {micros}, revision from kv");
+        let sql =
+            format!("select encode(key, 'hex'), encode(value, 'hex'), {micros}, revision from kv");
         command.args(["-F", " ", "-v", "FETCH_COUNT=10000", "-c", &sql]);
         let mut all = lines(command, |line| {
             let parts: Vec<&str> = line.split(' ').collect();
-            let [key, value, expires, revision] = parts[..] else { panic!("expected four columns: {line:?}") };
+            let [key, value, expires, revision] = parts[..] else {
+                panic!("expected four columns: {line:?}")
+            };
             let expires = (!expires.is_empty()).then(|| expires.parse().unwrap());
             canonical(key, value, expires, revision, now_us)
         });
@@ -486,9 +693,18 @@ impl PgDb {
 fn times_have_the_format_of_teleports_sqlite_backend() {
     assert_eq!(sqlite_time(PAST), "2026-04-01 12:10:30+00:00");
     assert_eq!(sqlite_time(FUTURE), "2096-04-01 12:10:30+00:00");
-    assert_eq!(sqlite_time(PAST + 120_000_000), "2026-04-01 12:10:30.12+00:00");
+    assert_eq!(
+        sqlite_time(PAST + 120_000_000),
+        "2026-04-01 12:10:30.12+00:00"
+    );
     assert_eq!(sqlite_time(PAST + 1), "2026-04-01 12:10:30.000000001+00:00");
-    for at in [PAST, FUTURE, PAST + 120_000_000, PAST + 1, 951_782_400_000_000_000] {
+    for at in [
+        PAST,
+        FUTURE,
+        PAST + 120_000_000,
+        PAST + 1,
+        951_782_400_000_000_000,
+    ] {
         assert_eq!(microseconds(&sqlite_time(at)), (at + 999) / 1000);
     }
 }
@@ -501,7 +717,11 @@ fn a_generated_sqlite_backend_dumps_the_expected_items() {
     let now = now_us();
     assert_same(&expected(&all, now), &database.dump(now));
     assert_eq!(all.len(), 2_000);
-    assert_eq!(database.dump(now).len(), 2_000 - 4, "two locks and two expired nodes are left out");
+    assert_eq!(
+        database.dump(now).len(),
+        2_000 - 4,
+        "two locks and two expired nodes are left out"
+    );
     database.put(&Item::new("/apps/foo", b"other", None));
     database.delete("/apps/fop");
     let changed = database.dump(now);
@@ -510,7 +730,10 @@ fn a_generated_sqlite_backend_dumps_the_expected_items() {
         std::panic::catch_unwind(|| assert_same(&expected(&all, now), &changed)).is_err(),
         "the comparison must find a difference"
     );
-    assert_eq!(database.query("select type, kv_key from events order by id"), "1|/apps/foo\n2|/apps/fop");
+    assert_eq!(
+        database.query("select type, kv_key from events order by id"),
+        "1|/apps/foo\n2|/apps/fop"
+    );
     database.folder = folder.path().join("elsewhere");
     assert!(!database.file().exists());
 }
@@ -527,7 +750,13 @@ fn generated_postgresql_and_sqlite_backends_dump_the_same_items() {
     postgresql.delete("/apps/fop");
     let changed = postgresql.dump(now);
     let foo = hex(b"/apps/foo");
-    let line = changed.iter().find(|line| line.starts_with(&format!("{foo} "))).unwrap();
-    assert_eq!(*line, format!("{foo} {} {} {REVISION}", hex(b"other"), FUTURE / 1000 + 1));
+    let line = changed
+        .iter()
+        .find(|line| line.starts_with(&format!("{foo} ")))
+        .unwrap();
+    assert_eq!(
+        *line,
+        format!("{foo} {} {} {REVISION}", hex(b"other"), FUTURE / 1000 + 1)
+    );
     assert_eq!(changed.len(), 2_000 - 5);
 }

@@ -12,9 +12,19 @@ pub fn timing() -> Timing {
     // A repair would hide a change that the engine has lost.
     let first_verify = Duration::from_secs(3_600);
     if scale::full() {
-        return Timing { periods: Periods { first_verify, ..Periods::default() }, ..Timing::default() };
+        return Timing {
+            periods: Periods {
+                first_verify,
+                ..Periods::default()
+            },
+            ..Timing::default()
+        };
     }
-    let (millis, long, usual) = (Duration::from_millis, Duration::from_secs(60), Limits::default());
+    let (millis, long, usual) = (
+        Duration::from_millis,
+        Duration::from_secs(60),
+        Limits::default(),
+    );
     // Shorter periods would keep an unoptimised program busy with idle work.
     let periods = Periods {
         idle_commit: millis(500),
@@ -67,5 +77,8 @@ pub fn timing() -> Timing {
 
 /// [`timing`] as the value of `DRIFTLESS_TIMING`.
 pub fn variable() -> String {
-    timing().fields().map(|(name, time)| format!("{name}={}ms", time.as_millis())).join(",")
+    timing()
+        .fields()
+        .map(|(name, time)| format!("{name}={}ms", time.as_millis()))
+        .join(",")
 }

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 /// How long a test waits for anything that must happen. It only ends a test that hangs, and is no claim about speed.
-pub const PATIENCE: Duration = Duration::from_secs(if cfg!(feature = "prove") { 1_800 } else { 180 });
+pub const PATIENCE: Duration =
+    Duration::from_secs(if cfg!(feature = "prove") { 1_800 } else { 180 });
 
 /// Polls `is`, and returns whether it held within `patience`.
 ///
@@ -19,7 +20,9 @@ pub fn within(patience: Duration, mut is: impl FnMut() -> bool) -> bool {
         if begun.elapsed() > patience {
             return false;
         }
-        let pause = (10 * checked.elapsed()).max(Duration::from_millis(50)).min(begun.elapsed() / 3);
+        let pause = (10 * checked.elapsed())
+            .max(Duration::from_millis(50))
+            .min(begun.elapsed() / 3);
         std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
 }

@@ -110,7 +110,12 @@ pub(crate) struct Drill {
     #[command(flatten)]
     pub target: Target,
     /// The `teleport` program to start; the one in PATH by default
-    #[arg(long, value_name = "FILE", default_value = "teleport", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "teleport",
+        hide_default_value = true
+    )]
     pub teleport: PathBuf,
     /// The license file of Teleport Enterprise
     #[arg(long, value_name = "FILE")]

@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use clap::{ArgAction, ArgGroup, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
+use clap::{
+    ArgAction, ArgGroup, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
+    ValueEnum,
+};
 use clap_complete::Shell;
 
 mod backup;
@@ -17,8 +20,16 @@ pub(crate) use self::history::{History, Show};
 /// The commands in `--help`, by the time at which an operator needs them.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Set up", &["demo", "init", "check", "drill"]),
-    ("Run", &["run", "clone", "backup", "replay", "forget", "drop-slot"]),
-    ("Recover", &["promote", "resume", "restore", "show", "failback", "reverse", "gate"]),
+    (
+        "Run",
+        &["run", "clone", "backup", "replay", "forget", "drop-slot"],
+    ),
+    (
+        "Recover",
+        &[
+            "promote", "resume", "restore", "show", "failback", "reverse", "gate",
+        ],
+    ),
     ("Inspect", &["status", "verify", "history", "journal"]),
     ("For other programs", &["schema", "completions", "man"]),
 ];
@@ -63,9 +74,17 @@ const FEATURES: [(&str, bool); 8] = [
 /// Returns the version, the commit, and the features of this build.
 pub(crate) fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let features: Vec<&str> = FEATURES.iter().filter(|(_, is_there)| *is_there).map(|(name, _)| *name).collect();
+        let features: Vec<&str> = FEATURES
+            .iter()
+            .filter(|(_, is_there)| *is_there)
+            .map(|(name, _)| *name)
+            .collect();
         let commit = option_env!("DRIFTLESS_BUILT_FROM").unwrap_or("debug build");
-        format!("{} ({commit}) with {}", env!("CARGO_PKG_VERSION"), features.join(", "))
+        format!(
+            "{} ({commit}) with {}",
+            env!("CARGO_PKG_VERSION"),
+            features.join(", ")
+        )
     });
     &VERSION
 }
@@ -89,11 +108,20 @@ pub(crate) struct Cli {
 impl Cli {
     /// Reads the arguments of the process. clap has no headings for commands, so this writes their part of `--help`.
     pub(crate) fn read() -> Result<Self, clap::Error> {
-        let (all, mut template) = (Self::command(), "{about}\n\n{usage-heading} {usage}\n".to_owned());
-        let (header, literal) = (*all.get_styles().get_header(), *all.get_styles().get_literal());
+        let (all, mut template) = (
+            Self::command(),
+            "{about}\n\n{usage-heading} {usage}\n".to_owned(),
+        );
+        let (header, literal) = (
+            *all.get_styles().get_header(),
+            *all.get_styles().get_literal(),
+        );
         for (group, names) in GROUPS {
             template += &format!("\n{header}{group}:{header:#}\n");
-            for (name, about) in names.iter().filter_map(|name| Some((name, all.find_subcommand(name)?.get_about()?))) {
+            for (name, about) in names
+                .iter()
+                .filter_map(|name| Some((name, all.find_subcommand(name)?.get_about()?)))
+            {
                 template += &format!("  {literal}{name:11}{literal:#}  {about}\n");
             }
         }
@@ -106,7 +134,13 @@ impl Cli {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ConfigFile {
     /// Configuration file [default: /etc/driftless/clone.yaml]
-    #[arg(short = 'c', long = "config", global = true, value_name = "FILE", env = "DRIFTLESS_CONFIG")]
+    #[arg(
+        short = 'c',
+        long = "config",
+        global = true,
+        value_name = "FILE",
+        env = "DRIFTLESS_CONFIG"
+    )]
     pub given: Option<PathBuf>,
 }
 
@@ -196,9 +230,11 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
     /// Print a resource as it was at a past time, for `tctl create -f`
     Show(Show),
     /// Compare the replica with its source, also while they change
-    #[command(after_help = "While `run` follows the source, changes that are still in flight do not count as \
+    #[command(
+        after_help = "While `run` follows the source, changes that are still in flight do not count as \
                             differences, and --repair asks that process to correct the replica. If no process follows \
-                            the source, `verify` compares both sides as they are. Exit code 4 if they differ.")]
+                            the source, `verify` compares both sides as they are. Exit code 4 if they differ."
+    )]
     Verify(Verify),
     /// Show the state and the lag of each pipeline
     Status(Status),
@@ -244,7 +280,9 @@ it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items t
 Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.")]
     Forget(Target),
     /// Find what would go wrong, and print how to fix it
-    #[command(after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order.")]
+    #[command(
+        after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order."
+    )]
     Check(Check),
     /// Remove a pipeline's slot and publication from PostgreSQL
     #[command(
@@ -286,8 +324,10 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("cluster").required(true)))]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
-#[command(override_usage = "driftless init --teleport-config <FILE> --to <WHERE> [OPTIONS]\n       \
-                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]")]
+#[command(
+    override_usage = "driftless init --teleport-config <FILE> --to <WHERE> [OPTIONS]\n       \
+                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]"
+)]
 pub(crate) struct Init {
     /// The teleport.yaml of an auth server
     #[arg(long, value_name = "FILE", group = "cluster")]
@@ -393,7 +433,11 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,
     /// The time or position to restore, or `end`; for a backup by default its end, or the moment before a disaster
-    #[arg(long, value_name = "TIME|POSITION", required_unless_present = "identity")]
+    #[arg(
+        long,
+        value_name = "TIME|POSITION",
+        required_unless_present = "identity"
+    )]
     pub at: Option<String>,
     /// Restore the backup's files below this folder
     #[arg(long, value_name = "DIR", requires = "identity")]
@@ -486,14 +530,30 @@ mod tests {
 
     #[test]
     fn every_command_is_in_one_group() {
-        for command in Cli::command().get_subcommands().map(clap::Command::get_name) {
-            assert_eq!(GROUPS.iter().filter(|(_, names)| names.contains(&command)).count(), 1, "{command}");
+        for command in Cli::command()
+            .get_subcommands()
+            .map(clap::Command::get_name)
+        {
+            assert_eq!(
+                GROUPS
+                    .iter()
+                    .filter(|(_, names)| names.contains(&command))
+                    .count(),
+                1,
+                "{command}"
+            );
         }
     }
 
     #[test]
     fn the_version_can_name_every_default_feature() {
-        let default = include_str!("../../../Cargo.toml").lines().find(|line| line.starts_with("default = ")).unwrap();
-        assert_eq!(default.split('"').skip(1).step_by(2).collect::<Vec<_>>(), FEATURES.map(|(name, _)| name));
+        let default = include_str!("../../../Cargo.toml")
+            .lines()
+            .find(|line| line.starts_with("default = "))
+            .unwrap();
+        assert_eq!(
+            default.split('"').skip(1).step_by(2).collect::<Vec<_>>(),
+            FEATURES.map(|(name, _)| name)
+        );
     }
 }

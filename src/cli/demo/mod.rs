@@ -31,16 +31,37 @@ use crate::{State, View};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(options: &args::Demo, printer: Printer) -> Result<Exit> {
-    let (stop, temporary) = (signals::listen_quietly()?, TempDir::with_prefix("demo-").map_err(failed)?);
-    let folder = std::path::absolute(options.keep.as_deref().unwrap_or(temporary.path())).map_err(failed)?;
-    if folder.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(Error::config("cannot run the demo: the folder of `--keep` is not empty; name a new one"));
+    let (stop, temporary) = (
+        signals::listen_quietly()?,
+        TempDir::with_prefix("demo-").map_err(failed)?,
+    );
+    let folder =
+        std::path::absolute(options.keep.as_deref().unwrap_or(temporary.path())).map_err(failed)?;
+    if folder
+        .read_dir()
+        .is_ok_and(|mut entries| entries.next().is_some())
+    {
+        return Err(Error::config(
+            "cannot run the demo: the folder of `--keep` is not empty; name a new one",
+        ));
     }
-    let free = || TcpListener::bind("127.0.0.1:9464").or_else(|_| TcpListener::bind("127.0.0.1:0"))?.local_addr();
+    let free = || {
+        TcpListener::bind("127.0.0.1:9464")
+            .or_else(|_| TcpListener::bind("127.0.0.1:0"))?
+            .local_addr()
+    };
     let page = options.serve.then(free).transpose().map_err(failed)?;
     let cluster = Cluster::create(&folder.join("region-a"))?;
     configure(&folder, page)?;
-    let (demo, mut hangup) = (Demo { folder, cluster, page, printer }, signals::hangup()?);
+    let (demo, mut hangup) = (
+        Demo {
+            folder,
+            cluster,
+            page,
+            printer,
+        },
+        signals::hangup()?,
+    );
     tokio::select! {
         biased;
         () = stop.cancelled() => Ok(Exit::Done),
@@ -56,9 +77,10 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
 
 fn configure(folder: &Path, page: Option<SocketAddr>) -> Result<()> {
     let (identity, recipient) = Keyring::generate();
-    let [src, dst] =
-        ["region-a", "region-b"].map(|name| json!(folder.join(name).display().to_string().replace("${", "$${")));
-    let bucket = reqwest::Url::from_file_path(folder.join("bucket")).map_err(|()| Error::bug("a path is relative"))?;
+    let [src, dst] = ["region-a", "region-b"]
+        .map(|name| json!(folder.join(name).display().to_string().replace("${", "$${")));
+    let bucket = reqwest::Url::from_file_path(folder.join("bucket"))
+        .map_err(|()| Error::bug("a path is relative"))?;
     let yaml = format!(
         "name: demo\nsrc: {{ type: sqlite, path: {src} }}\ndst: {{ type: sqlite, path: {dst} }}\n\
          backup: {{ uri: \"{bucket}\", recipients: [{}] }}\nlisten: {}\n",
@@ -81,20 +103,30 @@ struct Demo {
 impl Demo {
     async fn story(&self) -> Result<Exit> {
         let cluster = &self.cluster;
-        self.say(&format!("# Replicate a busy cluster of {} items from region A to region B.", cluster.size()?))?;
+        self.say(&format!(
+            "# Replicate a busy cluster of {} items from region A to region B.",
+            cluster.size()?
+        ))?;
         let mut running = self.start().await?;
         self.command("status").await?;
         if let Some(page) = self.page {
             let config = self.folder.join("clone.yaml").display().to_string();
-            self.say(&format!("\n# Open http://{page}/, and try any command with -c {}", shell_word(&config)))?;
+            self.say(&format!(
+                "\n# Open http://{page}/, and try any command with -c {}",
+                shell_word(&config)
+            ))?;
         }
 
-        self.next("Kill driftless in the middle of its work.").await?;
+        self.next("Kill driftless in the middle of its work.")
+            .await?;
         self.say("$ kill -9 %1")?;
         running.kill().await.map_err(failed)?;
         let before = cluster.writes();
         tokio::time::sleep(Duration::from_secs(2)).await;
-        self.say(&format!("# It has missed {} writes, and continues from its checkpoint.", cluster.writes() - before))?;
+        self.say(&format!(
+            "# It has missed {} writes, and continues from its checkpoint.",
+            cluster.writes() - before
+        ))?;
         running = self.start().await?;
         self.command("verify").await?;
 
@@ -108,27 +140,46 @@ impl Demo {
         cluster.put(ROLE, &self.output(&show).await?, false)?;
         self.say("# The role is back; the demo plays the part of tctl.")?;
 
-        self.next("Someone wipes the backend. The brake keeps that from the replica.").await?;
+        self.next("Someone wipes the backend. The brake keeps that from the replica.")
+            .await?;
         cluster.silence();
         let (good, before) = (cluster.items()?, good_moment().await);
         cluster.delete("*")?;
-        self.until(&mut running, |view| view.state == State::Held).await?;
+        self.until(&mut running, |view| view.state == State::Held)
+            .await?;
         self.command("status").await?;
 
-        self.next("Now all of region A is lost. One command brings the cluster back.").await?;
+        self.next("Now all of region A is lost. One command brings the cluster back.")
+            .await?;
         let [region, away] = ["region-a", "region-a-lost"].map(|name| self.folder.join(name));
         std::fs::rename(&region, &away).map_err(failed)?;
         self.command(&format!("promote --at {before}")).await?;
-        let (items, equal) = (good.len() as u64, Cluster::open(&self.folder.join("region-b"))?.items()? == good);
-        let verdict = if equal { "has, byte for byte," } else { "DIFFERS from" };
-        let text = format!("\n# Region B {verdict} the {} items from before the wipe.\n", number(items));
-        self.printer.event("done", &json!({ "equal": equal, "items": items }), &text)?;
+        let (items, equal) = (
+            good.len() as u64,
+            Cluster::open(&self.folder.join("region-b"))?.items()? == good,
+        );
+        let verdict = if equal {
+            "has, byte for byte,"
+        } else {
+            "DIFFERS from"
+        };
+        let text = format!(
+            "\n# Region B {verdict} the {} items from before the wipe.\n",
+            number(items)
+        );
+        self.printer
+            .event("done", &json!({ "equal": equal, "items": items }), &text)?;
         if self.page.is_none() || !equal {
             return Ok(if equal { Exit::Done } else { Exit::Different });
         }
 
-        self.next("Region A is back, and becomes the replica. Until then the page is red.").await?;
-        running.wait().await.and_then(|_| std::fs::rename(&away, &region)).map_err(failed)?;
+        self.next("Region A is back, and becomes the replica. Until then the page is red.")
+            .await?;
+        running
+            .wait()
+            .await
+            .and_then(|_| std::fs::rename(&away, &region))
+            .map_err(failed)?;
         self.command("failback").await?;
         running = self.spawn()?;
         self.say("\n# Ctrl-C ends the demo.")?;
@@ -136,7 +187,8 @@ impl Demo {
     }
 
     fn say(&self, what: &str) -> Result<()> {
-        self.printer.event("step", &json!({ "what": what.trim() }), what)
+        self.printer
+            .event("step", &json!({ "what": what.trim() }), what)
     }
 
     /// Announces the next disaster. With the page, waits for Enter; without a keyboard, that is for ever.
@@ -144,7 +196,8 @@ impl Demo {
         self.say(&format!("\n# {what}"))?;
         if self.page.is_some() {
             self.say("# Press Enter to let it happen.")?;
-            let read = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
+            let read =
+                tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
             if !matches!(read.await, Ok(Ok(1..))) {
                 std::future::pending::<()>().await;
             }
@@ -154,15 +207,28 @@ impl Demo {
 
     fn program(&self, line: &str) -> std::io::Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(line.split(' ')).arg("-c").arg(self.folder.join("clone.yaml"));
+        command
+            .args(line.split(' '))
+            .arg("-c")
+            .arg(self.folder.join("clone.yaml"));
         command.stdin(Stdio::null()).kill_on_drop(true);
         Ok(command)
     }
 
     async fn output(&self, line: &str) -> Result<String> {
-        let done = self.program(line).map_err(failed)?.output().await.map_err(failed)?;
-        let [said, log] = [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        if done.status.success() { Ok(said) } else { Err(ended(line, &(said + &log))) }
+        let done = self
+            .program(line)
+            .map_err(failed)?
+            .output()
+            .await
+            .map_err(failed)?;
+        let [said, log] =
+            [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+        if done.status.success() {
+            Ok(said)
+        } else {
+            Err(ended(line, &(said + &log)))
+        }
     }
 
     async fn command(&self, line: &str) -> Result<()> {
@@ -172,37 +238,61 @@ impl Demo {
 
     fn spawn(&self) -> Result<Child> {
         self.say("$ driftless run &")?;
-        let log = std::fs::File::options().create(true).append(true).open(self.folder.join("run.log"));
-        log.and_then(|log| self.program("run")?.stdout(Stdio::null()).stderr(log).spawn()).map_err(failed)
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.folder.join("run.log"));
+        log.and_then(|log| {
+            self.program("run")?
+                .stdout(Stdio::null())
+                .stderr(log)
+                .spawn()
+        })
+        .map_err(failed)
     }
 
     async fn start(&self) -> Result<Child> {
         let mut running = self.spawn()?;
-        self.until(&mut running, |view| view.backup.iter().any(|backup| backup.complete.is_some())).await?;
+        self.until(&mut running, |view| {
+            view.backup.iter().any(|backup| backup.complete.is_some())
+        })
+        .await?;
         self.until_current(&mut running).await.map(|()| running)
     }
 
     /// Waits until the replica has everything that the cluster has now.
     async fn until_current(&self, running: &mut Child) -> Result<()> {
         let heads = self.until(running, |view| view.consistent).await?.heads;
-        self.until(running, |view| view.heads > heads + 1 && view.state == State::Following).await.map(drop)
+        self.until(running, |view| {
+            view.heads > heads + 1 && view.state == State::Following
+        })
+        .await
+        .map(drop)
     }
 
     async fn until(&self, running: &mut Child, accepts: impl Fn(&View) -> bool) -> Result<View> {
-        let (begun, local) = (Instant::now(), Local::new(&self.folder.join("driftless-state"), "demo"));
+        let (begun, local) = (
+            Instant::now(),
+            Local::new(&self.folder.join("driftless-state"), "demo"),
+        );
         while running.try_wait().map_err(failed)?.is_none() && begun.elapsed() < TIMEOUT {
             match control::status(&local, TIMEOUT).await? {
                 Process::Answers(view) if accepts(&view) => return Ok(*view),
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
-        Err(ended("run", &std::fs::read_to_string(self.folder.join("run.log")).unwrap_or_default()))
+        Err(ended(
+            "run",
+            &std::fs::read_to_string(self.folder.join("run.log")).unwrap_or_default(),
+        ))
     }
 }
 
 fn ended(command: &str, log: &str) -> Error {
     let last = log.lines().last().unwrap_or("nothing");
-    Error::transient(format!("cannot go on with the demo: `{command}` failed, or took too long; it said: {last}"))
+    Error::transient(format!(
+        "cannot go on with the demo: `{command}` failed, or took too long; it said: {last}"
+    ))
 }
 
 /// Returns a whole second that is after all changes so far, and before all later ones.

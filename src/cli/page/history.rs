@@ -80,8 +80,18 @@ impl History {
             let rate = status.changes.saturating_sub(*changes) as f64 / seconds;
             self.samples.push_back(Sample { risk: *most, rate });
             if self.samples.len() == SAMPLES && self.doublings < MAX_DOUBLINGS {
-                let merged = |[a, b]: &[Sample; 2]| Sample { risk: a.risk.max(b.risk), rate: a.rate.midpoint(b.rate) };
-                self.samples = self.samples.make_contiguous().as_chunks().0.iter().map(merged).collect();
+                let merged = |[a, b]: &[Sample; 2]| Sample {
+                    risk: a.risk.max(b.risk),
+                    rate: a.rate.midpoint(b.rate),
+                };
+                self.samples = self
+                    .samples
+                    .make_contiguous()
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(merged)
+                    .collect();
                 self.doublings += 1;
             } else if self.samples.len() > SAMPLES {
                 self.samples.pop_front();
@@ -130,20 +140,47 @@ fn events(before: &Status, now: &Status) -> Vec<String> {
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
-    add_if(is_first && !before.is_settled && now.is_settled, "The replica is complete.".to_owned());
-    add_if(now.gaps > before.gaps, "The replica lacked changes, so a resync began.".to_owned());
-    add_if(before.phase != Phase::Held && now.phase == Phase::Held, "The brake has tripped.".to_owned());
+    add_if(
+        is_first && !before.is_settled && now.is_settled,
+        "The replica is complete.".to_owned(),
+    );
+    add_if(
+        now.gaps > before.gaps,
+        "The replica lacked changes, so a resync began.".to_owned(),
+    );
+    add_if(
+        before.phase != Phase::Held && now.phase == Phase::Held,
+        "The brake has tripped.".to_owned(),
+    );
     let is_followed = matches!(now.phase, Phase::CatchingUp | Phase::Following);
-    add_if(before.phase == Phase::Gap && is_followed, "The resync has ended.".to_owned());
+    add_if(
+        before.phase == Phase::Gap && is_followed,
+        "The resync has ended.".to_owned(),
+    );
     let repaired = now.repaired.saturating_sub(before.repaired);
-    add_if(repaired > 0 && before.is_settled, format!("{repaired} rows of the replica were corrected."));
-    add_if(is_silent && !was_silent, "The source has stopped answering.".to_owned());
+    add_if(
+        repaired > 0 && before.is_settled,
+        format!("{repaired} rows of the replica were corrected."),
+    );
+    add_if(
+        is_silent && !was_silent,
+        "The source has stopped answering.".to_owned(),
+    );
     add_if(
         was_silent && now.silence.is_zero(),
-        format!("The source answers again, after {} s.", before.silence.as_secs()),
+        format!(
+            "The source answers again, after {} s.",
+            before.silence.as_secs()
+        ),
     );
     let refusal = now.refusal.as_deref().filter(|_| before.refusal.is_none());
-    add_if(refusal.is_some(), format!("The destination refused a commit: {}.", refusal.unwrap_or_default()));
+    add_if(
+        refusal.is_some(),
+        format!(
+            "The destination refused a commit: {}.",
+            refusal.unwrap_or_default()
+        ),
+    );
     all
 }
 
@@ -158,19 +195,38 @@ mod tests {
             let late = if second == 9 { 7 } else { 1 };
             let complete = Some((second - late) * 1_000_000);
             let changes = second as u64 * 10;
-            let status = Status { phase: Phase::Following, consistent: true, changes, complete, ..Status::default() };
+            let status = Status {
+                phase: Phase::Following,
+                consistent: true,
+                changes,
+                complete,
+                ..Status::default()
+            };
             history.note(status, second * 1_000_000);
         }
-        assert_eq!((history.period(), history.samples(|one| one.rate)), (4.0, vec![10.0; 180]));
+        assert_eq!(
+            (history.period(), history.samples(|one| one.rate)),
+            (4.0, vec![10.0; 180])
+        );
         assert_eq!(history.samples(|one| one.risk)[..3], [1.0, 7.0, 1.0]);
     }
 
     #[test]
     fn outage_and_repair_are_events() {
         let mut history = History::default();
-        let fine = Status { phase: Phase::Following, is_settled: true, ..Status::default() };
-        let away = Status { silence: Duration::from_secs(42), ..fine.clone() };
-        let repaired = Status { repaired: 3, ..fine.clone() };
+        let fine = Status {
+            phase: Phase::Following,
+            is_settled: true,
+            ..Status::default()
+        };
+        let away = Status {
+            silence: Duration::from_secs(42),
+            ..fine.clone()
+        };
+        let repaired = Status {
+            repaired: 3,
+            ..fine.clone()
+        };
         for (second, status) in [fine, away, repaired].into_iter().enumerate() {
             history.note(status, (second as Micros + 1) * 1_000_000);
         }
@@ -187,7 +243,10 @@ mod tests {
     #[test]
     fn time_left_follows_from_the_finished_ranges() {
         let mut history = History::default();
-        let mut status = Status { phase: Phase::Snapshot, ..Status::default() };
+        let mut status = Status {
+            phase: Phase::Snapshot,
+            ..Status::default()
+        };
         (status.walk.ranges, status.walk.ranges_done) = (4, 0);
         history.note(status.clone(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);

@@ -54,65 +54,136 @@ struct Headline {
 /// Returns the page.
 pub(crate) fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
     let (headline, version) = (headline(pipelines, now), env!("CARGO_PKG_VERSION"));
-    let clusters = pipelines.iter().filter_map(|shown| Some(&*shown.overview?.cluster.as_ref()?.cluster));
+    let clusters = pipelines
+        .iter()
+        .filter_map(|shown| Some(&*shown.overview?.cluster.as_ref()?.cluster));
     let mut names: BTreeSet<_> = clusters.filter(|name| !name.is_empty()).collect();
     if names.is_empty() {
-        names.extend(pipelines.iter().map(|shown| Slice::pipeline(&shown.status.name)));
+        names.extend(
+            pipelines
+                .iter()
+                .map(|shown| Slice::pipeline(&shown.status.name)),
+        );
     }
     let name = Vec::from_iter(names).join(", ");
     let pipelines: Vec<Value> = pipelines.iter().map(|shown| section(shown, now)).collect();
     let values = context! { name, headline, pipelines, version, host => host(), time => time(now) };
     let mut templates = Environment::new();
     templates.add_filter("code", code);
-    templates.render_named_str("page.html", PAGE, values).expect("the template is valid")
+    templates
+        .render_named_str("page.html", PAGE, values)
+        .expect("the template is valid")
 }
 
 /// Escapes a sentence, and marks what is in backticks as code.
 fn code(text: &str) -> Value {
-    let parts = text.split('`').map(HtmlEscape).zip([false, true].into_iter().cycle());
+    let parts = text
+        .split('`')
+        .map(HtmlEscape)
+        .zip([false, true].into_iter().cycle());
     Value::from_safe_string(
-        parts.map(|(part, is_code)| if is_code { format!("<code>{part}</code>") } else { part.to_string() }).collect(),
+        parts
+            .map(|(part, is_code)| {
+                if is_code {
+                    format!("<code>{part}</code>")
+                } else {
+                    part.to_string()
+                }
+            })
+            .collect(),
     )
 }
 
 /// Answers for the pipeline that is worst off.
 fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
-    let made = |class, answer, number: &str, sentence| Headline { class, answer, number: number.to_owned(), sentence };
+    let made = |class, answer, number: &str, sentence| Headline {
+        class,
+        answer,
+        number: number.to_owned(),
+        sentence,
+    };
     let active = || pipelines.iter().filter(|shown| is_active(&shown.status));
-    let find = |is: &dyn Fn(&Status) -> bool| active().map(|shown| &shown.status).find(|status| is(status));
+    let find = |is: &dyn Fn(&Status) -> bool| {
+        active()
+            .map(|shown| &shown.status)
+            .find(|status| is(status))
+    };
     let overviews = || active().filter_map(|shown| shown.overview);
-    if let Some(PipelineInfo { status, .. }) = pipelines.iter().find(|shown| shown.status.phase == Phase::Stopped) {
-        return made("bad", "Unknown", "Unknown", format!("{} has stopped. Look at the reason below.", status.name));
+    if let Some(PipelineInfo { status, .. }) = pipelines
+        .iter()
+        .find(|shown| shown.status.phase == Phase::Stopped)
+    {
+        return made(
+            "bad",
+            "Unknown",
+            "Unknown",
+            format!("{} has stopped. Look at the reason below.", status.name),
+        );
     }
     if active().next().is_none() {
         let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
         return made("warn", "Unknown", "Unknown", what.to_owned());
     }
     if let Some(Status { name, .. }) = find(&|status| status.phase == Phase::Held) {
-        let what = format!("The brake keeps a disaster from the replica of {name}. Your two choices are below.");
+        let what = format!(
+            "The brake keeps a disaster from the replica of {name}. Your two choices are below."
+        );
         return made("bad", "Your choice", "Held", what);
     }
-    if let Some(Status { name, .. }) = find(&|status| status.phase == Phase::Gap || status.difference.is_some()) {
-        let what = format!("The replica of {name} differs from its source. Do not fail over to it before its resync.");
+    if let Some(Status { name, .. }) =
+        find(&|status| status.phase == Phase::Gap || status.difference.is_some())
+    {
+        let what = format!(
+            "The replica of {name} differs from its source. Do not fail over to it before its resync."
+        );
         return made("bad", "Not now", "Unknown", what);
     }
     if let Some(status @ Status { name, .. }) = find(&|status| risk(status, now).is_none()) {
-        let class = if is_source_silent(status) { "bad" } else { "warn" };
-        return if status.epoch == 0 || has_been_consistent(status) {
-            made(class, "Unknown", "Unknown", format!("driftless does not know yet how old the replica of {name} is."))
+        let class = if is_source_silent(status) {
+            "bad"
         } else {
-            made("bad", "Not yet", "Everything", format!("The replica of {name} is not complete yet."))
+            "warn"
+        };
+        return if status.epoch == 0 || has_been_consistent(status) {
+            made(
+                class,
+                "Unknown",
+                "Unknown",
+                format!("driftless does not know yet how old the replica of {name} is."),
+            )
+        } else {
+            made(
+                "bad",
+                "Not yet",
+                "Everything",
+                format!("The replica of {name} is not complete yet."),
+            )
         };
     }
-    let lost = span(active().filter_map(|shown| risk(&shown.status, now)).fold(0.0, f64::max));
-    if let Some((name, why)) = overviews().find_map(|one| Some((&one.pipeline.name, one.unfit()?))) {
+    let lost = span(
+        active()
+            .filter_map(|shown| risk(&shown.status, now))
+            .fold(0.0, f64::max),
+    );
+    if let Some((name, why)) = overviews().find_map(|one| Some((&one.pipeline.name, one.unfit()?)))
+    {
         return made("bad", "No", &lost, format!("Pipeline {name}: {why}."));
     }
     if active().any(|shown| !shown.status.stall.is_zero()) {
-        return made("bad", "Not now", &lost, "The replica takes no changes. Look at the reason below.".to_owned());
+        return made(
+            "bad",
+            "Not now",
+            &lost,
+            "The replica takes no changes. Look at the reason below.".to_owned(),
+        );
     }
     let (class, answer, command) = recovery(&active().collect::<Vec<_>>());
-    if let Some(Status { name, complete: Some(until), .. }) = find(&is_source_silent) {
+    if let Some(Status {
+        name,
+        complete: Some(until),
+        ..
+    }) = find(&is_source_silent)
+    {
         let what = format!(
             "The source of {name} does not answer. Everything up to {} is safe. If the source is lost for good, run \
              {command}.",
@@ -121,11 +192,15 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
         return made("bad", answer, &lost, what);
     }
     let is_odd = |PipelineInfo { status, budget, .. }: &PipelineInfo<'_>| {
-        status.backup.as_ref().is_some_and(|backup| backup.error.is_some())
+        status
+            .backup
+            .as_ref()
+            .is_some_and(|backup| backup.error.is_some())
             || unready(status, *budget).is_some()
             || !reasons(status).is_empty()
     };
-    let what = format!("If the source were lost now, you would lose the changes of the last {lost}.");
+    let what =
+        format!("If the source were lost now, you would lose the changes of the last {lost}.");
     match active().any(is_odd) {
         true => made("warn", answer, &lost, what + " Look at the reason below."),
         false => made(class, answer, &lost, what),
@@ -135,15 +210,35 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
 /// Returns the colour and the answer for pipelines that are up to date, and the command that recovers.
 fn recovery(active: &[&PipelineInfo<'_>]) -> (&'static str, &'static str, &'static str) {
     let overviews = || active.iter().filter_map(|shown| shown.overview);
-    let replicas =
-        overviews().filter(|one| one.pipeline.rules.profile.is_none()).filter_map(|one| one.pipeline.dst.as_ref());
-    let backups = active.iter().filter_map(|shown| shown.status.backup.as_ref());
+    let replicas = overviews()
+        .filter(|one| one.pipeline.rules.profile.is_none())
+        .filter_map(|one| one.pipeline.dst.as_ref());
+    let backups = active
+        .iter()
+        .filter_map(|shown| shown.status.backup.as_ref());
     let is_unread = overviews().any(|one| one.pipeline.is_standby() && one.cluster.is_none());
-    match (replicas.map(|dst| dst.is_topic()).min(), backups.map(|backup| backup.error.is_none()).min()) {
+    match (
+        replicas.map(|dst| dst.is_topic()).min(),
+        backups.map(|backup| backup.error.is_none()).min(),
+    ) {
         _ if is_unread => ("warn", "Unknown", "`driftless promote`"),
-        (Some(true), _) => ("ok", "Ask the appliers", "`driftless promote` with the configuration of the appliers"),
-        (None, Some(is_sound)) => ("ok", if is_sound { "From the backup" } else { "Unknown" }, "`driftless restore`"),
-        (None, None) if overviews().next().is_some() => ("warn", "Not from a test cluster", "`driftless restore`"),
+        (Some(true), _) => (
+            "ok",
+            "Ask the appliers",
+            "`driftless promote` with the configuration of the appliers",
+        ),
+        (None, Some(is_sound)) => (
+            "ok",
+            if is_sound {
+                "From the backup"
+            } else {
+                "Unknown"
+            },
+            "`driftless restore`",
+        ),
+        (None, None) if overviews().next().is_some() => {
+            ("warn", "Not from a test cluster", "`driftless restore`")
+        }
         _ => ("ok", "Yes", "`driftless promote`"),
     }
 }
@@ -154,7 +249,13 @@ fn is_active(status: &Status) -> bool {
 }
 
 fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
-    let PipelineInfo { status, sides: [source, sink], budget, overview, history } = shown;
+    let PipelineInfo {
+        status,
+        sides: [source, sink],
+        budget,
+        overview,
+        history,
+    } = shown;
     let unready = unready(status, *budget);
     let (state, walk) = (State::from(status), &status.walk);
     let class = match state {
@@ -178,13 +279,28 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
             .to_string(),
     };
     let charts = [
-        chart("Data at risk", " s", Some(budget.as_secs_f64()), history.period(), &history.samples(|one| one.risk)),
-        chart("Changes written to the replica", "/s", None, history.period(), &history.samples(|one| one.rate)),
+        chart(
+            "Data at risk",
+            " s",
+            Some(budget.as_secs_f64()),
+            history.period(),
+            &history.samples(|one| one.risk),
+        ),
+        chart(
+            "Changes written to the replica",
+            "/s",
+            None,
+            history.period(),
+            &history.samples(|one| one.rate),
+        ),
     ];
-    let events: Vec<Value> =
-        history.events().map(|event| context! { at => time(event.at), what => event.what }).collect();
-    let safeguards =
-        overview.filter(|_| is_active(status)).map_or(context! {}, |one| safeguards::safeguards(one, status, now));
+    let events: Vec<Value> = history
+        .events()
+        .map(|event| context! { at => time(event.at), what => event.what })
+        .collect();
+    let safeguards = overview
+        .filter(|_| is_active(status))
+        .map_or(context! {}, |one| safeguards::safeguards(one, status, now));
     context! { name => status.name, safeguards, class, state, source, sink, copy, why, charts, events }
 }
 
@@ -207,28 +323,107 @@ mod tests {
 
     #[test]
     fn headline_says_what_would_be_lost_and_what_to_do() {
-        let (history, sides) = (&History::default(), &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()]);
-        let (complete, lag, long) = (Some(NOW - 1_200_000), Some(Duration::ZERO), Duration::from_secs(600));
-        let fine = Status { phase: Phase::Following, consistent: true, complete, lag, epoch: 1, ..Status::default() };
-        let copying = Status { phase: Phase::Snapshot, consistent: false, ..fine.clone() };
+        let (history, sides) = (
+            &History::default(),
+            &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
+        );
+        let (complete, lag, long) = (
+            Some(NOW - 1_200_000),
+            Some(Duration::ZERO),
+            Duration::from_secs(600),
+        );
+        let fine = Status {
+            phase: Phase::Following,
+            consistent: true,
+            complete,
+            lag,
+            epoch: 1,
+            ..Status::default()
+        };
+        let copying = Status {
+            phase: Phase::Snapshot,
+            consistent: false,
+            ..fine.clone()
+        };
         for (status, answer, number, next) in [
             (fine.clone(), "Yes", "1.2\u{a0}s", "answer ok"),
             (
-                Status { problem: Some("`<i>`".into()), ..fine.clone() },
+                Status {
+                    problem: Some("`<i>`".into()),
+                    ..fine.clone()
+                },
                 "Yes",
                 "1.2\u{a0}s",
                 "Look at the reason below.",
             ),
-            (Status { silence: long, ..fine.clone() }, "Yes", "1.2\u{a0}s", "<code>driftless promote</code>"),
-            (Status { stall: long, ..fine.clone() }, "Not now", "1.2\u{a0}s", "takes no changes"),
+            (
+                Status {
+                    silence: long,
+                    ..fine.clone()
+                },
+                "Yes",
+                "1.2\u{a0}s",
+                "<code>driftless promote</code>",
+            ),
+            (
+                Status {
+                    stall: long,
+                    ..fine.clone()
+                },
+                "Not now",
+                "1.2\u{a0}s",
+                "takes no changes",
+            ),
             (copying, "Not yet", "Everything", "not complete yet"),
-            (Status { phase: Phase::Gap, ..fine.clone() }, "Not now", "Unknown", "Do not fail over to it"),
-            (Status { complete: None, ..fine.clone() }, "Unknown", "Unknown", "how old the replica"),
-            (Status { phase: Phase::Passive, epoch: 0, ..fine }, "Unknown", "Unknown", "stands by"),
+            (
+                Status {
+                    phase: Phase::Gap,
+                    ..fine.clone()
+                },
+                "Not now",
+                "Unknown",
+                "Do not fail over to it",
+            ),
+            (
+                Status {
+                    complete: None,
+                    ..fine.clone()
+                },
+                "Unknown",
+                "Unknown",
+                "how old the replica",
+            ),
+            (
+                Status {
+                    phase: Phase::Passive,
+                    epoch: 0,
+                    ..fine
+                },
+                "Unknown",
+                "Unknown",
+                "stands by",
+            ),
         ] {
-            let page = page(&[PipelineInfo { status, sides, budget: long, overview: None, history }], NOW);
-            let texts = [&format!(">{answer}</p>"), &format!(">{number}</h1>"), next, "&lt;i&gt;"];
-            assert!(texts.iter().all(|text| page.contains(text)), "{texts:?}: {page}");
+            let page = page(
+                &[PipelineInfo {
+                    status,
+                    sides,
+                    budget: long,
+                    overview: None,
+                    history,
+                }],
+                NOW,
+            );
+            let texts = [
+                &format!(">{answer}</p>"),
+                &format!(">{number}</h1>"),
+                next,
+                "&lt;i&gt;",
+            ];
+            assert!(
+                texts.iter().all(|text| page.contains(text)),
+                "{texts:?}: {page}"
+            );
             assert!(!page.contains("<i>") && !page.contains('`'), "{page}");
         }
     }

@@ -16,8 +16,11 @@ const OLD_DRILL: f64 = 2.0 * 86_400.0;
 
 pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> Value {
     let cluster = overview.cluster.iter().flat_map(|cluster| cluster.own());
-    let (main, others): (Vec<_>, Vec<_>) = cluster
-        .partition(|one| ["host", "user"].contains(&&*one.kind) || one.rotation.is_some() || one.keys == Keys::Missing);
+    let (main, others): (Vec<_>, Vec<_>) = cluster.partition(|one| {
+        ["host", "user"].contains(&&*one.kind)
+            || one.rotation.is_some()
+            || one.keys == Keys::Missing
+    });
     context! {
         tiles => tiles(overview, status, now),
         authorities => main.into_iter().map(authority).collect::<Value>(),
@@ -27,40 +30,103 @@ pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> V
     }
 }
 
-fn tiles(Overview { pipeline, verified, drilled, .. }: &Overview, status: &Status, now: Micros) -> Vec<Value> {
+fn tiles(
+    Overview {
+        pipeline,
+        verified,
+        drilled,
+        ..
+    }: &Overview,
+    status: &Status,
+    now: Micros,
+) -> Vec<Value> {
     let tile = |title, (class, value): (&str, String), detail: &str| context! { title, class, value, detail };
     let aged = |at: Option<Micros>, old: f64| match at.map(|at| (now - at).max(0) as f64 / 1e6) {
-        Some(age) => (if age > old { "warn" } else { "ok" }, format!("{} ago", span(age))),
+        Some(age) => (
+            if age > old { "warn" } else { "ok" },
+            format!("{} ago", span(age)),
+        ),
         None => ("warn", "none yet".to_owned()),
     };
     let is_cluster = pipeline.src.layout() == Layout::Cluster && !pipeline.src.is_topic();
-    let brake = match (status.hold.as_ref().filter(|_| status.phase == Phase::Held), pipeline.brake) {
-        (Some(hold), _) => Some(tile("Brake", ("bad", "holding".into()), &format!("since {:.0}", hold.since))),
+    let brake = match (
+        status.hold.as_ref().filter(|_| status.phase == Phase::Held),
+        pipeline.brake,
+    ) {
+        (Some(hold), _) => Some(tile(
+            "Brake",
+            ("bad", "holding".into()),
+            &format!("since {:.0}", hold.since),
+        )),
         (None, Some(_)) if pipeline.dst.is_none() => None,
-        (None, Some(brake)) => {
-            Some(tile("Brake", ("ok", "on".into()), &format!("holds a wipe, or deletes over {} %", brake.percent)))
-        }
-        (None, None) => pipeline.is_standby().then(|| tile("Brake", ("warn", "off".into()), "a wipe would be copied")),
+        (None, Some(brake)) => Some(tile(
+            "Brake",
+            ("ok", "on".into()),
+            &format!("holds a wipe, or deletes over {} %", brake.percent),
+        )),
+        (None, None) => pipeline
+            .is_standby()
+            .then(|| tile("Brake", ("warn", "off".into()), "a wipe would be copied")),
     };
     let every = pipeline.verify_every.map(|every| every.as_secs_f64());
-    let verify = pipeline.dst.as_ref().map(|_| match (&status.difference, every) {
-        (Some(_), _) => tile("Last verify", ("bad", "differs".into()), "driftless repairs the replica"),
-        (None, Some(every)) => tile("Last verify", aged(*verified, 2.0 * every), &format!("every {}", span(every))),
-        (None, None) => tile("Last verify", ("dim", aged(*verified, 0.0).1), "`driftless verify`"),
-    });
+    let verify = pipeline
+        .dst
+        .as_ref()
+        .map(|_| match (&status.difference, every) {
+            (Some(_), _) => tile(
+                "Last verify",
+                ("bad", "differs".into()),
+                "driftless repairs the replica",
+            ),
+            (None, Some(every)) => tile(
+                "Last verify",
+                aged(*verified, 2.0 * every),
+                &format!("every {}", span(every)),
+            ),
+            (None, None) => tile(
+                "Last verify",
+                ("dim", aged(*verified, 0.0).1),
+                "`driftless verify`",
+            ),
+        });
     let backup = match &status.backup {
-        Some(BackupStatus { complete, error, .. }) => {
+        Some(BackupStatus {
+            complete, error, ..
+        }) => {
             let (class, age) = aged(complete.map(|at| at.as_microsecond()), OLD_BACKUP);
             let detail = error.as_deref().unwrap_or("`driftless backup ls`");
-            Some(tile("Last backup", (if error.is_some() { "bad" } else { class }, age), detail))
+            Some(tile(
+                "Last backup",
+                (if error.is_some() { "bad" } else { class }, age),
+                detail,
+            ))
         }
-        None => is_cluster.then(|| tile("Last backup", ("warn", "none".into()), "set `backup` in the configuration")),
+        None => is_cluster.then(|| {
+            tile(
+                "Last backup",
+                ("warn", "none".into()),
+                "set `backup` in the configuration",
+            )
+        }),
     };
-    let drill = pipeline.is_standby().then(|| tile("Last drill", aged(*drilled, OLD_DRILL), "`driftless drill`"));
-    [brake, verify, backup, drill].into_iter().flatten().collect()
+    let drill = pipeline
+        .is_standby()
+        .then(|| tile("Last drill", aged(*drilled, OLD_DRILL), "`driftless drill`"));
+    [brake, verify, backup, drill]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
-fn authority(Authority { kind, pins, keys, rotation, .. }: &Authority) -> Value {
+fn authority(
+    Authority {
+        kind,
+        pins,
+        keys,
+        rotation,
+        ..
+    }: &Authority,
+) -> Value {
     let (class, keys) = match keys {
         Keys::Stored => ("ok", "keys in the replica"),
         Keys::Elsewhere => ("warn", "keys in a KMS or HSM"),
@@ -69,7 +135,14 @@ fn authority(Authority { kind, pins, keys, rotation, .. }: &Authority) -> Value 
     context! { kind, pins, class, keys, rotation }
 }
 
-fn change(Changed { at, op, class, count }: &Changed) -> Value {
+fn change(
+    Changed {
+        at,
+        op,
+        class,
+        count,
+    }: &Changed,
+) -> Value {
     let what = match op {
         Op::Put | Op::Patch => format!("{class}: {} written", number(*count)),
         Op::Delete => format!("{class}: {} deleted", number(*count)),

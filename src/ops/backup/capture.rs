@@ -32,20 +32,33 @@ pub(in crate::ops) async fn run(
     status: &StatusHandle,
     stop: CancellationToken,
 ) -> Result<()> {
-    let (local, halt) = (Local::new(&config.state_dir, &status.get().name), stop.child_token());
+    let (local, halt) = (
+        Local::new(&config.state_dir, &status.get().name),
+        stop.child_token(),
+    );
     let _ownership = match work::own(&local, status, &stop).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
     };
     local.save_end_reason("");
     local.save_sides(&format!("{source}\n{backup}\n"));
-    let capturing = halt.run_until_cancelled(Box::pin(capture(reader, status, config.timing.periods.retry)));
-    let ended = Server::bind(&local)?.during(control::router(status.clone(), halt.clone()), capturing).await;
+    let capturing = halt.run_until_cancelled(Box::pin(capture(
+        reader,
+        status,
+        config.timing.periods.retry,
+    )));
+    let ended = Server::bind(&local)?
+        .during(control::router(status.clone(), halt.clone()), capturing)
+        .await;
     ended.transpose().and(reader.stop().await)
 }
 
 /// Captures, and retries after temporary errors. `longest` caps the pause between two attempts.
-async fn capture(reader: &Arc<Relay>, status: &StatusHandle, longest: Duration) -> Result<Infallible> {
+async fn capture(
+    reader: &Arc<Relay>,
+    status: &StatusHandle,
+    longest: Duration,
+) -> Result<Infallible> {
     let (mut failures, mut has_worked, pipeline) = (0, false, status.get().name);
     loop {
         tracing::info!(pipeline, "capturing into the journal");
@@ -70,13 +83,17 @@ async fn capture(reader: &Arc<Relay>, status: &StatusHandle, longest: Duration) 
 /// Asks the process of this machine that runs the pipeline `name`.
 pub(in crate::ops) async fn status(config: &Config, name: &str) -> Result<View> {
     let local = Local::new(&config.state_dir, name);
-    Ok(match control::status(&local, config.timing.limits.status).await? {
-        Process::Answers(view) => *view,
-        Process::Unresponsive => View::new(name, State::Unresponsive, [Reason::Unresponsive]),
-        Process::Absent => View::new(
-            name,
-            State::Stopped,
-            [Reason::NoProcess].into_iter().chain(local.end_reason().map(Reason::Ended)),
-        ),
-    })
+    Ok(
+        match control::status(&local, config.timing.limits.status).await? {
+            Process::Answers(view) => *view,
+            Process::Unresponsive => View::new(name, State::Unresponsive, [Reason::Unresponsive]),
+            Process::Absent => View::new(
+                name,
+                State::Stopped,
+                [Reason::NoProcess]
+                    .into_iter()
+                    .chain(local.end_reason().map(Reason::Ended)),
+            ),
+        },
+    )
 }

@@ -45,8 +45,15 @@ pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
 pub(crate) fn restore(file: &SavedFile, folder: &Path) -> Result<PathBuf> {
     let mut path = folder.to_owned();
     let mut write = || {
-        for part in file.path.components().filter(|part| matches!(part, Component::Normal(_))) {
-            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        for part in file
+            .path
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_)))
+        {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&path)?;
             path.push(part);
             if path.is_symlink() {
                 return Err(io::Error::other("it is a symbolic link"));
@@ -55,14 +62,18 @@ pub(crate) fn restore(file: &SavedFile, folder: &Path) -> Result<PathBuf> {
         if !(path.is_file() && fs::read(&path)? == file.contents) {
             let mut new = NamedTempFile::new_in(path.parent().unwrap_or(folder))?;
             new.write_all(&file.contents)?;
-            new.as_file().set_permissions(Permissions::from_mode(file.mode & 0o777))?;
+            new.as_file()
+                .set_permissions(Permissions::from_mode(file.mode & 0o777))?;
             new.persist_noclobber(&path)?.sync_all()?;
         }
         Ok(())
     };
     let written = write();
     written.map_err(|error| {
-        Error::config(format!("cannot restore {}: {error}; give `--files-to` a new folder", path.display()))
+        Error::config(format!(
+            "cannot restore {}: {error}; give `--files-to` a new folder",
+            path.display()
+        ))
     })?;
     Ok(path)
 }

@@ -30,7 +30,12 @@ pub(super) struct Judge {
 
 impl Judge {
     pub(super) fn new(reader: Reader, source: &dyn Settings, threshold: Threshold) -> Result<Self> {
-        let converter = converter(source.registration(), source.registration(), source.layout(), &Largest::default())?;
+        let converter = converter(
+            source.registration(),
+            source.registration(),
+            source.layout(),
+            &Largest::default(),
+        )?;
         let mut empty = Brake::new(converter, threshold);
         empty.is_armed = true;
         Ok(Self {
@@ -51,20 +56,32 @@ impl Judge {
     pub(super) fn read(&mut self, through: u64) -> Result<()> {
         loop {
             let mut batch = Batch::unpooled();
-            match (self.reader.next(&mut batch, 1 << 20, through)?, &mut self.resync) {
+            match (
+                self.reader.next(&mut batch, 1 << 20, through)?,
+                &mut self.resync,
+            ) {
                 (Fetched::End | Fetched::Torn(_), _) => return Ok(()),
                 (Fetched::Run, None) => self.judge(&batch),
-                (Fetched::Run, Some([next, _])) => batch.rows().for_each(|row| next.note(row, false)),
+                (Fetched::Run, Some([next, _])) => {
+                    batch.rows().for_each(|row| next.note(row, false))
+                }
                 (Fetched::Page(_), Some([next, removed])) => batch.rows().for_each(|row| {
                     next.note(row, false);
                     removed.strike(row);
                 }),
-                (Fetched::Note(Note::Gap { .. }), _) | (Fetched::Note(Note::Began { .. }), Some(_)) => {
+                (Fetched::Note(Note::Gap { .. }), _)
+                | (Fetched::Note(Note::Began { .. }), Some(_)) => {
                     self.resync = Some([self.empty.clone(), self.brake.clone()]);
                 }
-                (Fetched::Note(Note::Ended { whole: true, at, .. }), Some([next, removed])) => {
+                (
+                    Fetched::Note(Note::Ended {
+                        whole: true, at, ..
+                    }),
+                    Some([next, removed]),
+                ) => {
                     let found = self.brake.judge_resync(removed).zip(commit_time(at));
-                    self.trips.extend(found.map(|(damage, at)| Hold::new(damage, at)));
+                    self.trips
+                        .extend(found.map(|(damage, at)| Hold::new(damage, at)));
                     (self.brake, self.resync) = (next.clone(), None);
                 }
                 (Fetched::Page(_) | Fetched::Note(_), _) => {}
@@ -75,7 +92,10 @@ impl Judge {
     fn judge(&mut self, batch: &Batch) {
         let mut judged = Batch::unpooled();
         judged.copy_from(batch);
-        let Some(hold) = self.brake.judge(&mut judged, batch.rows().map(|row| row.at).max().unwrap_or(0)) else {
+        let Some(hold) = self.brake.judge(
+            &mut judged,
+            batch.rows().map(|row| row.at).max().unwrap_or(0),
+        ) else {
             return;
         };
         // The brake has stopped at the damage.
@@ -91,7 +111,10 @@ impl Judge {
 
     /// Returns the first disaster that went on after the time `accepted`.
     pub(super) fn hold(&self, accepted: Option<Timestamp>) -> Option<Hold> {
-        self.trips.iter().find(|hold| Some(hold.since) > accepted).cloned()
+        self.trips
+            .iter()
+            .find(|hold| Some(hold.since) > accepted)
+            .cloned()
     }
 }
 
@@ -105,7 +128,11 @@ pub(super) async fn first_hold(
     accepted: Option<Timestamp>,
 ) -> Result<Option<Hold>> {
     blocking("read the history", move || {
-        if later.is_none() && driftless_journal::list(&disk)?.iter().all(|segment| segment.latest <= accepted) {
+        if later.is_none()
+            && driftless_journal::list(&disk)?
+                .iter()
+                .all(|segment| segment.latest <= accepted)
+        {
             return Ok(None);
         }
         let through = Reader::settled(&*disk);

@@ -33,10 +33,16 @@ impl Backup {
 /// # Errors
 /// Config, if there is none.
 pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> {
-    let all: Vec<_> = config.sources().filter_map(|one| Some((one.clone(), one.backup?))).collect();
-    let none =
-        "cannot find a backup: no chosen pipeline has the key `backup`; `driftless init --backup-to URI` writes it";
-    if all.is_empty() { Err(Error::config(none)) } else { Ok(all) }
+    let all: Vec<_> = config
+        .sources()
+        .filter_map(|one| Some((one.clone(), one.backup?)))
+        .collect();
+    let none = "cannot find a backup: no chosen pipeline has the key `backup`; `driftless init --backup-to URI` writes it";
+    if all.is_empty() {
+        Err(Error::config(none))
+    } else {
+        Ok(all)
+    }
 }
 
 /// The file with the time of the last `resume`, for a backup with its [`own_brake`].
@@ -55,10 +61,23 @@ fn resumed(local: &Local) -> Option<jiff::Timestamp> {
 }
 
 /// Returns the disaster in the journal `log` that the backup's own brake finds, unless an operator has accepted it.
-pub(super) async fn pending(config: &Config, pipeline: &AnyPipeline, log: &Log) -> Result<Option<Hold>> {
-    let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else { return Ok(None) };
+pub(super) async fn pending(
+    config: &Config,
+    pipeline: &AnyPipeline,
+    log: &Log,
+) -> Result<Option<Hold>> {
+    let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else {
+        return Ok(None);
+    };
     let accepted = resumed(&Local::new(&config.state_dir, &pipeline.name));
-    judge::first_hold(log.clone(), None, Arc::clone(&pipeline.src), threshold, accepted).await
+    judge::first_hold(
+        log.clone(),
+        None,
+        Arc::clone(&pipeline.src),
+        threshold,
+        accepted,
+    )
+    .await
 }
 
 /// Accepts all changes so far for the backups that have no replica. Returns the names of their pipelines.
@@ -67,7 +86,10 @@ pub(super) async fn pending(config: &Config, pipeline: &AnyPipeline, log: &Log) 
 /// Config, if a pipeline without a destination has not run with this `state_dir`.
 pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
     let (mut names, now) = (Vec::new(), jiff::Timestamp::now().to_string());
-    for pipeline in config.sources().filter(|one| one.backup.is_some() && own_brake(one).is_some()) {
+    for pipeline in config
+        .sources()
+        .filter(|one| one.backup.is_some() && own_brake(one).is_some())
+    {
         let local = Local::new(&config.state_dir, &pipeline.name);
         local.write(RESUMED, &now);
         if local.read(RESUMED).as_ref() == Some(&now) {
@@ -86,17 +108,25 @@ pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
 fn uploader(pipeline: &AnyPipeline, backup: &Backup) -> Result<Uploader> {
     let (src, own) = (&*pipeline.src, pipeline.src.registration());
     let origin = Origin {
-        pipeline: if pipeline.is_reversed { direction::back_name(&pipeline.name) } else { pipeline.name.clone() },
+        pipeline: if pipeline.is_reversed {
+            direction::back_name(&pipeline.name)
+        } else {
+            pipeline.name.clone()
+        },
         backend: src.backend().to_string(),
         dataset: src.dataset(),
-        threshold: own_brake(pipeline).or(pipeline.brake).map(|brake| (brake.percent, brake.min_items)),
+        threshold: own_brake(pipeline)
+            .or(pipeline.brake)
+            .map(|brake| (brake.percent, brake.min_items)),
     };
     let items = match src.layout() {
         Layout::Raw => None,
         Layout::Cluster => Some(Items {
             codec: codec(src)?,
             converter: converter(own, own, Layout::Cluster, &Largest::default())?,
-            is_heartbeat: |key| classes::of(key).is_some_and(|found| found.class == Class::Presence),
+            is_heartbeat: |key| {
+                classes::of(key).is_some_and(|found| found.class == Class::Presence)
+            },
         }),
     };
     Ok(Uploader::new(backup.open()?, origin, items))
@@ -117,15 +147,30 @@ pub(crate) struct BackedUp {
 ///
 /// # Errors
 /// Those of the source, and of [`Uploader::back_up`].
-pub(crate) async fn back_up(config: &Config, pipeline: &AnyPipeline, backup: &Backup) -> Result<BackedUp> {
+pub(crate) async fn back_up(
+    config: &Config,
+    pipeline: &AnyPipeline,
+    backup: &Backup,
+) -> Result<BackedUp> {
     let mut promoted = None;
-    if let Some(replica) = config.pipelines.iter().find(|one| one.name == pipeline.name) {
+    if let Some(replica) = config
+        .pipelines
+        .iter()
+        .find(|one| one.name == pipeline.name)
+    {
         // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
         let unknown = |error: Error| {
             let remedy = "only if the source is still live, back it up with a copy of the file that has no `dst`";
-            error.during(format!("ask whether the replica of {} was promoted", replica.name)).with(remedy)
+            error
+                .during(format!(
+                    "ask whether the replica of {} was promoted",
+                    replica.name
+                ))
+                .with(remedy)
         };
-        let record = direction::control_record(&config.open_sink(replica)?, config.timing.limits.request).await;
+        let record =
+            direction::control_record(&config.open_sink(replica)?, config.timing.limits.request)
+                .await;
         if record.map_err(unknown)?.promotion.is_some() {
             promoted = Some(direction::reversed(config, replica)?.to_any());
         }
@@ -134,13 +179,27 @@ pub(crate) async fn back_up(config: &Config, pipeline: &AnyPipeline, backup: &Ba
     let (source, mut uploader) = (config.open_source(live)?, uploader(live, backup)?);
     let (files, unread) = files::read(&backup.files).await;
     let writing = Box::pin(uploader.back_up(&*source.store, &files, promoted.is_some()));
-    let snapshot = waiting(format!("the backup of {} in {}", source.place, backup.location), writing).await?;
-    Ok(BackedUp { source: source.place, snapshot, files: files.len(), unread })
+    let snapshot = waiting(
+        format!("the backup of {} in {}", source.place, backup.location),
+        writing,
+    )
+    .await?;
+    Ok(BackedUp {
+        source: source.place,
+        snapshot,
+        files: files.len(),
+        unread,
+    })
 }
 
 /// Checks a backup's bucket and files. Changes nothing.
 pub(super) async fn findings(backup: &Backup) -> Vec<Finding> {
-    let mut found: Vec<_> = files::read(&backup.files).await.1.iter().map(Finding::of_error).collect();
+    let mut found: Vec<_> = files::read(&backup.files)
+        .await
+        .1
+        .iter()
+        .map(Finding::of_error)
+        .collect();
     let asked = async {
         let repository = backup.open()?;
         if repository.store.exists().await? {

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint};
+use driftless_core::endpoint::{
+    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
@@ -16,43 +18,90 @@ use crate::ops::shared::Log;
 use crate::registry::Registry;
 
 /// Downloads a period of a backup; see [`driftless_journal::backup::Repository::download`].
-pub(crate) async fn download(backup: &Backup, window: Window, may_begin_later: bool) -> Result<Arc<Download>> {
+pub(crate) async fn download(
+    backup: &Backup,
+    window: Window,
+    may_begin_later: bool,
+) -> Result<Arc<Download>> {
     let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
-    waiting(what, Box::pin(repository.download(window, may_begin_later))).await.map(Arc::new)
+    waiting(what, Box::pin(repository.download(window, may_begin_later)))
+        .await
+        .map(Arc::new)
 }
 
 /// Downloads the end of a backup. If its last changes are a disaster that no operator has accepted, downloads the time
 /// before, and also returns the hold.
 pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Option<Hold>)> {
     let repository = backup.open()?;
-    let newest = waiting(format!("{} to answer", backup.location), Box::pin(repository.newest())).await?;
+    let newest = waiting(
+        format!("{} to answer", backup.location),
+        Box::pin(repository.newest()),
+    )
+    .await?;
     let brake = newest.map(|entry| entry.brake).unwrap_or_default();
     let until = brake.hold.as_ref().and_then(|hold| hold.before);
-    let since = brake.hold.as_ref().map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
+    let since = brake
+        .hold
+        .as_ref()
+        .map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
     let download = download(backup, Window { since, until }, until.is_none()).await?;
     let origin = &download.last.origin;
-    let (None, Some((percent, min_items))) = (until, origin.threshold) else { return Ok((download, brake.hold)) };
+    let (None, Some((percent, min_items))) = (until, origin.threshold) else {
+        return Ok((download, brake.hold));
+    };
     // The pipeline has not judged the changes after `accepted`: it had ended, or its replica was away.
     let (source, threshold) = (source(origin, None)?, Threshold { percent, min_items });
     // The snapshot may be among them. Only the time before it shows what it lacks.
-    let snapshot = download.last.snapshot.as_ref().map(|snapshot| snapshot.time);
+    let snapshot = download
+        .last
+        .snapshot
+        .as_ref()
+        .map(|snapshot| snapshot.time);
     let accepted = brake.accepted.filter(|accepted| Some(*accepted) < snapshot);
-    let earlier = earlier(backup, accepted).await.unwrap_or_else(|| Arc::clone(&download));
-    let later = accepted.and(earlier.continues).map(|_| Arc::clone(&download).into());
-    let judged = first_hold(Arc::clone(&earlier).into(), later, source, threshold, brake.accepted).await?;
+    let earlier = earlier(backup, accepted)
+        .await
+        .unwrap_or_else(|| Arc::clone(&download));
+    let later = accepted
+        .and(earlier.continues)
+        .map(|_| Arc::clone(&download).into());
+    let judged = first_hold(
+        Arc::clone(&earlier).into(),
+        later,
+        source,
+        threshold,
+        brake.accepted,
+    )
+    .await?;
     let is_earlier = judged.as_ref().is_some_and(|hold| hold.before < snapshot);
-    Ok((if is_earlier { earlier } else { download }, judged.or(brake.hold)))
+    Ok((
+        if is_earlier { earlier } else { download },
+        judged.or(brake.hold),
+    ))
 }
 
 /// Downloads the series that has the time `accepted`. Without it, the newest snapshot is still better than nothing.
 async fn earlier(backup: &Backup, accepted: Option<Timestamp>) -> Option<Arc<Download>> {
-    let found = download(backup, Window { since: Some(accepted?), until: None }, true).await;
+    let found = download(
+        backup,
+        Window {
+            since: Some(accepted?),
+            until: None,
+        },
+        true,
+    )
+    .await;
     found.inspect_err(|error| tracing::warn!(%error, "cannot tell whether the newest snapshot follows a disaster")).ok()
 }
 
 impl From<Arc<Download>> for Log {
     fn from(download: Arc<Download>) -> Self {
-        let Download { folder, disk, keys, last, .. } = &*download;
+        let Download {
+            folder,
+            disk,
+            keys,
+            last,
+            ..
+        } = &*download;
         let (name, folder) = (last.origin.pipeline.clone(), folder.path().to_owned());
         Self {
             name,
@@ -69,12 +118,23 @@ impl From<Arc<Download>> for Log {
 ///
 /// # Errors
 /// Config, if this build lacks its backend.
-pub(crate) fn source(origin: &Origin, configured: Option<&Arc<dyn Settings>>) -> Result<Arc<dyn Settings>> {
-    let Origin { backend, dataset, .. } = origin;
-    if let Some(same) = configured.filter(|src| src.backend().0 == backend && src.dataset() == *dataset) {
+pub(crate) fn source(
+    origin: &Origin,
+    configured: Option<&Arc<dyn Settings>>,
+) -> Result<Arc<dyn Settings>> {
+    let Origin {
+        backend, dataset, ..
+    } = origin;
+    if let Some(same) =
+        configured.filter(|src| src.backend().0 == backend && src.dataset() == *dataset)
+    {
         return Ok(Arc::clone(same));
     }
-    let unknown = || Error::config(format!("cannot read the backup: this build lacks its backend, {backend}"));
+    let unknown = || {
+        Error::config(format!(
+            "cannot read the backup: this build lacks its backend, {backend}"
+        ))
+    };
     Ok(Arc::new(BackedUpSource {
         registration: Registry::default().find(backend).ok_or_else(unknown)?,
         dataset: *dataset,
@@ -88,7 +148,8 @@ struct BackedUpSource {
     dataset: Dataset,
 }
 
-const NO_ADDRESS: &str = "cannot open the source of the backup: it is of another type than `src`; use `restore`";
+const NO_ADDRESS: &str =
+    "cannot open the source of the backup: it is of another type than `src`; use `restore`";
 
 impl Settings for BackedUpSource {
     fn registration(&self) -> &'static Registration {

@@ -43,7 +43,9 @@ impl Shipping {
         relay: Option<&Arc<Relay>>,
         status: &StatusHandle,
     ) -> Result<Option<Box<Self>>> {
-        let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else { return Ok(None) };
+        let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else {
+            return Ok(None);
+        };
         let shipper = Shipper::new(uploader(pipeline, &backup)?, Arc::clone(&relay));
         Ok(Some(Box::new(Self {
             shipper,
@@ -57,18 +59,37 @@ impl Shipping {
     }
 
     /// Ships until `work` has ended, and then once more, if the bucket answers at once.
-    pub(in crate::ops) async fn during<T>(mut self: Box<Self>, timing: Timing, work: impl Future<Output = T>) -> T {
-        let (status, has_replica, stop) = (self.status.clone(), self.pipeline.dst.is_some(), CancellationToken::new());
-        status.update(|status| status.backup = Some(BackupStatus { has_replica, complete: None, error: None }));
+    pub(in crate::ops) async fn during<T>(
+        mut self: Box<Self>,
+        timing: Timing,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let (status, has_replica, stop) = (
+            self.status.clone(),
+            self.pipeline.dst.is_some(),
+            CancellationToken::new(),
+        );
+        status.update(|status| {
+            status.backup = Some(BackupStatus {
+                has_replica,
+                complete: None,
+                error: None,
+            })
+        });
         let stops = stop.clone().drop_guard();
         let shipping = tokio::spawn(async move {
-            stop.run_until_cancelled(Box::pin(self.rounds(timing))).await;
-            if timeout(timing.limits.leave, Box::pin(self.round(None))).await.is_err() {
-                tracing::warn!("the last changes are not in the backup yet; the next start ships them");
+            stop.run_until_cancelled(Box::pin(self.rounds(timing)))
+                .await;
+            if timeout(timing.limits.leave, Box::pin(self.round(None)))
+                .await
+                .is_err()
+            {
+                tracing::warn!(
+                    "the last changes are not in the backup yet; the next start ships them"
+                );
             }
         });
-        let done =
-            tokio::select! { done = work => done, never = report(&status, timing.periods.tick) => match never {} };
+        let done = tokio::select! { done = work => done, never = report(&status, timing.periods.tick) => match never {} };
         drop(stops);
         drop(shipping.await);
         done
@@ -79,11 +100,21 @@ impl Shipping {
         loop {
             let (begun, asked, relay) = (Instant::now(), Timestamp::now(), Arc::clone(&self.relay));
             // Do not wait for a slow or silent source. Its answer counts in a later round.
-            let asking = proof.get_or_insert_with(|| Box::pin(async move { relay.caught_up().await.map(|()| asked) }));
+            let asking = proof.get_or_insert_with(|| {
+                Box::pin(async move { relay.caught_up().await.map(|()| asked) })
+            });
             let answer = timeout(periods.tick, asking).await.ok();
             proof.take_if(|_| answer.is_some());
             let has_begun = Box::pin(self.round(answer.and_then(Result::ok))).await;
-            sleep_until(begun + if has_begun { periods.backup } else { periods.tick }).await;
+            sleep_until(
+                begun
+                    + if has_begun {
+                        periods.backup
+                    } else {
+                        periods.tick
+                    },
+            )
+            .await;
         }
     }
 
@@ -91,14 +122,17 @@ impl Shipping {
     /// and [`Judge::is_settled`].
     fn judge(&self, resumed: Option<Timestamp>) -> Fut<'static, Option<(Option<Hold>, bool)>> {
         let (kept, src) = (Arc::clone(&self.judge), Arc::clone(&self.pipeline.src));
-        let Some((threshold, (disk, keys))) = own_brake(&self.pipeline).zip(self.relay.journal()) else {
+        let Some((threshold, (disk, keys))) = own_brake(&self.pipeline).zip(self.relay.journal())
+        else {
             return Box::pin(async { Ok(None) });
         };
         Box::pin(blocking("read the journal", move || {
             let mut kept = kept.lock();
             let through = Reader::settled(&*disk);
-            let mut judge =
-                kept.take().map_or_else(|| Judge::new(Reader::at_beginning(disk, keys)?, &*src, threshold), Ok)?;
+            let mut judge = kept.take().map_or_else(
+                || Judge::new(Reader::at_beginning(disk, keys)?, &*src, threshold),
+                Ok,
+            )?;
             judge.read(through)?;
             let judge = kept.insert(judge);
             Ok(Some((judge.hold(resumed), judge.is_settled())))
@@ -109,14 +143,22 @@ impl Shipping {
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
         // A pipeline that is held before a gap opens no stream, and the backup must learn of the hold.
-        let unopened = (status.get().phase == Phase::Held).then(|| self.relay.open_folder().err()).flatten();
+        let unopened = (status.get().phase == Phase::Held)
+            .then(|| self.relay.open_folder().err())
+            .flatten();
         let resumed = resumed(&self.local);
         let (judged, mut held) = (self.judge(resumed).await, None);
         let decide = |brake: &mut BrakeState| match &judged {
             Ok(Some((hold, is_settled))) => {
-                brake.hold = brake.hold.take().filter(|known| Some(known.since) > resumed).or(hold.clone());
-                brake.accepted =
-                    complete.filter(|_| *is_settled && brake.hold.is_none()).or(brake.accepted).max(resumed);
+                brake.hold = brake
+                    .hold
+                    .take()
+                    .filter(|known| Some(known.since) > resumed)
+                    .or(hold.clone());
+                brake.accepted = complete
+                    .filter(|_| *is_settled && brake.hold.is_none())
+                    .or(brake.accepted)
+                    .max(resumed);
                 held = brake.hold.as_ref().map(|hold| {
                     format!(
                         "a restore stops early, because {}; only if the source is right, run `driftless resume`",
@@ -129,24 +171,49 @@ impl Shipping {
             _ => note_brake(&status.get(), brake),
         };
         let shipped = self.shipper.ship(complete, &files, decide).await;
-        let errors =
-            [unopened.as_ref(), shipped.as_ref().err(), judged.as_ref().err(), unread.first()].into_iter().flatten();
-        let empty = self.shipper.is_empty().then(|| "its last snapshot is empty; check `src`".to_owned());
-        let error =
-            errors.map(ToString::to_string).chain(held).chain(empty).reduce(|all, next| format!("{all}; {next}"));
-        let Status { name: pipeline, backup: before, .. } = status.get();
-        let (before, complete) = (before.unwrap_or_default(), shipped.as_ref().ok().copied().flatten());
+        let errors = [
+            unopened.as_ref(),
+            shipped.as_ref().err(),
+            judged.as_ref().err(),
+            unread.first(),
+        ]
+        .into_iter()
+        .flatten();
+        let empty = self
+            .shipper
+            .is_empty()
+            .then(|| "its last snapshot is empty; check `src`".to_owned());
+        let error = errors
+            .map(ToString::to_string)
+            .chain(held)
+            .chain(empty)
+            .reduce(|all, next| format!("{all}; {next}"));
+        let Status {
+            name: pipeline,
+            backup: before,
+            ..
+        } = status.get();
+        let (before, complete) = (
+            before.unwrap_or_default(),
+            shipped.as_ref().ok().copied().flatten(),
+        );
         match (&error, &before.error) {
             (Some(error), None) => {
                 tracing::warn!(pipeline, error, "the backup needs attention")
             }
-            (None, failed) if complete.is_some() && (failed.is_some() || before.complete.is_none()) => {
+            (None, failed)
+                if complete.is_some() && (failed.is_some() || before.complete.is_none()) =>
+            {
                 tracing::info!(pipeline, to = %self.backup.location, "the backup follows the journal");
             }
             _ => {}
         }
         status.update(|status| {
-            status.backup = Some(BackupStatus { complete: complete.or(before.complete), error, ..before })
+            status.backup = Some(BackupStatus {
+                complete: complete.or(before.complete),
+                error,
+                ..before
+            })
         });
         !matches!(shipped, Ok(None))
     }
@@ -166,13 +233,27 @@ fn note_brake(status: &Status, brake: &mut BrakeState) {
 async fn report(status: &StatusHandle, every: Duration) -> Infallible {
     loop {
         status.update(|status| {
-            let BackupStatus { has_replica, complete, error } = status.backup.clone().unwrap_or_default();
-            let age = complete.map(|at| Timestamp::now().duration_since(at).try_into().unwrap_or(Duration::ZERO));
+            let BackupStatus {
+                has_replica,
+                complete,
+                error,
+            } = status.backup.clone().unwrap_or_default();
+            let age = complete.map(|at| {
+                Timestamp::now()
+                    .duration_since(at)
+                    .try_into()
+                    .unwrap_or(Duration::ZERO)
+            });
             gauge!(names::BACKUP_AGE, "pipeline" => status.name.clone())
                 .set(age.map_or(f64::NAN, |age| age.as_secs_f64()));
-            gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone()).set(u8::from(error.is_some()));
+            gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone())
+                .set(u8::from(error.is_some()));
             if !has_replica && status.phase != Phase::Passive {
-                status.phase = if age.is_some() { Phase::Following } else { Phase::Starting };
+                status.phase = if age.is_some() {
+                    Phase::Following
+                } else {
+                    Phase::Starting
+                };
                 (status.consistent, status.lag, status.problem) = (age.is_some(), age, error);
                 status.complete = complete.map(Timestamp::as_microsecond);
             }

@@ -33,7 +33,12 @@ impl Items {
         if source.layout() == Layout::Cluster {
             return registry::codec(source).map(Self::Cluster);
         }
-        let opaque = || Error::config(format!("cannot decode the raw rows of {}; use `restore`", source.backend()));
+        let opaque = || {
+            Error::config(format!(
+                "cannot decode the raw rows of {}; use `restore`",
+                source.backend()
+            ))
+        };
         source.columns().map(Self::Raw).ok_or_else(opaque)
     }
 
@@ -47,7 +52,8 @@ impl Items {
         }
         let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
         // `tctl` takes plurals, too.
-        let kind = resource::kinds().find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
+        let kind =
+            resource::kinds().find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
         kind.map(|kind| Selector::Name(format!("{kind}{}", name.trim_end_matches('/')))).ok_or_else(|| {
             let kinds = resource::kinds().collect::<Vec<_>>().join(", ");
             Error::config(format!(
@@ -59,7 +65,8 @@ impl Items {
     /// Returns whether the change `row` concerns an item of `selector`.
     pub(super) fn selects(&self, selector: &Selector, row: Row<'_>) -> Result<bool> {
         let is_within = |name: &str, outer: &str| {
-            name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            name.strip_prefix(outer)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let (Selector::Name(text) | Selector::Key(text) | Selector::Prefix(text)) = selector;
         if row.op == Op::Clear {
@@ -90,21 +97,35 @@ impl Items {
             Self::Raw(_) if !with_secrets => shown(&row.table.name, row.key),
             Self::Raw(columns) => {
                 let key = columns.key(row.table, row.key)?;
-                let key = key.iter().map(|part| part.as_str().map_or_else(|| part.to_string(), str::to_owned));
-                table.cloned().into_iter().chain(key).collect::<Vec<_>>().join("/")
+                let key = key.iter().map(|part| {
+                    part.as_str()
+                        .map_or_else(|| part.to_string(), str::to_owned)
+                });
+                table
+                    .cloned()
+                    .into_iter()
+                    .chain(key)
+                    .collect::<Vec<_>>()
+                    .join("/")
             }
         })
     }
 
     /// Returns the class of a cluster's item.
     pub(super) fn class(&self, row: Row<'_>) -> Option<Class> {
-        classes::of(row.key).filter(|_| matches!(self, Self::Cluster(_))).map(|known| known.class)
+        classes::of(row.key)
+            .filter(|_| matches!(self, Self::Cluster(_)))
+            .map(|known| known.class)
     }
 
     /// Returns whether `row` writes a node or a server that does not expire.
     pub(super) fn is_static_presence(&self, row: Row<'_>) -> bool {
-        let Self::Cluster(codec) = self else { return false };
-        row.op == Op::Put && self.class(row) == Some(Class::Presence) && matches!(codec.expires(row), Ok(Some(false)))
+        let Self::Cluster(codec) = self else {
+            return false;
+        };
+        row.op == Op::Put
+            && self.class(row) == Some(Class::Presence)
+            && matches!(codec.expires(row), Ok(Some(false)))
     }
 
     /// Returns whether the value of `row` is known to hold no secret.
@@ -123,8 +144,16 @@ impl Items {
             let bytes = coded.and_then(|coded| BASE64_STANDARD.decode(coded).ok());
             (name, bytes.map_or(value, |bytes| text(&bytes)))
         };
-        let all = columns.describe(row.table)?.columns.into_iter().zip(columns.values(row)?);
-        Ok(all.map(readable).collect::<Value>().to_string().into_bytes())
+        let all = columns
+            .describe(row.table)?
+            .columns
+            .into_iter()
+            .zip(columns.values(row)?);
+        Ok(all
+            .map(readable)
+            .collect::<Value>()
+            .to_string()
+            .into_bytes())
     }
 
     /// See [`Codec::fill`].

@@ -62,7 +62,11 @@ pub(crate) enum Entry<'a> {
         diff: Option<Diff>,
     },
     /// Changes are missing between `from` and `time`.
-    Gap { from: Option<Timestamp>, time: Option<Timestamp>, why: &'a str },
+    Gap {
+        from: Option<Timestamp>,
+        time: Option<Timestamp>,
+        why: &'a str,
+    },
 }
 
 /// How a change has changed the value.
@@ -103,7 +107,10 @@ pub(crate) fn history(
     take: &mut dyn FnMut(Entry<'_>) -> Result<bool>,
 ) -> Result<Summary> {
     let items = Items::of(source)?;
-    let selector = query.what.map(|text| items.selector(text, Selector::Prefix)).transpose()?;
+    let selector = query
+        .what
+        .map(|text| items.selector(text, Selector::Prefix))
+        .transpose()?;
     // A node that does not expire was registered by hand, so its changes are no heartbeats.
     let selects = |row: Row<'_>, is_static: bool| match &selector {
         Some(selector) => items.selects(selector, row),
@@ -125,14 +132,23 @@ pub(crate) fn history(
         Ok(true)
     }));
     let (earliest, latest) = time_range(&log.disk)?.unzip();
-    let mut summary = Summary { name: log.name.clone(), earliest, latest, ..Summary::default() };
+    let mut summary = Summary {
+        name: log.name.clone(),
+        earliest,
+        latest,
+        ..Summary::default()
+    };
     let mut from = None;
     period.read(log, |record, is_within| {
         let (row, batch, index) = match record {
             Record::Change(row, batch, index) => (row, batch, index),
             Record::Note(Note::Gap { at, why, .. }) if is_within => {
                 record.apply(&mut versions)?;
-                return take(Entry::Gap { from, time: commit_time(*at), why });
+                return take(Entry::Gap {
+                    from,
+                    time: commit_time(*at),
+                    why,
+                });
             }
             _ => return record.apply(&mut versions).map(|()| true),
         };
@@ -143,18 +159,27 @@ pub(crate) fn history(
             return Ok(true);
         }
         summary.changes += 1;
-        let before = if row.fresh && matches!(before, Version::Unknown) { Version::Absent } else { before };
+        let before = if row.fresh && matches!(before, Version::Unknown) {
+            Version::Absent
+        } else {
+            before
+        };
         let has_diff = query.diff && row.op != Op::Clear;
         take(Entry::Change {
             time: commit_time(row.at),
             action: action(row.op, &before),
             name: items.name(row, query.with_secrets)?,
-            position: Bound::Position(Some(batch.partition.clone()), position(batch, index)).to_string(),
-            diff: has_diff.then(|| diff(&items, row, [&before, &after], query.with_secrets)).transpose()?,
+            position: Bound::Position(Some(batch.partition.clone()), position(batch, index))
+                .to_string(),
+            diff: has_diff
+                .then(|| diff(&items, row, [&before, &after], query.with_secrets))
+                .transpose()?,
         })
     })?;
     if versions.has_overflowed() {
-        tracing::warn!("too many items have changed to remember all earlier versions; name fewer, or a shorter period");
+        tracing::warn!(
+            "too many items have changed to remember all earlier versions; name fewer, or a shorter period"
+        );
     }
     Ok(summary)
 }
@@ -169,19 +194,31 @@ fn action(op: Op, before: &Version) -> &'static str {
     }
 }
 
-fn diff(items: &Items, row: Row<'_>, [before, after]: [&Version; 2], with_secrets: bool) -> Result<Diff> {
+fn diff(
+    items: &Items,
+    row: Row<'_>,
+    [before, after]: [&Version; 2],
+    with_secrets: bool,
+) -> Result<Diff> {
     if !with_secrets && !items.is_public(row) {
-        return Ok(Diff::Omitted("the value may hold secrets; --with-secrets shows it"));
+        return Ok(Diff::Omitted(
+            "the value may hold secrets; --with-secrets shows it",
+        ));
     }
     let text = |version: &Version| match version {
         Version::Absent => Ok(Some(String::new())),
-        _ => version.whole(row.key).map(|row| items.value(row).map(|value| readable(&value))).transpose(),
+        _ => version
+            .whole(row.key)
+            .map(|row| items.value(row).map(|value| readable(&value)))
+            .transpose(),
     };
     Ok(match text(before)?.zip(text(after)?) {
         None => Diff::Omitted("the earlier value is unknown"),
         Some((old, new)) if old == new => Diff::Omitted("the value is the same"),
         Some((old, new)) => {
-            let lines = TextDiff::configure().timeout(DIFF_TIME).diff_lines(&old, &new);
+            let lines = TextDiff::configure()
+                .timeout(DIFF_TIME)
+                .diff_lines(&old, &new);
             Diff::Lines(lines.unified_diff().to_string())
         }
     })
@@ -191,7 +228,8 @@ fn diff(items: &Items, row: Row<'_>, [before, after]: [&Version; 2], with_secret
 fn position(batch: &Batch, index: usize) -> Position {
     let points = batch.resume_points();
     let next = points.get(points.partition_point(|point| point.changes <= index));
-    next.filter(|point| point.changes == index + 1).map_or_else(|| batch.position(index), |point| point.upto.clone())
+    next.filter(|point| point.changes == index + 1)
+        .map_or_else(|| batch.position(index), |point| point.upto.clone())
 }
 
 #[derive(Clone, Copy)]
@@ -234,8 +272,14 @@ fn read(
             Fetched::Note(note) if visit(Record::Note(&note), &reader)? => continue,
             Fetched::Note(_) | Fetched::End | Fetched::Torn(_) => return Ok(()),
         };
-        for (index, row) in batch.rows().enumerate().filter(|(_, row)| !row.table.is_pseudo()) {
-            let record = snapshot.map_or(Record::Change(row, &batch, index), |snapshot| Record::Page(row, snapshot));
+        for (index, row) in batch
+            .rows()
+            .enumerate()
+            .filter(|(_, row)| !row.table.is_pseudo())
+        {
+            let record = snapshot.map_or(Record::Change(row, &batch, index), |snapshot| {
+                Record::Page(row, snapshot)
+            });
             if !visit(record, &reader)? {
                 return Ok(());
             }
@@ -256,27 +300,49 @@ struct Period {
 
 impl Period {
     fn new(Log { disk, keys, .. }: &Log, query: &Query<'_>) -> Result<Self> {
-        let resolve = |bound: &Option<Bound>| bound.as_ref().map(|bound| bound.resolve(disk, keys)).transpose();
-        let (since, until, through) = (resolve(&query.since)?, resolve(&query.until)?, Reader::settled(&**disk));
+        let resolve = |bound: &Option<Bound>| {
+            bound
+                .as_ref()
+                .map(|bound| bound.resolve(disk, keys))
+                .transpose()
+        };
+        let (since, until, through) = (
+            resolve(&query.since)?,
+            resolve(&query.until)?,
+            Reader::settled(&**disk),
+        );
         // If the journal begins after that time or is damaged, it is read from its beginning.
         let first = match &since {
             Some(Resolved::Position(partition, at)) => {
                 Reader::at_position(Arc::clone(disk), keys.clone(), partition, at)?.needs()
             }
-            Some(Resolved::Time(time)) => {
-                Reader::at_time(Arc::clone(disk), keys.clone(), *time).map_or(0, |reader| reader.needs())
-            }
+            Some(Resolved::Time(time)) => Reader::at_time(Arc::clone(disk), keys.clone(), *time)
+                .map_or(0, |reader| reader.needs()),
             None | Some(Resolved::End) => 0,
         };
         let is_before = |snapshot: &Snapshot| {
-            snapshot.ended < first && !matches!(since, Some(Resolved::Time(time)) if snapshot.ended_at > time)
+            snapshot.ended < first
+                && !matches!(since, Some(Resolved::Time(time)) if snapshot.ended_at > time)
         };
-        let start = snapshots(disk, keys).unwrap_or_default().into_iter().rfind(is_before);
-        Ok(Self { since, until, first, start, through })
+        let start = snapshots(disk, keys)
+            .unwrap_or_default()
+            .into_iter()
+            .rfind(is_before);
+        Ok(Self {
+            since,
+            until,
+            first,
+            start,
+            through,
+        })
     }
 
     /// Passes each record to `visit`, and whether it is a change or a gap within the period.
-    fn read(&self, log: &Log, mut visit: impl FnMut(Record<'_>, bool) -> Result<bool>) -> Result<()> {
+    fn read(
+        &self,
+        log: &Log,
+        mut visit: impl FnMut(Record<'_>, bool) -> Result<bool>,
+    ) -> Result<()> {
         let is_late = |at: Micros| matches!(self.until, Some(Resolved::Time(until)) if at > until);
         // A change without a time is always listed.
         let is_early = |at: Micros, frame: u64| match self.since {

@@ -58,11 +58,19 @@ pub(crate) fn show(
     let moment = Moment::find(log, at)?;
     let (versions, deleted) = moment.follow(moment.base, &items, &selector)?;
     if versions.has_overflowed() {
-        return Err(Error::config("cannot show that many items; name fewer, or use `restore`"));
+        return Err(Error::config(
+            "cannot show that many items; name fewer, or use `restore`",
+        ));
     }
-    let mut shown = Shown { is_partial: !versions.is_complete, ..Shown::default() };
+    let mut shown = Shown {
+        is_partial: !versions.is_complete,
+        ..Shown::default()
+    };
     let mut has_user = false;
-    for (key, version) in versions.selected().filter(|(_, version)| matches!(version, Version::Present(_))) {
+    for (key, version) in versions
+        .selected()
+        .filter(|(_, version)| matches!(version, Version::Present(_)))
+    {
         let row = version.whole(key).ok_or_else(|| {
             Error::config(
                 "cannot show the item: the journal has only an update that omits its unchanged values; choose a \
@@ -71,22 +79,35 @@ pub(crate) fn show(
         })?;
         let name = items.name(row, false)?;
         if !with_secrets && !items.is_public(row) {
-            return Err(Error::config(format!("cannot show {name}: it may hold secrets; add --with-secrets")));
+            return Err(Error::config(format!(
+                "cannot show {name}: it may hold secrets; add --with-secrets"
+            )));
         }
         if matches!(&items, Items::Cluster(codec) if codec.expired(row, wall_clock())?) {
             tracing::warn!("{name} has expired by now");
         }
         has_user |= items.class(row) == Some(Class::Users);
-        shown.items.push((items.name(row, with_secrets)?, items.value(row)?));
+        shown
+            .items
+            .push((items.name(row, with_secrets)?, items.value(row)?));
     }
     drop(versions);
     if has_user {
-        tracing::warn!("a deleted user comes back without password and MFA devices; `tctl users reset` sets new ones");
+        tracing::warn!(
+            "a deleted user comes back without password and MFA devices; `tctl users reset` sets new ones"
+        );
     }
     if shown.items.is_empty() {
         // The deletion, or the last value, may be older than the snapshot.
-        let is_older = moment.base.is_some() && deleted.as_ref().is_none_or(|deleted| deleted.last.is_none());
-        shown.deleted = if is_older { moment.follow(None, &items, &selector)?.1 } else { deleted };
+        let is_older = moment.base.is_some()
+            && deleted
+                .as_ref()
+                .is_none_or(|deleted| deleted.last.is_none());
+        shown.deleted = if is_older {
+            moment.follow(None, &items, &selector)?.1
+        } else {
+            deleted
+        };
     }
     Ok(shown)
 }
@@ -102,7 +123,8 @@ struct Moment<'l> {
 impl<'l> Moment<'l> {
     fn find(log: &'l Log, at: Option<&Bound>) -> Result<Self> {
         let (disk, keys, through) = (&log.disk, &log.keys, Reader::settled(&*log.disk));
-        let reach = time_range(disk)?.map(|(from, to)| format!("the history reaches from {from} to {to}"));
+        let reach =
+            time_range(disk)?.map(|(from, to)| format!("the history reaches from {from} to {to}"));
         let reach = reach.as_deref().unwrap_or("the history is empty");
         let point = match at {
             Some(at) => seek(at, disk, keys, through)?
@@ -113,8 +135,15 @@ impl<'l> Moment<'l> {
             tracing::info!(journal = log.name, "{reach}");
         }
         let bound = at.map_or(Ok(Resolved::End), |at| at.resolve(disk, keys))?;
-        let base = base(disk, keys, &bound, &point)?.map(|base| base.snapshot).filter(|base| base.ended <= through);
-        Ok(Self { log, point, base, through })
+        let base = base(disk, keys, &bound, &point)?
+            .map(|base| base.snapshot)
+            .filter(|base| base.ended <= through);
+        Ok(Self {
+            log,
+            point,
+            base,
+            through,
+        })
     }
 
     /// Follows the selected items from `start` up to this moment. Also returns the last deletion of one.
@@ -138,14 +167,21 @@ impl<'l> Moment<'l> {
             {
                 let before = versions.get(row.table, row.key);
                 let lost = match (row.op, &before) {
-                    (Op::Clear, _) => versions.selected().find_map(|(key, version)| version.row(key)),
+                    (Op::Clear, _) => versions
+                        .selected()
+                        .find_map(|(key, version)| version.row(key)),
                     (_, Version::Absent) => None,
                     _ => before.row(row.key).or(Some(row)),
                 };
                 if let Some(lost) = lost {
                     let (name, is_public) = (items.name(lost, false)?, items.is_public(lost));
                     let last = (lost.op == Op::Put).then(|| last_moment(lost, batch, index));
-                    deleted = Some(Deletion { name, time: commit_time(row.at), last, is_public });
+                    deleted = Some(Deletion {
+                        name,
+                        time: commit_time(row.at),
+                        last,
+                        is_public,
+                    });
                 }
             }
             record.apply(&mut versions)
@@ -154,7 +190,11 @@ impl<'l> Moment<'l> {
     }
 
     /// Passes the records that lead to this moment to `visit`. The last pages of its snapshot may come after it.
-    fn read(&self, start: Option<Snapshot>, mut visit: impl FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+    fn read(
+        &self,
+        start: Option<Snapshot>,
+        mut visit: impl FnMut(Record<'_>) -> Result<()>,
+    ) -> Result<()> {
         let RecoveryPoint { at, frame, .. } = &self.point;
         let last = self.base.map_or(*frame, |base| base.ended.max(*frame));
         let (mut reached, mut is_passed) = (Checkpoint::default(), false);
@@ -173,7 +213,9 @@ impl<'l> Moment<'l> {
                     counts
                 }
                 Record::Note(Note::Gap { .. }) if is_passed => return Ok(false),
-                Record::Note(Note::Began { snapshot, .. }) => self.base.is_some_and(|base| *snapshot <= base.id),
+                Record::Note(Note::Began { snapshot, .. }) => {
+                    self.base.is_some_and(|base| *snapshot <= base.id)
+                }
                 _ => true,
             };
             if counts {
@@ -190,6 +232,12 @@ fn last_moment(lost: Row<'_>, batch: &Batch, index: usize) -> Bound {
     if lost.at < deleted {
         return Bound::Time(deleted - 1);
     }
-    let before = batch.resume_points().iter().rfind(|point| point.changes <= index);
-    Bound::Position(Some(batch.partition.clone()), before.map_or(batch.base(), |point| &point.upto).clone())
+    let before = batch
+        .resume_points()
+        .iter()
+        .rfind(|point| point.changes <= index);
+    Bound::Position(
+        Some(batch.partition.clone()),
+        before.map_or(batch.base(), |point| &point.upto).clone(),
+    )
 }

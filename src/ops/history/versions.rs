@@ -38,14 +38,29 @@ pub(super) struct Body {
 
 impl Version {
     fn of(row: Row<'_>) -> Self {
-        let body = Body { op: row.op, table: Arc::clone(row.table), bytes: row.body.to_vec(), at: row.at };
+        let body = Body {
+            op: row.op,
+            table: Arc::clone(row.table),
+            bytes: row.body.to_vec(),
+            at: row.at,
+        };
         Self::Present(Some(Rc::new(body)))
     }
 
     /// Returns the put or patch that is known of the item `key`.
     pub(super) fn row<'a>(&'a self, key: &'a [u8]) -> Option<Row<'a>> {
-        let Self::Present(Some(body)) = self else { return None };
-        Some(Row { op: body.op, fresh: false, table: &body.table, key, body: &body.bytes, from: None, at: body.at })
+        let Self::Present(Some(body)) = self else {
+            return None;
+        };
+        Some(Row {
+            op: body.op,
+            fresh: false,
+            table: &body.table,
+            key,
+            body: &body.bytes,
+            from: None,
+            at: body.at,
+        })
     }
 
     /// Returns the row of the item `key`, if all of it is known.
@@ -55,14 +70,28 @@ impl Version {
 
     /// Returns what `patch` makes of this version.
     fn patched(&self, patch: Row<'_>, items: &Items) -> Result<Self> {
-        let Some(older) = self.row(patch.key) else { return Ok(Self::of(patch)) };
+        let Some(older) = self.row(patch.key) else {
+            return Ok(Self::of(patch));
+        };
         let mut body = Vec::new();
-        let op = if items.fill(older, patch, &mut body)? { Op::Put } else { Op::Patch };
-        Ok(Self::of(Row { op, body: &body, ..patch }))
+        let op = if items.fill(older, patch, &mut body)? {
+            Op::Put
+        } else {
+            Op::Patch
+        };
+        Ok(Self::of(Row {
+            op,
+            body: &body,
+            ..patch
+        }))
     }
 
     fn size(&self) -> usize {
-        if let Self::Present(Some(body)) = self { body.bytes.len() + OVERHEAD } else { 0 }
+        if let Self::Present(Some(body)) = self {
+            body.bytes.len() + OVERHEAD
+        } else {
+            0
+        }
     }
 }
 
@@ -91,7 +120,11 @@ impl Budget {
         self.values -= place.size();
         let fits = self.values + version.size() <= ROOM;
         self.is_exceeded |= self.keeps_values && !fits;
-        *place = if version.size() == 0 || (self.keeps_values && fits) { version } else { Version::Present(None) };
+        *place = if version.size() == 0 || (self.keeps_values && fits) {
+            version
+        } else {
+            Version::Present(None)
+        };
         self.values += place.size();
     }
 }
@@ -109,8 +142,17 @@ pub(super) struct Versions<'i> {
 
 impl<'i> Versions<'i> {
     pub(super) fn new(items: &'i Items, keeps_values: bool) -> Self {
-        let budget = Budget { keeps_values, ..Budget::default() };
-        Self { items, tables: BTreeMap::new(), budget, snapshot: None, is_complete: false }
+        let budget = Budget {
+            keeps_values,
+            ..Budget::default()
+        };
+        Self {
+            items,
+            tables: BTreeMap::new(),
+            budget,
+            snapshot: None,
+            is_complete: false,
+        }
     }
 
     /// Whether a key or a value has found no room.
@@ -128,7 +170,13 @@ impl<'i> Versions<'i> {
                 slot.is_selected |= is_selected;
             } else if self.budget.keys < ROOM {
                 self.budget.keys += key.len() + OVERHEAD;
-                slots.insert(key.to_vec(), Slot { is_selected, ..Slot::default() });
+                slots.insert(
+                    key.to_vec(),
+                    Slot {
+                        is_selected,
+                        ..Slot::default()
+                    },
+                );
             } else {
                 self.budget.is_exceeded = true;
             }
@@ -137,12 +185,19 @@ impl<'i> Versions<'i> {
 
     /// Returns the keys and versions of the selected items.
     pub(super) fn selected(&self) -> impl Iterator<Item = (&[u8], &Version)> {
-        let slots = self.tables.values().flatten().filter(|(_, slot)| slot.is_selected);
+        let slots = self
+            .tables
+            .values()
+            .flatten()
+            .filter(|(_, slot)| slot.is_selected);
         slots.map(|(key, slot)| (&key[..], &slot.current))
     }
 
     pub(super) fn get(&self, table: &Table, key: &[u8]) -> Version {
-        let slot = self.tables.get(&table.name).and_then(|slots| slots.get(key));
+        let slot = self
+            .tables
+            .get(&table.name)
+            .and_then(|slots| slots.get(key));
         slot.map(|slot| slot.current.clone()).unwrap_or_default()
     }
 
@@ -150,7 +205,9 @@ impl<'i> Versions<'i> {
     pub(super) fn change(&mut self, row: Row<'_>) -> Result<Version> {
         let mut after = match row.op {
             Op::Put => Version::of(row),
-            Op::Patch => self.get(row.table, row.from.unwrap_or(row.key)).patched(row, self.items)?,
+            Op::Patch => self
+                .get(row.table, row.from.unwrap_or(row.key))
+                .patched(row, self.items)?,
             Op::Delete | Op::Clear => Version::Absent,
         };
         // A page must not complete it later: under the new key, that may have another row.
@@ -171,7 +228,10 @@ impl<'i> Versions<'i> {
 
     /// Notes a row of a snapshot.
     pub(super) fn page(&mut self, snapshot: u64, row: Row<'_>) {
-        let slot = self.tables.get_mut(&row.table.name).and_then(|slots| slots.get_mut(row.key));
+        let slot = self
+            .tables
+            .get_mut(&row.table.name)
+            .and_then(|slots| slots.get_mut(row.key));
         if let Some(slot) = slot.filter(|_| self.snapshot == Some(snapshot)) {
             self.budget.set(&mut slot.paged, Version::of(row));
         }
@@ -192,19 +252,29 @@ impl<'i> Versions<'i> {
                     self.budget.set(&mut slot.paged, Version::Absent);
                 }
             }
-            Note::Ended { snapshot, whole: true, .. } if self.snapshot == Some(*snapshot) => {
+            Note::Ended {
+                snapshot,
+                whole: true,
+                ..
+            } if self.snapshot == Some(*snapshot) => {
                 (self.snapshot, self.is_complete) = (None, true);
                 for (key, slot) in slots {
                     let version = match slot.current.row(key) {
                         _ if !slot.has_changed => slot.paged.clone(),
-                        Some(patch) if patch.op == Op::Patch => slot.paged.patched(patch, self.items)?,
+                        Some(patch) if patch.op == Op::Patch => {
+                            slot.paged.patched(patch, self.items)?
+                        }
                         _ => slot.current.clone(),
                     };
                     self.budget.set(&mut slot.paged, Version::Unknown);
                     self.budget.set(&mut slot.current, version);
                 }
             }
-            Note::Continued { .. } | Note::Covers(_) | Note::Ended { .. } | Note::Forgot(_) | Note::Released(_) => {}
+            Note::Continued { .. }
+            | Note::Covers(_)
+            | Note::Ended { .. }
+            | Note::Forgot(_)
+            | Note::Released(_) => {}
         }
         Ok(())
     }

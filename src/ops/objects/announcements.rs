@@ -41,18 +41,29 @@ impl Announcements {
     /// Makes a look at a session due, unless `id` is no valid id. A full queue forgets its oldest session.
     pub(crate) fn announce(&self, id: &str, now: Instant) {
         let mut sessions = self.0.lock();
-        let session = Session { announced: now, due: Some(now), progress: Progress::Open, rechecks: 0 };
+        let session = Session {
+            announced: now,
+            due: Some(now),
+            progress: Progress::Open,
+            rechecks: 0,
+        };
         sessions.extend(is_session(id).then(|| (id.to_owned(), session)));
         if sessions.len() > CAPACITY {
-            let oldest = sessions.iter().min_by_key(|(_, one)| (one.progress != Progress::Copied, one.announced));
-            oldest.map(|(id, _)| id.clone()).and_then(|id| sessions.remove(&id));
+            let oldest = sessions
+                .iter()
+                .min_by_key(|(_, one)| (one.progress != Progress::Copied, one.announced));
+            oldest
+                .map(|(id, _)| id.clone())
+                .and_then(|id| sessions.remove(&id));
         }
     }
 
     /// Takes the session whose look is most urgent, if one is due. Pass it to [`Announcements::finish`] afterwards.
     pub(super) fn take(&self, now: Instant) -> Option<String> {
         let mut sessions = self.0.lock();
-        let due = sessions.iter_mut().filter(|(_, one)| one.due.is_some_and(|due| due <= now));
+        let due = sessions
+            .iter_mut()
+            .filter(|(_, one)| one.due.is_some_and(|due| due <= now));
         let (id, session) = due.min_by_key(|(_, one)| (one.progress != Progress::Open, one.due))?;
         session.due = None;
         Some(id.clone())
@@ -62,7 +73,9 @@ impl Announcements {
     pub(super) fn finish(&self, id: &str, progress: Progress, longest: Duration, now: Instant) {
         let mut sessions = self.0.lock();
         // It may have been announced again meanwhile.
-        let Some(session) = sessions.get_mut(id).filter(|session| session.due.is_none()) else { return };
+        let Some(session) = sessions.get_mut(id).filter(|session| session.due.is_none()) else {
+            return;
+        };
         let pause = match (progress, now - session.announced) {
             (Progress::Copied, _) => RECHECKS.get(session.rechecks).copied(),
             (_, waited) => (waited < PATIENCE).then(|| waited.clamp(longest / 20, longest)),
@@ -75,7 +88,11 @@ impl Announcements {
     }
 
     pub(super) fn count(&self, progress: Progress) -> u64 {
-        self.0.lock().values().filter(|session| session.progress == progress).count() as u64
+        self.0
+            .lock()
+            .values()
+            .filter(|session| session.progress == progress)
+            .count() as u64
     }
 }
 
@@ -86,15 +103,21 @@ mod tests {
     #[test]
     fn a_recording_is_awaited_for_an_hour_without_a_long_pause() {
         let (queue, begun, mut looks) = (Announcements::default(), Instant::now(), Vec::new());
-        ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"].iter().for_each(|session| queue.announce(session, begun));
+        ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"]
+            .iter()
+            .for_each(|session| queue.announce(session, begun));
         assert_eq!(queue.count(Progress::Open), 1);
-        for (second, now) in (0..4_000).map(|second| (second, begun + Duration::from_secs(second))) {
+        for (second, now) in (0..4_000).map(|second| (second, begun + Duration::from_secs(second)))
+        {
             if let Some(id) = queue.take(now) {
                 queue.finish(&id, Progress::Awaited, Duration::from_secs(20), now);
                 looks.push(second);
             }
         }
         assert!(looks.windows(2).all(|pair| pair[1] - pair[0] <= 20));
-        assert_eq!((looks.len(), looks.last(), queue.count(Progress::Awaited)), (186, Some(&3_612), 0));
+        assert_eq!(
+            (looks.len(), looks.last(), queue.count(Progress::Awaited)),
+            (186, Some(&3_612), 0)
+        );
     }
 }

@@ -54,7 +54,11 @@ impl ObjectRoute {
     }
 
     /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
-    pub(crate) fn open_with(config: &Config, pipeline: &ObjectPipeline, status: StatusHandle) -> Result<Self> {
+    pub(crate) fn open_with(
+        config: &Config,
+        pipeline: &ObjectPipeline,
+        status: StatusHandle,
+    ) -> Result<Self> {
         let local = Local::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
         let copier = Arc::new(Copier {
@@ -68,7 +72,13 @@ impl ObjectRoute {
             busy: Default::default(),
             verdicts: Default::default(),
         });
-        Ok(Self { pipeline: pipeline.clone(), local, status, copier, timing: config.timing })
+        Ok(Self {
+            pipeline: pipeline.clone(),
+            local,
+            status,
+            copier,
+            timing: config.timing,
+        })
     }
 
     /// Returns the names of the source and the destination.
@@ -101,15 +111,28 @@ impl ObjectRoute {
     }
 
     /// Does `task` for the objects whose names sort after `tally.done`; see [`pass`].
-    async fn pass(&self, task: Task, tally: &mut Tally, progress: &(dyn Fn(&Tally) + Sync)) -> Result<()> {
+    async fn pass(
+        &self,
+        task: Task,
+        tally: &mut Tally,
+        progress: &(dyn Fn(&Tally) + Sync),
+    ) -> Result<()> {
         let is_full = tally.done.is_empty();
         let progress = |tally: &Tally| {
-            let walk = Walk { rows: tally.listed.objects, bytes: tally.listed.bytes, ..Walk::default() };
+            let walk = Walk {
+                rows: tally.listed.objects,
+                bytes: tally.listed.bytes,
+                ..Walk::default()
+            };
             self.status.update(|status| status.walk = walk);
             progress(tally);
         };
         pass(&self.copier, task, "", tally, &progress).await?;
-        if is_full { self.refuse_emptied(tally).await } else { Ok(()) }
+        if is_full {
+            self.refuse_emptied(tally).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
@@ -118,8 +141,7 @@ impl ObjectRoute {
         let (sink, source) = (&self.copier.sink, &self.pipeline.src);
         let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
         if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
-            let what =
-                "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
+            let what = "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
             return Err(Error::refused(format!("cannot copy from {source}: {what}")));
         }
         Ok(())
@@ -128,7 +150,9 @@ impl ObjectRoute {
     /// Returns what the last listing on this machine has found.
     fn listed(&self) -> ObjectStatus {
         let saved = self.local.read(LISTED).filter(|_| self.has_same_sides());
-        saved.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
+        saved
+            .and_then(|json| serde_json::from_str(&json).ok())
+            .unwrap_or_default()
     }
 
     /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
@@ -144,19 +168,36 @@ impl ObjectRoute {
     }
 
     fn save(&self, known: &ObjectStatus) {
-        self.local.write(LISTED, &serde_json::json!(known).to_string());
+        self.local
+            .write(LISTED, &serde_json::json!(known).to_string());
     }
 }
 
 /// Returns one sentence for each reason why objects are not in the replica as the source shows them.
 fn warnings(tally: &Tally) -> Vec<String> {
-    let left_out = tally.left_out.iter().map(|(obstacle, count)| (count, format!("are left out, because {obstacle}")));
+    let left_out = tally
+        .left_out
+        .iter()
+        .map(|(obstacle, count)| (count, format!("are left out, because {obstacle}")));
     let others = [
-        (&tally.rewritten, "have later versions at the source, which may be forged; only the oldest is copied".into()),
-        (&tally.uncompared, "were compared only by size, because a side cannot read them".into()),
+        (
+            &tally.rewritten,
+            "have later versions at the source, which may be forged; only the oldest is copied"
+                .into(),
+        ),
+        (
+            &tally.uncompared,
+            "were compared only by size, because a side cannot read them".into(),
+        ),
     ];
-    let failed = tally.error.iter().map(|error| (&tally.failed, format!("have failed ({error})")));
-    let named = left_out.chain(others).chain(failed).filter(|(count, _)| count.objects > 0);
+    let failed = tally
+        .error
+        .iter()
+        .map(|error| (&tally.failed, format!("have failed ({error})")));
+    let named = left_out
+        .chain(others)
+        .chain(failed)
+        .filter(|(count, _)| count.objects > 0);
     named
         .map(|(count, what)| format!("{} objects {what}: {}", count.objects, count.examples()))
         .chain(difference(tally))

@@ -22,7 +22,12 @@ use crate::ops::promote::{self, Receipt, Source};
 use crate::ops::view::{State, View, positions};
 
 /// Copies all missing objects. The caller must own the pipeline.
-async fn copy_all(route: &ObjectRoute, task: Task, tally: &mut Tally, known: &mut ObjectStatus) -> Result<()> {
+async fn copy_all(
+    route: &ObjectRoute,
+    task: Task,
+    tally: &mut Tally,
+    known: &mut ObjectStatus,
+) -> Result<()> {
     let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
     route.status.update(|status| status.phase = Phase::Snapshot);
@@ -34,9 +39,12 @@ async fn copy_all(route: &ObjectRoute, task: Task, tally: &mut Tally, known: &mu
 
 /// Copies all missing objects, unless another process runs the pipeline.
 async fn copy_alone(route: &ObjectRoute, task: Task) -> Result<Tally> {
-    let _ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
+    let _ownership =
+        owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
     let mut tally = Tally::default();
-    copy_all(route, task, &mut tally, &mut route.listed()).await.map(|()| tally)
+    copy_all(route, task, &mut tally, &mut route.listed())
+        .await
+        .map(|()| tally)
 }
 
 /// Runs `clone`: copies all missing objects.
@@ -46,9 +54,14 @@ async fn copy_alone(route: &ObjectRoute, task: Task) -> Result<Tally> {
 pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
     let tally = copy_alone(route, Task::COPY).await?;
-    warnings(&tally).iter().for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
+    warnings(&tally)
+        .iter()
+        .for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
     let ((left_out, left_out_bytes), problem) = (tally.uncopied(), problem(&tally));
-    if let Some(error) = tally.error.or(problem.map(|what| Error::rejected(format!("cannot copy {name}: {what}")))) {
+    if let Some(error) = tally
+        .error
+        .or(problem.map(|what| Error::rejected(format!("cannot copy {name}: {what}"))))
+    {
         return Err(error);
     }
     Ok(Copied {
@@ -69,25 +82,68 @@ pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
 /// If a side cannot be read.
 pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) -> Result<Verified> {
     let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
-    let live = matches!(control::status(&route.local, route.timing.limits.status).await?, Process::Answers(_));
+    let live = matches!(
+        control::status(&route.local, route.timing.limits.status).await?,
+        Process::Answers(_)
+    );
     check::refuse_sides(route).await?;
     if repair && !live {
-        repaired = copy_alone(route, Task { writes: true, contents }).await?;
+        repaired = copy_alone(
+            route,
+            Task {
+                writes: true,
+                contents,
+            },
+        )
+        .await?;
     } else if repair {
         // Two passes at once do no harm.
-        route.pass(Task { writes: true, contents }, &mut repaired, &|_| {}).await?;
+        route
+            .pass(
+                Task {
+                    writes: true,
+                    contents,
+                },
+                &mut repaired,
+                &|_| {},
+            )
+            .await?;
         control::ask(&route.local, Request::Repair, route.timing.limits.answer).await?;
     }
-    waiting("the comparison of all objects", route.pass(Task { writes: false, contents }, &mut tally, &|_| {})).await?;
+    waiting(
+        "the comparison of all objects",
+        route.pass(
+            Task {
+                writes: false,
+                contents,
+            },
+            &mut tally,
+            &|_| {},
+        ),
+    )
+    .await?;
     let mut unseen = warnings(&tally);
-    unseen.extend(repaired.error.map(|error| format!("{} repairs have failed: {error}", repaired.failed.objects)));
+    unseen.extend(
+        repaired
+            .error
+            .map(|error| format!("{} repairs have failed: {error}", repaired.failed.objects)),
+    );
     if !contents {
-        unseen.push("only names and sizes were compared; `--contents` reads all bytes of both sides".to_owned());
+        unseen.push(
+            "only names and sizes were compared; `--contents` reads all bytes of both sides"
+                .to_owned(),
+        );
     }
-    let kinds = [("different", &tally.different), ("different", &tally.outdated), ("missing", &tally.missing)];
+    let kinds = [
+        ("different", &tally.different),
+        ("different", &tally.outdated),
+        ("missing", &tally.missing),
+    ];
     Ok(Verified {
         name: route.pipeline.name.clone(),
-        equal: kinds.iter().all(|(_, count)| count.objects == 0) && tally.error.is_none() && problem(&tally).is_none(),
+        equal: kinds.iter().all(|(_, count)| count.objects == 0)
+            && tally.error.is_none()
+            && problem(&tally).is_none(),
         live,
         compared: tally.listed.objects,
         missing: tally.missing.objects,
@@ -95,7 +151,10 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
         repaired: repaired.missing.objects + repaired.outdated.objects,
         left_out: tally.uncopied().0,
         unseen,
-        samples: kinds.iter().flat_map(|(kind, count)| count.names.iter().map(|name| (*kind, name.clone()))).collect(),
+        samples: kinds
+            .iter()
+            .flat_map(|(kind, count)| count.names.iter().map(|name| (*kind, name.clone())))
+            .collect(),
         seconds: begun.elapsed().as_secs_f64(),
         ..Verified::default()
     })
@@ -135,13 +194,20 @@ pub(crate) async fn status(route: &ObjectRoute) -> Result<View> {
 pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
     let limit = route.timing.limits.answer;
     let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
-    tokio::time::timeout(limit, check::refuse_sides(route)).await.map_err(silent)?
+    tokio::time::timeout(limit, check::refuse_sides(route))
+        .await
+        .map_err(silent)?
 }
 
 /// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
 /// pipeline and, if the source `is_used`, copies the last objects. Never fails: objects must not keep a cluster from
 /// starting. The receipt names what may be missing.
-pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: bool, dry_run: bool) -> Receipt {
+pub(crate) async fn promote(
+    route: &ObjectRoute,
+    answer: &Result<()>,
+    is_used: bool,
+    dry_run: bool,
+) -> Receipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
     let mut receipt = Receipt {
         pipeline: name.clone(),
@@ -150,10 +216,16 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
         source_used: is_used && answer.is_ok(),
         ..Receipt::default()
     };
-    let ownership = if dry_run { None } else { Some(promote::own(&route.local, &route.timing.limits).await) };
+    let ownership = if dry_run {
+        None
+    } else {
+        Some(promote::own(&route.local, &route.timing.limits).await)
+    };
     let (mut tally, mut known, mut is_whole) = (Tally::default(), route.listed(), false);
     match (answer, ownership) {
-        (Err(error), _) => (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string())),
+        (Err(error), _) => {
+            (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string()))
+        }
         (Ok(()), None) => {}
         (Ok(()), Some(Ok(_))) if !is_used => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
@@ -166,7 +238,13 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
         }
     }
     let complete = known.listed.map(Timestamp::as_microsecond);
-    let age = |complete| if is_whole && tally.error.is_none() { 0.0 } else { (wall_clock() - complete) as f64 / 1e6 };
+    let age = |complete| {
+        if is_whole && tally.error.is_none() {
+            0.0
+        } else {
+            (wall_clock() - complete) as f64 / 1e6
+        }
+    };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
     receipt.objects = Some(promote::Objects {
         uri: route.pipeline.dst.uri.clone(),
@@ -175,15 +253,24 @@ pub(crate) async fn promote(route: &ObjectRoute, answer: &Result<()>, is_used: b
     });
     receipt.warnings.extend(known.warnings);
     receipt.warnings.extend((known.awaited > 0).then(|| {
-        format!("when `run` last looked, {} sessions had ended whose recordings were not uploaded yet", known.awaited)
+        format!(
+            "when `run` last looked, {} sessions had ended whose recordings were not uploaded yet",
+            known.awaited
+        )
     }));
     if !is_whole && route.copier.layout == Layout::Athena {
         let what = "the replica may lack files written in the last hour for days before yesterday";
         receipt.warnings.push(what.to_owned());
     }
     if !is_whole && !dry_run {
-        let clone = if receipt.failback { String::new() } else { format!(", or `driftless clone -p {name}`") };
-        receipt.warnings.push(format!("to fetch missing objects later: `driftless failback`{clone}"));
+        let clone = if receipt.failback {
+            String::new()
+        } else {
+            format!(", or `driftless clone -p {name}`")
+        };
+        receipt.warnings.push(format!(
+            "to fetch missing objects later: `driftless failback`{clone}"
+        ));
     }
     receipt.seconds = begun.elapsed().as_secs_f64();
     receipt

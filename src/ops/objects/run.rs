@@ -61,14 +61,21 @@ struct Follower<'a> {
 
 /// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
 pub(super) fn frontier(complete: Option<Micros>) -> Checkpoint {
-    complete.map(|at| (PartitionId::new("objects"), Position::at(time(at)))).into_iter().collect()
+    complete
+        .map(|at| (PartitionId::new("objects"), Position::at(time(at))))
+        .into_iter()
+        .collect()
 }
 
 /// Keeps the copy up to date until told to stop.
 ///
 /// # Errors
 /// If a side refuses driftless at the first start. Transient, if `promote` has stopped the pipeline.
-pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop: CancellationToken) -> Result<()> {
+pub(crate) async fn run(
+    route: &ObjectRoute,
+    announcer: Option<Announcer>,
+    stop: CancellationToken,
+) -> Result<()> {
     let _ownership = match work::own(&route.local, &route.status, &stop).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
@@ -82,7 +89,8 @@ pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop:
         asked.notify_one();
         axum::Json(())
     });
-    let router = control::router(route.status.clone(), halt.clone()).route(Request::Repair.path(), repair);
+    let router =
+        control::router(route.status.clone(), halt.clone()).route(Request::Repair.path(), repair);
     let ending = async {
         tokio::select! {
             biased;
@@ -90,7 +98,9 @@ pub(crate) async fn run(route: &ObjectRoute, announcer: Option<Announcer>, stop:
             () = halt.cancelled() => Err(Error::transient(PROMOTED)),
         }
     };
-    Server::bind(&route.local)?.during(router, Box::pin(follow(route, announcer, &relist, ending))).await
+    Server::bind(&route.local)?
+        .during(router, Box::pin(follow(route, announcer, &relist, ending)))
+        .await
 }
 
 async fn follow(
@@ -104,12 +114,21 @@ async fn follow(
         ended = &mut ending => return ended,
         connected = connect(route) => connected?,
     }
-    let follower = Follower { route, announcer, relist, known: route.listed().into(), last: Mutex::default() };
+    let follower = Follower {
+        route,
+        announcer,
+        relist,
+        known: route.listed().into(),
+        last: Mutex::default(),
+    };
     let drained = async {
         let ended = ending.await;
         let begun = Instant::now();
         // `promote` is waiting, and copies the last objects itself.
-        while ended.is_ok() && follower.announced(Progress::Open) > 0 && begun.elapsed() < DRAIN_TIMEOUT {
+        while ended.is_ok()
+            && follower.announced(Progress::Open) > 0
+            && begun.elapsed() < DRAIN_TIMEOUT
+        {
             tokio::time::sleep(POLL).await;
         }
         ended
@@ -127,12 +146,15 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
     loop {
         match waiting("the source and the destination to answer", route.connect()).await {
             Err(error)
-                if error.fault().is_transient() || (route.has_same_sides() && error.fault().is_recoverable()) =>
+                if error.fault().is_transient()
+                    || (route.has_same_sides() && error.fault().is_recoverable()) =>
             {
                 failures += 1;
                 pause_after(route, &error, failures, route.timing.periods.retry).await;
             }
-            connected => return connected.inspect(|()| route.status.update(|status| status.reason = None)),
+            connected => {
+                return connected.inspect(|()| route.status.update(|status| status.reason = None));
+            }
         }
     }
 }
@@ -140,25 +162,38 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
 /// Reports a failure, and pauses before the retry.
 async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
     let pause = backoff::pause(Duration::from_millis(500), longest, failures);
-    route.status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+    route
+        .status
+        .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
     report::objects_failed(&route.pipeline.name, error, failures);
     tokio::time::sleep(pause).await;
 }
 
 impl Follower<'_> {
     fn schedule(&self) -> Schedule {
-        let ObjectRoute { pipeline, timing, .. } = self.route;
-        Schedule::new(pipeline.src.layout, pipeline.list_every, timing.periods.listing, self.last.lock().0)
+        let ObjectRoute {
+            pipeline, timing, ..
+        } = self.route;
+        Schedule::new(
+            pipeline.src.layout,
+            pipeline.list_every,
+            timing.periods.listing,
+            self.last.lock().0,
+        )
     }
 
     /// Counts announced sessions.
     fn announced(&self, progress: Progress) -> u64 {
-        self.announcer.as_ref().map_or(0, |announcer| announcer.queue.count(progress))
+        self.announcer
+            .as_ref()
+            .map_or(0, |announcer| announcer.queue.count(progress))
     }
 
     /// Returns whether another process copies the audit events. Then that process also copies the recordings.
     fn is_passive(&self) -> bool {
-        self.announcer.as_ref().is_some_and(|announcer| announcer.status.get().phase == Phase::Passive)
+        self.announcer
+            .as_ref()
+            .is_some_and(|announcer| announcer.status.get().phase == Phase::Passive)
     }
 
     /// Runs each listing when it is due. Never returns.
@@ -175,18 +210,33 @@ impl Follower<'_> {
             }
             let (begun, started) = (wall_clock(), Instant::now());
             let Schedule { full, any } = self.schedule();
-            let is_full = failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
-            let yesterday = time(begun - DAY).split('T').next().unwrap_or_default().to_owned();
-            let tally = self.list_after(if is_full { String::new() } else { yesterday }, is_full).await;
+            let is_full =
+                failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
+            let yesterday = time(begun - DAY)
+                .split('T')
+                .next()
+                .unwrap_or_default()
+                .to_owned();
+            let tally = self
+                .list_after(if is_full { String::new() } else { yesterday }, is_full)
+                .await;
             if is_full {
-                (last_full, *self.last.lock()) = (Some(started), (tally.listed.objects, started.elapsed()));
+                (last_full, *self.last.lock()) =
+                    (Some(started), (tally.listed.objects, started.elapsed()));
             }
             self.report_listing(begun, &tally, is_full);
-            failures = if tally.error.is_some() { failures + 1 } else { 0 };
+            failures = if tally.error.is_some() {
+                failures + 1
+            } else {
+                0
+            };
             let pause = async {
                 match &tally.error {
                     Some(error) => pause_after(route, error, failures, self.schedule().any).await,
-                    None => tokio::time::sleep(self.schedule().any.saturating_sub(started.elapsed())).await,
+                    None => {
+                        tokio::time::sleep(self.schedule().any.saturating_sub(started.elapsed()))
+                            .await
+                    }
                 }
             };
             tokio::select! {
@@ -206,13 +256,26 @@ impl Follower<'_> {
                 route.local.save_cursor(&tally.done);
             }
         };
-        let (mut tally, mut failures) = (Tally { done: after, ..Tally::default() }, 0);
+        let (mut tally, mut failures) = (
+            Tally {
+                done: after,
+                ..Tally::default()
+            },
+            0,
+        );
         while let Err(error) = route.pass(Task::COPY, &mut tally, &progress).await {
             failures += 1;
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
             let Copier { source, sink, .. } = &*route.copier;
-            let is_up = matches!(tokio::join!(source.exists(), sink.exists()), (Ok(true), Ok(true)));
-            let longest = if is_up { self.schedule().any } else { route.timing.periods.retry };
+            let is_up = matches!(
+                tokio::join!(source.exists(), sink.exists()),
+                (Ok(true), Ok(true))
+            );
+            let longest = if is_up {
+                self.schedule().any
+            } else {
+                route.timing.periods.retry
+            };
             pause_after(route, &error, failures, longest).await;
         }
         if !route.local.cursor().is_empty() {
@@ -227,11 +290,22 @@ impl Follower<'_> {
             (status.heads, status.reason) = (status.heads + 1, None);
             status.heads == 1
         });
-        let (objects, copied) = (tally.listed.objects, tally.missing.objects + tally.outdated.objects);
+        let (objects, copied) = (
+            tally.listed.objects,
+            tally.missing.objects + tally.outdated.objects,
+        );
         if is_first || copied > 0 {
-            tracing::info!(pipeline = id, objects, copied, "listed both sides and copied the missing objects");
+            tracing::info!(
+                pipeline = id,
+                objects,
+                copied,
+                "listed both sides and copied the missing objects"
+            );
         }
-        for warning in warnings(tally).iter().filter(|one| is_first || (is_full && !known.warnings.contains(one))) {
+        for warning in warnings(tally)
+            .iter()
+            .filter(|one| is_first || (is_full && !known.warnings.contains(one)))
+        {
             tracing::warn!(pipeline = id, "{warning}");
         }
         self.route.note_listing(&mut known, begun, tally, is_full);
@@ -244,7 +318,10 @@ impl Follower<'_> {
 
     /// Updates the status with a problem that the operator must solve. Logs the problem if it is new.
     fn show_problem(&self, problem: Option<String>) {
-        let before = self.route.status.update(|status| std::mem::replace(&mut status.problem, problem.clone()));
+        let before = self
+            .route
+            .status
+            .update(|status| std::mem::replace(&mut status.problem, problem.clone()));
         if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {
             tracing::error!(pipeline = self.route.pipeline.name, "{problem}");
         }
@@ -252,12 +329,16 @@ impl Follower<'_> {
 
     /// Copies the objects of each announced session. Never returns.
     async fn copy_announced(&self) {
-        let Some(Announcer { queue, .. }) = &self.announcer else { return };
+        let Some(Announcer { queue, .. }) = &self.announcer else {
+            return;
+        };
         let mut checks = FuturesUnordered::new();
         loop {
             let free = self.route.copier.parallel - checks.len();
             checks.extend(
-                std::iter::from_fn(|| queue.take(Instant::now())).take(free).map(|id| self.copy_session(queue, id)),
+                std::iter::from_fn(|| queue.take(Instant::now()))
+                    .take(free)
+                    .map(|id| self.copy_session(queue, id)),
             );
             tokio::select! {
                 Some(()) = checks.next() => {}
@@ -268,7 +349,14 @@ impl Follower<'_> {
 
     async fn copy_session(&self, queue: &Announcements, session: String) {
         let mut tally = Tally::default();
-        let listed = pass(&self.route.copier, Task::COPY, &session, &mut tally, &|_| {}).await;
+        let listed = pass(
+            &self.route.copier,
+            Task::COPY,
+            &session,
+            &mut tally,
+            &|_| {},
+        )
+        .await;
         let has_recording = tally.listed.names.iter().any(|name| name.ends_with(".tar"));
         let progress = match listed.err().or(tally.error.take()) {
             Some(error) => {
@@ -276,13 +364,20 @@ impl Follower<'_> {
                 tracing::debug!(pipeline = self.route.pipeline.name, %error, "an announced recording was not copied");
                 Progress::Open
             }
-            None if has_recording && !tally.left_out.contains_key(&Obstacle::Unfinished) => Progress::Copied,
+            None if has_recording && !tally.left_out.contains_key(&Obstacle::Unfinished) => {
+                Progress::Copied
+            }
             None => Progress::Awaited,
         };
         if let Some(problem) = problem(&tally) {
             self.show_problem(Some(problem));
         }
-        queue.finish(&session, progress, self.route.timing.periods.listing, Instant::now());
+        queue.finish(
+            &session,
+            progress,
+            self.route.timing.periods.listing,
+            Instant::now(),
+        );
     }
 
     /// Keeps the status and the metrics up to date. Never returns.
@@ -293,13 +388,21 @@ impl Follower<'_> {
             if std::mem::replace(&mut self.known.lock().awaited, awaited) != awaited {
                 self.route.save(&self.known.lock());
             }
-            let (known, open, is_passive) =
-                (self.known.lock().clone(), self.announced(Progress::Open), self.is_passive());
-            let (complete, every) = (known.listed.map(jiff::Timestamp::as_microsecond), self.schedule().any);
+            let (known, open, is_passive) = (
+                self.known.lock().clone(),
+                self.announced(Progress::Open),
+                self.is_passive(),
+            );
+            let (complete, every) = (
+                known.listed.map(jiff::Timestamp::as_microsecond),
+                self.schedule().any,
+            );
             // A listing counts from its beginning, but only after its end.
             let usual_age = every.saturating_add(self.last.lock().1.min(every));
-            let late =
-                |at: Micros| Duration::from_micros((wall_clock() - at).max(0).unsigned_abs()).saturating_sub(usual_age);
+            let late = |at: Micros| {
+                Duration::from_micros((wall_clock() - at).max(0).unsigned_abs())
+                    .saturating_sub(usual_age)
+            };
             self.route.status.update(|status| {
                 (status.left_out, status.objects) = (known.left_out, Some(known));
                 (status.complete, status.frontier) = (complete, frontier(complete));

@@ -25,14 +25,27 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Returns the schedule for a source with this many `objects`.
-    pub(super) fn new(layout: Layout, list_every: Option<Duration>, shortest: Duration, objects: u64) -> Self {
+    pub(super) fn new(
+        layout: Layout,
+        list_every: Option<Duration>,
+        shortest: Duration,
+        objects: u64,
+    ) -> Self {
         if layout == Layout::Athena {
             let full = list_every.unwrap_or(ALL_OF_ATHENA);
-            return Self { full, any: full.min(shortest) };
+            return Self {
+                full,
+                any: full.min(shortest),
+            };
         }
-        let usual = (PER_OBJECT * u32::try_from(objects).unwrap_or(u32::MAX)).min(LONGEST).max(shortest);
+        let usual = (PER_OBJECT * u32::try_from(objects).unwrap_or(u32::MAX))
+            .min(LONGEST)
+            .max(shortest);
         let every = list_every.unwrap_or(usual);
-        Self { full: every, any: every }
+        Self {
+            full: every,
+            any: every,
+        }
     }
 }
 
@@ -43,10 +56,14 @@ mod tests {
     #[test]
     fn a_larger_source_is_listed_less_often() {
         let seconds = |layout, objects| {
-            let Schedule { full, any } = Schedule::new(layout, None, Duration::from_secs(20), objects);
+            let Schedule { full, any } =
+                Schedule::new(layout, None, Duration::from_secs(20), objects);
             (full.as_secs(), any.as_secs())
         };
-        assert_eq!([0, 10_000, u64::MAX].map(|objects| seconds(Layout::Recordings, objects).0), [20, 100, 600]);
+        assert_eq!(
+            [0, 10_000, u64::MAX].map(|objects| seconds(Layout::Recordings, objects).0),
+            [20, 100, 600]
+        );
         assert_eq!(seconds(Layout::Athena, 10_000), (3_600, 20));
     }
 }

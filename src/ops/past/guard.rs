@@ -7,8 +7,8 @@ use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, HistoryRange, Layout, Owner, PartitionId, PipelineId, PipelineRecord, Position,
-    Row,
+    Changes, CheckpointEntry, Commit, HistoryRange, Layout, Owner, PartitionId, PipelineId,
+    PipelineRecord, Position, Row,
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
@@ -25,12 +25,24 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Config, with the reason.
-    pub(in crate::ops) async fn admit(&self, route: &Route, covers: &HistoryRange, begins: bool) -> Result<()> {
+    pub(in crate::ops) async fn admit(
+        &self,
+        route: &Route,
+        covers: &HistoryRange,
+        begins: bool,
+    ) -> Result<()> {
         if let Some(database) = &route.sink.database {
             database.create().await?;
         }
-        let mut facts = Vec::from_iter(is_source(route, covers).await?.then_some(Fact::JournalSource));
-        let permissions = Permissions { force: self.force, ..Permissions::default() };
+        let mut facts = Vec::from_iter(
+            is_source(route, covers)
+                .await?
+                .then_some(Fact::JournalSource),
+        );
+        let permissions = Permissions {
+            force: self.force,
+            ..Permissions::default()
+        };
         if begins && facts.is_empty() && !permissions.overrides(&Fact::ForeignAuthorities) {
             facts.extend(self.contents(route).await?);
         }
@@ -38,8 +50,16 @@ impl PastRun<'_> {
     }
 
     /// Whether the destination is the journal's source, or the configured pipeline's replica.
-    pub(super) async fn is_source_or_replica(&self, route: &Route, covers: &HistoryRange) -> Result<bool> {
-        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
+    pub(super) async fn is_source_or_replica(
+        &self,
+        route: &Route,
+        covers: &HistoryRange,
+    ) -> Result<bool> {
+        let own = route
+            .sink
+            .sink
+            .inspect(&PipelineId::new(self.configured.name.as_str()))
+            .await?;
         Ok(own.as_ref().is_some_and(follows) || is_source(route, covers).await?)
     }
 
@@ -48,16 +68,29 @@ impl PastRun<'_> {
     /// # Errors
     /// Live, if a cluster runs there.
     pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<dyn Guard>>> {
-        let Some(guard) = route.guard() else { return Ok(None) };
+        let Some(guard) = route.guard() else {
+            return Ok(None);
+        };
         // Heartbeats on the destination may be copies that the pipeline itself made.
-        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
-        guard.before_claim(own.as_ref()).await.map_err(|error| error.during(self.attempt()))?;
+        let own = route
+            .sink
+            .sink
+            .inspect(&PipelineId::new(self.configured.name.as_str()))
+            .await?;
+        guard
+            .before_claim(own.as_ref())
+            .await
+            .map_err(|error| error.during(self.attempt()))?;
         Ok(Some(Arc::new(guard)))
     }
 
     /// Returns a fact if the destination is the configured pipeline's copy, or holds another cluster.
     async fn contents(&self, route: &Route) -> Result<Option<Fact>> {
-        let own = route.sink.sink.inspect(&PipelineId::new(self.configured.name.as_str())).await?;
+        let own = route
+            .sink
+            .sink
+            .inspect(&PipelineId::new(self.configured.name.as_str()))
+            .await?;
         if own.as_ref().is_some_and(follows) {
             return Ok(Some(Fact::OwnReplica(self.configured.name.clone())));
         }
@@ -67,10 +100,15 @@ impl PastRun<'_> {
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
         let is_foreign = |row: Row<'_>| {
-            let takes = matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take));
+            let takes = matches!(
+                filter.verdict_of_image(row.key, &mut scratch),
+                Some(Verdict::Take)
+            );
             Ok(classes::is_authority(row.key) && !(own.is_some() && takes))
         };
-        Ok(pages::any_row(&*route.whole_sink, is_foreign).await?.then_some(Fact::ForeignAuthorities))
+        Ok(pages::any_row(&*route.whole_sink, is_foreign)
+            .await?
+            .then_some(Fact::ForeignAuthorities))
     }
 
     /// Fails if the destination holds items that the current filters leave out. Call it before you restart an
@@ -84,8 +122,12 @@ impl PastRun<'_> {
         }
         let filter = Filter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
-        let is_left_out =
-            |row: Row<'_>| Ok(!matches!(filter.verdict_of_image(row.key, &mut scratch), Some(Verdict::Take)));
+        let is_left_out = |row: Row<'_>| {
+            Ok(!matches!(
+                filter.verdict_of_image(row.key, &mut scratch),
+                Some(Verdict::Take)
+            ))
+        };
         if !pages::any_row(&*sink.store, is_left_out).await? {
             return Ok(());
         }
@@ -102,8 +144,14 @@ impl PastRun<'_> {
     /// When the destination cannot be written.
     pub(super) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
         let id = PipelineId::new(self.configured.name.as_str());
-        let Some(record) = sink.inspect(&id).await?.filter(follows) else { return Ok(()) };
-        if record.lanes.iter().all(|lane| lane.checkpoint.names(&CheckpointEntry::Replaced.id())) {
+        let Some(record) = sink.inspect(&id).await?.filter(follows) else {
+            return Ok(());
+        };
+        if record
+            .lanes
+            .iter()
+            .all(|lane| lane.checkpoint.names(&CheckpointEntry::Replaced.id()))
+        {
             return Ok(());
         }
         tracing::warn!(
@@ -113,8 +161,15 @@ impl PastRun<'_> {
         );
         for claim in owner::claims(&id, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;
-            let upto = [(CheckpointEntry::Replaced.id(), Position::End)].into_iter().collect();
-            let commit = Commit { number: known.number + 1, changes: Changes::default(), forget: Vec::new(), upto };
+            let upto = [(CheckpointEntry::Replaced.id(), Position::End)]
+                .into_iter()
+                .collect();
+            let commit = Commit {
+                number: known.number + 1,
+                changes: Changes::default(),
+                forget: Vec::new(),
+                upto,
+            };
             writer.commit(Arc::new(commit)).await?;
         }
         Ok(())
@@ -129,9 +184,14 @@ fn follows(record: &PipelineRecord) -> bool {
 /// Whether the destination has the identity of the journal's own source. So has a server that was restored from its
 /// files.
 async fn is_source(route: &Route, covers: &HistoryRange) -> Result<bool> {
-    let Some(place) = route.sink.inspector.identity().await? else { return Ok(false) };
+    let Some(place) = route.sink.inspector.identity().await? else {
+        return Ok(false);
+    };
     let is_there = |partition: &PartitionId| {
-        partition.as_str().strip_prefix(place.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        partition
+            .as_str()
+            .strip_prefix(place.as_str())
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     Ok(covers.end.iter().any(|(partition, _)| is_there(partition)))
 }

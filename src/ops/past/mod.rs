@@ -57,7 +57,11 @@ impl<'c> PastRun<'c> {
         force: bool,
     ) -> Result<Self> {
         let name = name(&configured.name, verb);
-        if config.pipelines.iter().any(|pipeline| pipeline.name == name) {
+        if config
+            .pipelines
+            .iter()
+            .any(|pipeline| pipeline.name == name)
+        {
             return Err(Error::config(format!(
                 "cannot {verb} {}: this command saves its progress under the name {name}, but a pipeline already has \
                  that name; rename that pipeline",
@@ -65,7 +69,15 @@ impl<'c> PastRun<'c> {
             )));
         }
         let may_hold_data = force || verb == "replay";
-        Ok(Self { config, configured, verb, log, id: PipelineId::new(name), force, may_hold_data })
+        Ok(Self {
+            config,
+            configured,
+            verb,
+            log,
+            id: PipelineId::new(name),
+            force,
+            may_hold_data,
+        })
     }
 
     /// Returns the name of the operation, for errors.
@@ -87,7 +99,9 @@ impl<'c> PastRun<'c> {
         read: impl FnOnce(&Arc<dyn Disk>, &Keys) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
-        blocking("read the journal", move || read(&disk, &keys)).await.map_err(|error| error.during(self.attempt()))
+        blocking("read the journal", move || read(&disk, &keys))
+            .await
+            .map_err(|error| error.during(self.attempt()))
     }
 
     /// Returns the range of the journal to write to the destination.
@@ -106,7 +120,8 @@ impl<'c> PastRun<'c> {
     /// Makes this process the owner of the pipeline, until the result is dropped.
     fn own(&self) -> Result<owner::Ownership> {
         let local = Local::new(&self.config.state_dir, self.id.as_str());
-        owner::acquire(&local)?.ok_or_else(|| self.refusal("the command is already running on this machine"))
+        owner::acquire(&local)?
+            .ok_or_else(|| self.refusal("the command is already running on this machine"))
     }
 
     /// Returns the range of an unfinished run of the same request, or `None` if the destination has no record of one.
@@ -121,10 +136,20 @@ impl<'c> PastRun<'c> {
             return Ok(None);
         }
         let sink = &side.sink;
-        let Some(record) = sink.inspect(&self.id).await? else { return Ok(None) };
+        let Some(record) = sink.inspect(&self.id).await? else {
+            return Ok(None);
+        };
         let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
-        let covered = record.scope.history.as_deref().map(|covers| (covers.clone(), record.scope.extent.as_str()));
-        if self.force && covered.as_ref().is_none_or(|(covers, under)| covers.request != request || *under != filter) {
+        let covered = record
+            .scope
+            .history
+            .as_deref()
+            .map(|covers| (covers.clone(), record.scope.extent.as_str()));
+        if self.force
+            && covered
+                .as_ref()
+                .is_none_or(|(covers, under)| covers.request != request || *under != filter)
+        {
             if covered.is_none_or(|(_, under)| under != filter) {
                 self.refuse_leftovers(&side).await?;
             }
@@ -178,7 +203,11 @@ impl<'c> PastRun<'c> {
         covers: &HistoryRange,
     ) -> Result<Route> {
         let place = format!("journal {}", self.log.name);
-        let mut route = Route::between(self.config, self.configured, SourceEndpoint::new(place, past, store))?;
+        let mut route = Route::between(
+            self.config,
+            self.configured,
+            SourceEndpoint::new(place, past, store),
+        )?;
         if !route.is_cluster() {
             route.sink.limit_to_tables(tables)?;
         }
@@ -217,12 +246,16 @@ impl<'c> PastRun<'c> {
         if self.may_hold_data {
             pipeline.settings.mode = Mode::Overlay;
         }
-        self.mark_replica(&*route.sink.sink, ownership.owner()).await?;
+        self.mark_replica(&*route.sink.sink, ownership.owner())
+            .await?;
         let (_asks, mut repairs) = tokio::sync::mpsc::channel(1);
         let (result, _) = halt_on(past.done(), &halt, pipeline.run(&mut repairs)).await;
         // Mark the replica again. Its own pipeline may have reacted to the first mark, and resynced before our last
         // writes arrived.
-        let result = result.and(self.mark_replica(&*route.sink.sink, ownership.owner()).await);
+        let result = result.and(
+            self.mark_replica(&*route.sink.sink, ownership.owner())
+                .await,
+        );
 
         let sink = Arc::clone(&pipeline.sink);
         drop(pipeline);
@@ -238,7 +271,8 @@ impl<'c> PastRun<'c> {
         }
         if let Some(record) = sink.inspect(&self.id).await? {
             if record.owner != *ownership.owner() {
-                return Err(Error::fenced("another process has claimed the destination").during(self.attempt()));
+                return Err(Error::fenced("another process has claimed the destination")
+                    .during(self.attempt()));
             }
             sink.forget(&self.id, &record).await?;
         }
@@ -275,7 +309,10 @@ impl<'c> PastRun<'c> {
 
     async fn unregister(&self) {
         let name = self.id.to_string();
-        if let Err(error) = self.reading(move |disk, _| Cursor::remove(&**disk, &name)).await {
+        if let Err(error) = self
+            .reading(move |disk, _| Cursor::remove(&**disk, &name))
+            .await
+        {
             tracing::warn!(
                 %error,
                 "cannot remove this command from the readers of the journal; the journal keeps changes that no \
@@ -289,12 +326,19 @@ impl<'c> PastRun<'c> {
 ///
 /// # Errors
 /// Config, if the time is in the future. Those of [`Bound::resolve`], and of reading the journal.
-pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u64) -> Result<Option<RecoveryPoint>> {
+pub(super) fn seek(
+    bound: &Bound,
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    through: u64,
+) -> Result<Option<RecoveryPoint>> {
     if matches!(bound, Bound::Time(time) if *time > wall_clock()) {
         return Err(Error::config(format!("{bound} is in the future")));
     }
     let is_before_journal = || {
-        let Bound::Time(time) = bound else { return Ok(false) };
+        let Bound::Time(time) = bound else {
+            return Ok(false);
+        };
         time_range(disk).map(|range| range.is_some_and(|(made, _)| *time < made.as_microsecond()))
     };
     match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
@@ -309,7 +353,11 @@ pub(super) fn seek(bound: &Bound, disk: &Arc<dyn Disk>, keys: &Keys, through: u6
 pub(super) fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
     let segments = list(disk)?;
     let latest = segments.iter().filter_map(|segment| segment.latest).max();
-    Ok(segments.iter().filter_map(|segment| segment.made).min().map(|made| (made, latest.unwrap_or(made))))
+    Ok(segments
+        .iter()
+        .filter_map(|segment| segment.made)
+        .min()
+        .map(|made| (made, latest.unwrap_or(made))))
 }
 
 /// Reads a speed: `max`, or a factor such as `10x`.
@@ -320,10 +368,14 @@ pub(super) fn speed(text: &str) -> Result<Speed> {
     if text == "max" {
         return Ok(Speed::Max);
     }
-    let times = text.strip_suffix('x').and_then(|times| times.parse::<f64>().ok());
+    let times = text
+        .strip_suffix('x')
+        .and_then(|times| times.parse::<f64>().ok());
     match times.filter(|times| times.is_finite() && *times > 0.0) {
         Some(times) => Ok(Speed::Times(times)),
-        None => Err(Error::config(format!("cannot read the speed {text:?}: write `max`, or a factor such as `10x`"))),
+        None => Err(Error::config(format!(
+            "cannot read the speed {text:?}: write `max`, or a factor such as `10x`"
+        ))),
     }
 }
 

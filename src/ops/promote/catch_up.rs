@@ -40,7 +40,13 @@ pub(crate) async fn stop_others(config: &Config) -> Result<()> {
     let (mut all, limits) = (Vec::new(), &config.timing.limits);
     for pipeline in &config.pipelines {
         for local in shared::folders(config, pipeline) {
-            drop(waiting("the running process to finish its writes", own(&local, limits)).await?);
+            drop(
+                waiting(
+                    "the running process to finish its writes",
+                    own(&local, limits),
+                )
+                .await?,
+            );
             all.push(local);
         }
     }
@@ -93,7 +99,9 @@ pub(super) enum Goal {
 impl Goal {
     fn is_reached(&self, status: &Status) -> bool {
         match self {
-            Self::Head(at) => status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty(),
+            Self::Head(at) => {
+                status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty()
+            }
             Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
         }
     }
@@ -111,9 +119,24 @@ pub(super) async fn catch_up(
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
     let is_planned = stop_servers.is_some();
-    let (mut running, mut goals, mut lost) =
-        (Config { pipelines: Vec::new(), ..config.taking_over() }, Vec::new(), Vec::new());
-    for (index, Replica { slices, receipt, has_topic, .. }) in replicas.iter_mut().map(|one| &mut **one).enumerate() {
+    let (mut running, mut goals, mut lost) = (
+        Config {
+            pipelines: Vec::new(),
+            ..config.taking_over()
+        },
+        Vec::new(),
+        Vec::new(),
+    );
+    for (
+        index,
+        Replica {
+            slices,
+            receipt,
+            has_topic,
+            ..
+        },
+    ) in replicas.iter_mut().map(|one| &mut **one).enumerate()
+    {
         let mut is_behind = false;
         for pipeline in &*slices {
             let route = Route::open(config, pipeline)?;
@@ -123,11 +146,13 @@ pub(super) async fn catch_up(
             goals.push((index, route, goal));
         }
         // Another number of lanes would begin a resync.
-        running.pipelines.extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline {
-            lanes: Lanes::Auto,
-            verify_every: None,
-            ..one.clone()
-        }));
+        running
+            .pipelines
+            .extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline {
+                lanes: Lanes::Auto,
+                verify_every: None,
+                ..one.clone()
+            }));
     }
     if is_planned {
         // Each wait for the next head, or for a lane to commit its position, will be downtime.
@@ -135,8 +160,15 @@ pub(super) async fn catch_up(
         running.timing.periods.idle_commit /= 2;
     }
     let has_run = !running.pipelines.is_empty();
-    let work = Pipelines::open(&Arc::new(running), &lost.iter().map(String::as_str).collect::<Vec<_>>())?;
-    let statuses: HashMap<_, _> = work.statuses().into_iter().map(|(status, _)| (status.get().name, status)).collect();
+    let work = Pipelines::open(
+        &Arc::new(running),
+        &lost.iter().map(String::as_str).collect::<Vec<_>>(),
+    )?;
+    let statuses: HashMap<_, _> = work
+        .statuses()
+        .into_iter()
+        .map(|(status, _)| (status.get().name, status))
+        .collect();
     // The cluster is down meanwhile, so wait for all replicas at once.
     let (goals, statuses) = (&goals, &statuses);
     let mut waits = Vec::new();
@@ -144,7 +176,15 @@ pub(super) async fn catch_up(
         waits.push(async move {
             for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
                 let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
-                Box::pin(wait_and_verify(config, route, waited, confirmed, is_planned, &mut replica.receipt)).await?;
+                Box::pin(wait_and_verify(
+                    config,
+                    route,
+                    waited,
+                    confirmed,
+                    is_planned,
+                    &mut replica.receipt,
+                ))
+                .await?;
             }
             Result::Ok(())
         });
@@ -153,8 +193,10 @@ pub(super) async fn catch_up(
     work.run_during(async {
         try_join_all(waits).await?;
         if let Some(stop_servers) = stop_servers {
-            let all: Vec<_> =
-                goals.iter().filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?))).collect();
+            let all: Vec<_> = goals
+                .iter()
+                .filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?)))
+                .collect();
             stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
         }
         Ok(())
@@ -163,8 +205,13 @@ pub(super) async fn catch_up(
     for replica in replicas.iter_mut().filter(|_| stopped.is_some()) {
         replica.receipt.set_complete(stopped, false);
         // These counts are old now, and counting again would be downtime.
-        (replica.receipt.contents.items, replica.receipt.contents.classes) = Default::default();
-        let status = statuses.get(&replica.slices[0].name).filter(|_| !replica.has_topic);
+        (
+            replica.receipt.contents.items,
+            replica.receipt.contents.classes,
+        ) = Default::default();
+        let status = statuses
+            .get(&replica.slices[0].name)
+            .filter(|_| !replica.has_topic);
         replica.own_epoch = status.map(|status| status.get().epoch);
     }
     Ok(has_run)
@@ -190,18 +237,34 @@ async fn goal(
         (false, false) => shared::captured(config, &route.pipeline),
     };
     let log = if has_topic { "topic" } else { "journal" };
-    let end =
-        end.inspect_err(|error| receipt.warn(format!("cannot read the end of the {log}: {error}"))).unwrap_or_default();
-    let frontier = record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
-    let Some(end) = end.filter(|end| is_planned || !frontier.covers_open_partitions(end)) else { return Ok(None) };
-    let needs_resync = record
-        .is_none_or(|record| matches!(status::next_step(&record, &route.scope.extent), Plan::Begin { .. }))
-        || (has_topic && end.iter().any(|(partition, _)| !frontier.names(partition)));
+    let end = end
+        .inspect_err(|error| receipt.warn(format!("cannot read the end of the {log}: {error}")))
+        .unwrap_or_default();
+    let frontier = record
+        .as_ref()
+        .map(PipelineRecord::frontier)
+        .unwrap_or_default();
+    let Some(end) = end.filter(|end| is_planned || !frontier.covers_open_partitions(end)) else {
+        return Ok(None);
+    };
+    let needs_resync = record.is_none_or(|record| {
+        matches!(
+            status::next_step(&record, &route.scope.extent),
+            Plan::Begin { .. }
+        )
+    }) || (has_topic
+        && end.iter().any(|(partition, _)| !frontier.names(partition)));
     if needs_resync && !receipt.source_used {
-        receipt.warn(format!("the {log} was not applied: the replica has no position in it for these settings"));
+        receipt.warn(format!(
+            "the {log} was not applied: the replica has no position in it for these settings"
+        ));
         return Ok(None);
     }
-    Ok(Some(if has_topic { Goal::Topic(end) } else { Goal::Journal(end) }))
+    Ok(Some(if has_topic {
+        Goal::Topic(end)
+    } else {
+        Goal::Journal(end)
+    }))
 }
 
 /// Waits until a running pipeline has reached its goal. If the source is used, then compares both sides, and fails if
@@ -217,21 +280,27 @@ async fn wait_and_verify(
     const LAST: &str = "the last changes to arrive in the replica";
     if let Some((status, goal)) = running {
         match waiting(LAST, wait_for_goal(route, status, goal)).await {
-            Err(error) if !receipt.source_used => {
-                receipt.warn(format!("the last changes that were captured are not in the replica: {error}"))
-            }
+            Err(error) if !receipt.source_used => receipt.warn(format!(
+                "the last changes that were captured are not in the replica: {error}"
+            )),
             arrived => arrived?,
         }
         let stale = Vec::from_iter(status.get().stale_tables.into_keys());
         if !receipt.source_used && !stale.is_empty() {
             let lacking = Fact::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
-            admit(&format!("promote {}", receipt.pipeline), [lacking], confirmed)?;
+            admit(
+                &format!("promote {}", receipt.pipeline),
+                [lacking],
+                confirmed,
+            )?;
         }
     }
     if !receipt.source_used {
         return Ok(());
     }
-    let status = running.filter(|(_, goal)| matches!(goal, Goal::Head(_))).map(|(status, _)| status);
+    let status = running
+        .filter(|(_, goal)| matches!(goal, Goal::Head(_)))
+        .map(|(status, _)| status);
     let is_unconfirmed = || status.is_some_and(|status| status.get().is_unconfirmed());
     let last_write = || status.and_then(|status| status.get().last_write);
     let compared = async {
@@ -264,10 +333,18 @@ async fn wait_and_verify(
         }
     };
     if let Some(status) = status.filter(|_| !is_planned) {
-        waiting(LAST, wait_for_goal(route, status, &Goal::Head(wall_clock()))).await?;
-        let written =
-            (last_write() != before).then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
-        admit(&format!("promote {}", receipt.pipeline), written, Permissions::default())?;
+        waiting(
+            LAST,
+            wait_for_goal(route, status, &Goal::Head(wall_clock())),
+        )
+        .await?;
+        let written = (last_write() != before)
+            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
+        admit(
+            &format!("promote {}", receipt.pipeline),
+            written,
+            Permissions::default(),
+        )?;
     }
     if route.pipeline.is_audit() {
         warn_of_missing_events(route, is_unconfirmed(), receipt).await;
@@ -283,9 +360,17 @@ async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
 }
 
 /// Aligns a database's schema, and fails if it still differs from the source's.
-pub(super) async fn align_schema(route: &Route, how: Alignment, confirmed: Permissions) -> Result<()> {
+pub(super) async fn align_schema(
+    route: &Route,
+    how: Alignment,
+    confirmed: Permissions,
+) -> Result<()> {
     let found = schema::align(route, None, how).await?;
-    admit(&format!("promote {}", route.id), schema::summary(&found, Level::Error).map(Fact::Risky), confirmed)
+    admit(
+        &format!("promote {}", route.id),
+        schema::summary(&found, Level::Error).map(Fact::Risky),
+        confirmed,
+    )
 }
 
 /// Audit events are not compared, so this says what else is known.
@@ -293,9 +378,13 @@ async fn warn_of_missing_events(route: &Route, is_unconfirmed: bool, receipt: &m
     if is_unconfirmed {
         receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
     }
-    receipt.warnings.extend(route.local.differences(&route.sides()));
+    receipt
+        .warnings
+        .extend(route.local.differences(&route.sides()));
     let unseen = crate::ops::status::in_time(route, route.source.inspector.unseen(false)).await;
-    receipt.warnings.extend(unseen.into_iter().flatten().map(|unseen| unseen.what));
+    receipt
+        .warnings
+        .extend(unseen.into_iter().flatten().map(|unseen| unseen.what));
 }
 
 /// Fails if the replica differs from its source. Returns a warning about what was not compared.
@@ -322,8 +411,12 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
         )));
     }
     let advice = "`driftless check` names them; save them before `failback`, which removes them from the source";
-    Ok((verified.left_out > 0)
-        .then(|| format!("the replica lacks {} items that its backend cannot hold; {advice}", verified.left_out)))
+    Ok((verified.left_out > 0).then(|| {
+        format!(
+            "the replica lacks {} items that its backend cannot hold; {advice}",
+            verified.left_out
+        )
+    }))
 }
 
 /// Waits until `goal` is reached.
@@ -334,7 +427,10 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
     loop {
         let mut status = shared.get();
         if let Goal::Topic(_) = goal {
-            status.frontier = status::inspect(route).await?.map(|record| record.frontier()).unwrap_or_default();
+            status.frontier = status::inspect(route)
+                .await?
+                .map(|record| record.frontier())
+                .unwrap_or_default();
         }
         let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
         let timeout = match goal {
@@ -347,7 +443,9 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
             return Ok(());
         }
         if status.is_any_table_stopped() {
-            return Err(Error::config(view::stale_tables(&status).collect::<Reasons>().to_string()));
+            return Err(Error::config(
+                view::stale_tables(&status).collect::<Reasons>().to_string(),
+            ));
         }
         if status.phase == Phase::Passive && status.reason != Some(Reason::AssignedElsewhere) {
             // A supervisor has started the stopped process again.
@@ -361,14 +459,24 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
             if allowance.is_some() || timeout.is_zero() {
                 break;
             }
-            allowance = Some(allowance_for_distance(route, goal).await.unwrap_or_default());
+            allowance = Some(
+                allowance_for_distance(route, goal)
+                    .await
+                    .unwrap_or_default(),
+            );
         }
         tokio::time::sleep(POLL).await;
     }
     let why = view::reasons(&shared.get()).to_string();
-    let why = if why.is_empty() { "the source may have stopped answering" } else { &why };
+    let why = if why.is_empty() {
+        "the source may have stopped answering"
+    } else {
+        &why
+    };
     let seconds = since.elapsed().as_secs();
-    Err(Error::transient(format!("cannot copy the last changes: nothing has arrived for {seconds} s: {why}")))
+    Err(Error::transient(format!(
+        "cannot copy the last changes: nothing has arrived for {seconds} s: {why}"
+    )))
 }
 
 /// Measures how much longer a pipeline may be without progress because its sides are far away. `None` if one is silent.
@@ -378,9 +486,16 @@ async fn allowance_for_distance(route: &Route, goal: &Goal) -> Option<Duration> 
     let begun = Instant::now();
     let asked = async {
         status::inspect(route).await?;
-        if matches!(goal, Goal::Journal(_)) { Ok(()) } else { route.source.source.head().await.map(drop) }
+        if matches!(goal, Goal::Journal(_)) {
+            Ok(())
+        } else {
+            route.source.source.head().await.map(drop)
+        }
     };
-    tokio::time::timeout(route.timing.limits.facts, asked).await.ok()?.ok()?;
+    tokio::time::timeout(route.timing.limits.facts, asked)
+        .await
+        .ok()?
+        .ok()?;
     // LIMIT: the cluster is down meanwhile.
     Some((begun.elapsed() * QUESTIONS).min(Duration::from_secs(300)))
 }

@@ -50,11 +50,11 @@ pub(crate) mod seal;
 pub(crate) mod source;
 
 /// The warning for a copy that is complete, but may be out of date.
-const STALE: &str = "no pipeline kept this replica up to date: it has the state of its last copy or use";
+const STALE: &str =
+    "no pipeline kept this replica up to date: it has the state of its last copy or use";
 
 /// The objection to a replica for which [`status::resyncs_after_restart`] holds.
-const MIXED: &str =
-    "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
+const MIXED: &str = "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
 
 /// One destination, and what its promotion would do.
 pub(crate) struct Replica {
@@ -97,8 +97,12 @@ impl Replica {
             refuse_harmed_since(&route).await?;
             let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
             if at.is_some() && route.is_cluster() && receipt.at.is_none() {
-                let why = "it is the live backend already; use `restore --at` with an empty destination";
-                return Err(Error::config(format!("cannot set {} back: {why}", receipt.pipeline)));
+                let why =
+                    "it is the live backend already; use `restore --at` with an empty destination";
+                return Err(Error::config(format!(
+                    "cannot set {} back: {why}",
+                    receipt.pipeline
+                )));
             }
             return Ok(Self {
                 slices: slices.to_vec(),
@@ -109,20 +113,29 @@ impl Replica {
                 own_epoch: None,
             });
         }
-        slices.iter().flat_map(|one| shared::folders(config, one)).try_for_each(|local| owner::may_acquire(&local))?;
+        slices
+            .iter()
+            .flat_map(|one| shared::folders(config, one))
+            .try_for_each(|local| owner::may_acquire(&local))?;
         // The audit log must keep what happened afterwards.
         let at = at.filter(|_| !slices[0].is_audit());
         let observed = async {
-            let earlier =
-                if let Some(at) = at { held::earlier_state(config, slices, at, identity).await? } else { None };
+            let earlier = if let Some(at) = at {
+                held::earlier_state(config, slices, at, identity).await?
+            } else {
+                None
+            };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
         };
-        let (observed, probed) =
-            tokio::join!(Box::pin(observed), Box::pin(source::probe(config, slices, source_lost, !is_planned)));
+        let (observed, probed) = tokio::join!(
+            Box::pin(observed),
+            Box::pin(source::probe(config, slices, source_lost, !is_planned))
+        );
         let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
         receipt.at = at;
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
-        (receipt.source, receipt.source_detail, receipt.servers) = (probed.state, probed.detail, probed.servers);
+        (receipt.source, receipt.source_detail, receipt.servers) =
+            (probed.state, probed.detail, probed.servers);
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
         for one in &observed {
             one.judge(config, is_lost, &mut receipt).await?;
@@ -142,14 +155,17 @@ impl Replica {
         replica.review_hold(config).await?;
         objections::check_contents(&route, &mut replica.receipt);
         let (complete, is_estimate) = match &replica.earlier {
-            Some(earlier) if earlier.is_complete => {
-                (Some(earlier.at.as_microsecond()), slices[0].src.traits().lacks_commit_times)
-            }
+            Some(earlier) if earlier.is_complete => (
+                Some(earlier.at.as_microsecond()),
+                slices[0].src.traits().lacks_commit_times,
+            ),
             _ if replica.receipt.source_used => (Some(wall_clock()), false),
             _ => complete_until(&observed).await?,
         };
         let until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
-        replica.receipt.set_complete(complete.map(|complete| complete.min(until)), is_estimate);
+        replica
+            .receipt
+            .set_complete(complete.map(|complete| complete.min(until)), is_estimate);
         replica.receipt.seconds = begun.elapsed().as_secs_f64();
         Ok(replica)
     }
@@ -161,9 +177,19 @@ impl Replica {
             return Ok(());
         }
         let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
-        facts.extend(receipt.standby_errors.iter().chain(&receipt.replica_errors).cloned().map(Fact::Risky));
+        facts.extend(
+            receipt
+                .standby_errors
+                .iter()
+                .chain(&receipt.replica_errors)
+                .cloned()
+                .map(Fact::Risky),
+        );
         facts.extend(self.hold_objection(confirmed));
-        facts.extend(source::objection(receipt.source, receipt.source_detail.as_deref()));
+        facts.extend(source::objection(
+            receipt.source,
+            receipt.source_detail.as_deref(),
+        ));
         if !receipt.servers.is_empty() {
             facts.push(Fact::ServersRunning(format!(
                 "an auth server may still write to the source: {}; stop it there with \
@@ -172,13 +198,29 @@ impl Replica {
             )));
         }
         let source_lost = confirmed.source_lost && !receipt.source_used;
-        admit(&format!("promote {}", receipt.pipeline), facts, Permissions { source_lost, ..confirmed })
+        admit(
+            &format!("promote {}", receipt.pipeline),
+            facts,
+            Permissions {
+                source_lost,
+                ..confirmed
+            },
+        )
     }
 
     /// Compares both sides as the promotion would, if that needs no write.
     pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
-        for pipeline in self.slices.iter().filter(|_| self.is_current && self.receipt.source_used) {
-            Box::pin(catch_up::align_schema(&Route::open(config, pipeline)?, Alignment::DryRun, confirmed)).await?;
+        for pipeline in self
+            .slices
+            .iter()
+            .filter(|_| self.is_current && self.receipt.source_used)
+        {
+            Box::pin(catch_up::align_schema(
+                &Route::open(config, pipeline)?,
+                Alignment::DryRun,
+                confirmed,
+            ))
+            .await?;
             catch_up::compare(config, pipeline).await?;
         }
         Ok(())
@@ -188,7 +230,10 @@ impl Replica {
 /// Fails if a promoted backend no longer has a cluster. Nobody must be told to start auth servers there.
 pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
     if !route.is_cluster()
-        || cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await?.refusals().is_empty()
+        || cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1])
+            .await?
+            .refusals()
+            .is_empty()
     {
         return Ok(());
     }
@@ -204,7 +249,10 @@ pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
 #[cfg(feature = "sqlite")]
 pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Receipt> {
     let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
-    for one in observed.iter().filter(|one| one.view.state != State::Promoted) {
+    for one in observed
+        .iter()
+        .filter(|one| one.view.state != State::Promoted)
+    {
         one.judge(config, false, &mut receipt).await?;
     }
     Ok(receipt)
@@ -218,7 +266,10 @@ async fn observe(
 ) -> Result<(Receipt, Vec<Observed>)> {
     let one = |pipeline| async move {
         let route = Route::open(config, pipeline)?;
-        let (view, seen) = tokio::try_join!(Box::pin(status::of_pipeline(config, pipeline)), Seen::read(&route))?;
+        let (view, seen) = tokio::try_join!(
+            Box::pin(status::of_pipeline(config, pipeline)),
+            Seen::read(&route)
+        )?;
         Ok(Observed { route, view, seen })
     };
     let route = Route::open(config, &slices[0])?;
@@ -228,33 +279,70 @@ async fn observe(
         contents(state),
         Box::pin(standby::review(config, &route, state))
     )?;
-    let mut receipt = Receipt { contents, storage: review.storage, ..Receipt::new(&slices[0]) };
+    let mut receipt = Receipt {
+        contents,
+        storage: review.storage,
+        ..Receipt::new(&slices[0])
+    };
     if let Some(earlier) = earlier {
         receipt.rewind = Some(earlier.consequences.clone());
         receipt.warnings.extend(earlier.warning.clone());
         receipt.refusals.extend(earlier.refusal.clone());
     }
     if route.is_cluster() {
-        let remedy = |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
-        receipt.refusals.extend(receipt.contents.refusals().into_iter().map(remedy));
+        let remedy =
+            |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
+        receipt
+            .refusals
+            .extend(receipt.contents.refusals().into_iter().map(remedy));
         objections::check_filters(&slices[0], &mut receipt);
     } else if let Some(record) = &observed[0].seen.record {
-        receipt.standby_errors.extend(route.sink.inspector.client_obstacle(&record.frontier()).await?);
+        receipt.standby_errors.extend(
+            route
+                .sink
+                .inspector
+                .client_obstacle(&record.frontier())
+                .await?,
+        );
     }
-    for Finding { level, what, advice } in review.findings.into_iter().filter(|finding| finding.level >= Level::Warning)
+    for Finding {
+        level,
+        what,
+        advice,
+    } in review
+        .findings
+        .into_iter()
+        .filter(|finding| finding.level >= Level::Warning)
     {
-        if level == Level::Error { &mut receipt.standby_errors } else { &mut receipt.warnings }
-            .push(format!("{what}; {advice}"));
+        if level == Level::Error {
+            &mut receipt.standby_errors
+        } else {
+            &mut receipt.warnings
+        }
+        .push(format!("{what}; {advice}"));
     }
     Ok((receipt, observed))
 }
 
 impl Observed {
     fn why_incomplete(&self) -> String {
-        let why: Reasons = self.view.reasons.iter().filter(|one| **one != Reason::Incomplete).cloned().collect();
-        let is_resync = self.seen.record.as_ref().is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
+        let why: Reasons = self
+            .view
+            .reasons
+            .iter()
+            .filter(|one| **one != Reason::Incomplete)
+            .cloned()
+            .collect();
+        let is_resync = self
+            .seen
+            .record
+            .as_ref()
+            .is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
         let remedy = "; `--at TIME` brings back a state from before this resync, and `driftless history` has the times";
-        format!("the replica is not complete: {why}{}", if is_resync { remedy } else { "" })
+        format!(
+            "the replica is not complete: {why}{}",
+            if is_resync { remedy } else { "" }
+        )
     }
 
     /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
@@ -263,17 +351,31 @@ impl Observed {
         if self.view.left_out > 0 && (is_lost || self.route.pipeline.is_audit()) {
             receipt.warn(format!("{} {LEFT_OUT}", self.view.left_out));
         }
-        let frontier = self.seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
-        let stopped = self.view.reasons.iter().filter(|why| matches!(why, Reason::StoppedTables(..)));
+        let frontier = self
+            .seen
+            .record
+            .as_ref()
+            .map(PipelineRecord::frontier)
+            .unwrap_or_default();
+        let stopped = self
+            .view
+            .reasons
+            .iter()
+            .filter(|why| matches!(why, Reason::StoppedTables(..)));
         let stopped: Reasons = stopped.cloned().collect();
         // The source may have gone before the running process could record what it has found.
         let found = self.view.reasons.iter().flat_map(|why| match why {
             Reason::StaleTables(names) | Reason::StoppedTables(names, _) => &names[..],
             _ => &[],
         });
-        let stale: BTreeSet<_> = frontier.stale_tables().chain(found.map(String::as_str)).collect();
+        let stale: BTreeSet<_> = frontier
+            .stale_tables()
+            .chain(found.map(String::as_str))
+            .collect();
         if is_lost && !stale.is_empty() {
-            receipt.replica_errors.push(lacking_changes(stale.into_iter()));
+            receipt
+                .replica_errors
+                .push(lacking_changes(stale.into_iter()));
         } else if !is_lost && !stopped.is_empty() {
             receipt.refusals.push(stopped.to_string());
         }
@@ -321,7 +423,9 @@ impl Observed {
         if is_lost {
             // Only that machine has the journal. A topic is there for all.
             if route.source.topic.is_none()
-                && seen.is_run_elsewhere(route, route.timing.limits.long_owner_watch()).await?
+                && seen
+                    .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
+                    .await?
                 && let Some(record) = &seen.record
             {
                 let host = record.owner.host();
@@ -329,7 +433,11 @@ impl Observed {
                     "a driftless process on another machine runs this pipeline; run `promote` there, on {host}"
                 ));
             }
-            let frontier = seen.record.as_ref().map(PipelineRecord::frontier).unwrap_or_default();
+            let frontier = seen
+                .record
+                .as_ref()
+                .map(PipelineRecord::frontier)
+                .unwrap_or_default();
             if let Some(folder) = shared::turned_off_ahead(config, &route.pipeline, &frontier) {
                 refusals.push(format!(
                     "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to \
@@ -344,7 +452,9 @@ impl Observed {
                     .filter(|known| receipt.rewind.is_none() && Some(known) != found.as_ref()),
             );
         }
-        receipt.warnings.extend(found.map(|found| format!("{found}; others may have written to the replica")));
+        receipt
+            .warnings
+            .extend(found.map(|found| format!("{found}; others may have written to the replica")));
         receipt.refusals.splice(..0, refusals);
         receipt.refusals.dedup();
         Ok(())
@@ -353,7 +463,10 @@ impl Observed {
 
 /// Returns the objection to a replica with these `stale` tables.
 fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> String {
-    format!("these tables lack changes that the others have: {}", stale.collect::<Vec<_>>().join(", "))
+    format!(
+        "these tables lack changes that the others have: {}",
+        stale.collect::<Vec<_>>().join(", ")
+    )
 }
 
 /// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.
@@ -361,19 +474,25 @@ async fn holds_older_state(route: &Route) -> Result<bool> {
     if route.pipeline.snapshot != Snapshot::Diff {
         return Ok(route.is_cluster() && route.source.topic.is_none());
     }
-    Ok(route.is_cluster() || route.pipeline.is_audit() || any_row(&*route.whole_sink, |_| Ok(true)).await?)
+    Ok(route.is_cluster()
+        || route.pipeline.is_audit()
+        || any_row(&*route.whole_sink, |_| Ok(true)).await?)
 }
 
 /// Returns a refusal if the source's promotion record shows that its cluster did not come from the destination.
 async fn not_the_predecessor(route: &Route, receipt: &Receipt) -> Option<String> {
-    let source = route.source_as_sink.as_ref().filter(|_| receipt.source != Source::Silent)?;
+    let source = route
+        .source_as_sink
+        .as_ref()
+        .filter(|_| receipt.source != Source::Silent)?;
     match status::in_time(route, source.promotion()).await.ok()? {
         None => (route.pipeline.is_reversed
             && matches!(receipt.source, Source::Healthy | Source::Written)
             && promotion::remembered(&direction::opposite_folder(route)).is_none())
         .then(|| "`dst` was never promoted, so `src` is live already".to_owned()),
-        Some(promoted) => (promoted.is_live() && promoted.cluster? != receipt.contents.id?.to_string())
-            .then(|| "this backend holds another cluster than the promoted one".to_owned()),
+        Some(promoted) => (promoted.is_live()
+            && promoted.cluster? != receipt.contents.id?.to_string())
+        .then(|| "this backend holds another cluster than the promoted one".to_owned()),
     }
 }
 
@@ -382,10 +501,21 @@ async fn not_the_predecessor(route: &Route, receipt: &Receipt) -> Option<String>
 async fn other_writer(route: &Route) -> Result<Option<String>> {
     let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("promote".into()));
     let (pipeline, scope) = (route.id.clone(), route.scope.clone());
-    let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
+    let claim = Claim {
+        pipeline,
+        lane: 0,
+        owner,
+        scope,
+        seen_epoch: None,
+        seen_commit: None,
+        foreign: false,
+    };
     let refused = match route.sink.sink.preflight(&claim, &[], false).await {
         Err(error) if error.fault() == Fault::Config => Some(error.to_string()),
-        found => found?.into_iter().find(|finding| finding.level == Level::Error).map(|finding| finding.what),
+        found => found?
+            .into_iter()
+            .find(|finding| finding.level == Level::Error)
+            .map(|finding| finding.what),
     };
     Ok(refused
         .map(|why| format!("the destination may be incomplete; if a `restore` was interrupted, run it again ({why})")))
@@ -429,14 +559,21 @@ pub(crate) async fn promote(
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let begun = Instant::now();
-    let (earlier, mut open): (Vec<_>, Vec<_>) = replicas.iter_mut().partition(|replica| replica.receipt.promoted);
-    for Replica { slices, receipt, .. } in earlier {
+    let (earlier, mut open): (Vec<_>, Vec<_>) = replicas
+        .iter_mut()
+        .partition(|replica| replica.receipt.promoted);
+    for Replica {
+        slices, receipt, ..
+    } in earlier
+    {
         // An earlier attempt may have crashed after it wrote the promotion record. Finish its last steps.
         for pipeline in &*slices {
             let route = Route::open(config, pipeline)?;
             if status::inspect(&route).await?.is_some() {
                 let ownership = own(&route.local, &route.timing.limits).await?;
-                receipt.warnings.extend(drop_slot(config, &route, !receipt.source_used).await);
+                receipt
+                    .warnings
+                    .extend(drop_slot(config, &route, !receipt.source_used).await);
                 release(&route, ownership.owner()).await?;
             }
         }
@@ -445,20 +582,49 @@ pub(crate) async fn promote(
     if open.is_empty() {
         return Ok(());
     }
-    let pipelines = open.iter().flat_map(|replica| replica.slices.clone()).collect();
-    let config = Config { pipelines, object_pipelines: Vec::new(), ..config.clone() };
+    let pipelines = open
+        .iter()
+        .flat_map(|replica| replica.slices.clone())
+        .collect();
+    let config = Config {
+        pipelines,
+        object_pipelines: Vec::new(),
+        ..config.clone()
+    };
     failpoint::reach("promote-confirmed");
     // The operator may have taken minutes to answer.
-    let used: Vec<_> =
-        open.iter().filter(|replica| replica.receipt.source_used).flat_map(|replica| &replica.slices).collect();
-    try_join_all(used.into_iter().map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline)))).await?;
+    let used: Vec<_> = open
+        .iter()
+        .filter(|replica| replica.receipt.source_used)
+        .flat_map(|replica| &replica.slices)
+        .collect();
+    try_join_all(
+        used.into_iter()
+            .map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline))),
+    )
+    .await?;
     let all = async {
         stop_others(&config).await?;
-        let has_run = Box::pin(bring_up_to_date(&config, &mut open, confirmed, stop_servers)).await?;
-        Box::pin(seal(&config, open, has_run && stop_servers.is_none(), begun, done)).await
+        let has_run = Box::pin(bring_up_to_date(
+            &config,
+            &mut open,
+            confirmed,
+            stop_servers,
+        ))
+        .await?;
+        Box::pin(seal(
+            &config,
+            open,
+            has_run && stop_servers.is_none(),
+            begun,
+            done,
+        ))
+        .await
     };
     all.await.map_err(|error: Error| {
-        error.during("finish the promotion (run `promote` again, or keep copying with `driftless run`)")
+        error.during(
+            "finish the promotion (run `promote` again, or keep copying with `driftless run`)",
+        )
     })
 }
 

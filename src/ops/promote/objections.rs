@@ -11,7 +11,9 @@ use crate::ops::route::Route;
 
 /// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
 pub(super) fn check_contents(route: &Route, receipt: &mut Receipt) {
-    let known = pins::known(&route.local).filter(|_| !receipt.source_used).unwrap_or_default();
+    let known = pins::known(&route.local)
+        .filter(|_| !receipt.source_used)
+        .unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| NEEDED.contains(kind));
     if !replaced.is_empty() {
@@ -23,25 +25,44 @@ pub(super) fn check_contents(route: &Route, receipt: &mut Receipt) {
     }
     let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
     let is_after_damage = is_checked && (receipt.at.is_some() || receipt.held.is_some());
-    if let Some(name) = receipt.contents.garbled.as_ref().filter(|_| is_after_damage) {
-        receipt.warn(format!("Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"));
+    if let Some(name) = receipt
+        .contents
+        .garbled
+        .as_ref()
+        .filter(|_| is_after_damage)
+    {
+        receipt.warn(format!(
+            "Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"
+        ));
     }
     for class in [Class::Roles, Class::Users].map(Class::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {
-            receipt.warn(format!("this state has no {class}; the damage may have begun earlier"));
+            receipt.warn(format!(
+                "this state has no {class}; the damage may have begun earlier"
+            ));
         }
     }
 }
 
 /// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
 pub(super) fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
-    let Rules { include, exclude, drop, profile, rename, replace, pseudonyms: _ } = &pipeline.rules;
+    let Rules {
+        include,
+        exclude,
+        drop,
+        profile,
+        rename,
+        replace,
+        pseudonyms: _,
+    } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
-        let what =
-            "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
+        let what = "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
         receipt.refusals.push(what.to_owned());
     }
-    if !include.is_empty() || !exclude.is_empty() || drop.iter().any(|class| *class != Class::Presence) {
+    if !include.is_empty()
+        || !exclude.is_empty()
+        || drop.iter().any(|class| *class != Class::Presence)
+    {
         let what = "the replica lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
         receipt.warnings.push(what.to_owned());
     }

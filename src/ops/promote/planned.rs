@@ -35,8 +35,14 @@ pub(super) async fn last_changes(
             differs = Box::pin(keep_comparing(config, running)) => return Err(differs),
         }
         let stopped = wall_clock();
-        let all = try_join_all(running.iter().map(|(route, status)| Box::pin(is_drained(config, route, status))));
-        is_written = waiting("the last changes to arrive in the replica", all).await?.contains(&false);
+        let all = try_join_all(
+            running
+                .iter()
+                .map(|(route, status)| Box::pin(is_drained(config, route, status))),
+        );
+        is_written = waiting("the last changes to arrive in the replica", all)
+            .await?
+            .contains(&false);
         if !is_written {
             return Ok(stopped);
         }
@@ -66,11 +72,18 @@ async fn is_drained(config: &Config, route: &Route, status: &StatusHandle) -> Re
     if route.source.topic.is_some() {
         // Other processes may apply the topic, so `status` does not show its writes.
         let is_quiet = source::is_quiet(config, route).await?;
-        return wait_for_goal(route, status, &Goal::Topic(status::head(route).await?)).await.map(|()| is_quiet);
+        return wait_for_goal(route, status, &Goal::Topic(status::head(route).await?))
+            .await
+            .map(|()| is_quiet);
     }
-    let (reached, trusted) = (Goal::Head(wall_clock()), Box::pin(source::refuse_harmed(config, route)));
+    let (reached, trusted) = (
+        Goal::Head(wall_clock()),
+        Box::pin(source::refuse_harmed(config, route)),
+    );
     tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
-    let Some(written) = status.get().last_write else { return Ok(true) };
+    let Some(written) = status.get().last_write else {
+        return Ok(true);
+    };
     let quiet = written.saturating_add_unsigned(route.timing.periods.quiet.as_micros() as u64);
     wait_for_goal(route, status, &Goal::Head(quiet)).await?;
     Ok(status.get().last_write == Some(written))

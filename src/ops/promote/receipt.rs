@@ -114,7 +114,11 @@ pub struct Receipt {
 
 impl Receipt {
     pub(super) fn new(pipeline: &Pipeline) -> Self {
-        Self { pipeline: Slice::pipeline(&pipeline.name).to_owned(), failback: pipeline.is_reversed, ..Self::default() }
+        Self {
+            pipeline: Slice::pipeline(&pipeline.name).to_owned(),
+            failback: pipeline.is_reversed,
+            ..Self::default()
+        }
     }
 
     /// Returns the receipt of the promotion that wrote `promotion`, with the name and the direction of `self`.
@@ -134,7 +138,12 @@ impl Receipt {
 
     /// Whether the operator must choose between the state before the damage and [`crate::Permissions::accept_held`].
     pub fn awaits_choice(&self) -> bool {
-        !self.promoted && !self.held_left_out && self.held.as_ref().is_some_and(|held| held.hold.accepted.is_none())
+        !self.promoted
+            && !self.held_left_out
+            && self
+                .held
+                .as_ref()
+                .is_some_and(|held| held.hold.accepted.is_none())
     }
 
     /// Whether the replica gets the last changes that can be had.
@@ -153,9 +162,10 @@ impl Receipt {
             .flat_map(|all| [&mut all.revived, &mut all.kept_locks, &mut all.bots])
             .filter(|list| list.len() > NAMES)
         {
-            short
-                .warnings
-                .push(format!("a list had {} names, and only the first `promote` has printed all", list.len()));
+            short.warnings.push(format!(
+                "a list had {} names, and only the first `promote` has printed all",
+                list.len()
+            ));
             list.truncate(NAMES);
         }
         serde_json::json!(short)
@@ -172,7 +182,13 @@ impl Receipt {
     /// Says up to which time the replica has every change.
     pub(super) fn set_complete(&mut self, complete: Option<Micros>, is_estimate: bool) {
         self.data_at_risk_estimated = is_estimate && complete.is_some();
-        let age = |complete: Micros| if self.source_used { 0.0 } else { (wall_clock() - complete).max(0) as f64 / 1e6 };
+        let age = |complete: Micros| {
+            if self.source_used {
+                0.0
+            } else {
+                (wall_clock() - complete).max(0) as f64 / 1e6
+            }
+        };
         (self.data_at_risk_seconds, self.last_change) = (complete.map(age), complete.map(time));
     }
 }

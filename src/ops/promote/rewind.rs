@@ -68,72 +68,134 @@ impl EarlierState {
         }
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
         let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
-        let mut fill = Pipeline { dst: folder.backend()?, ..route.pipeline.clone() };
+        let mut fill = Pipeline {
+            dst: folder.backend()?,
+            ..route.pipeline.clone()
+        };
         let log = match fill.backup.clone().zip(identity.cloned()) {
             None => Log::history_of(config, &route.pipeline)?,
             Some((backup, keys)) => {
-                let download =
-                    read::download(&Backup { keys, ..backup }, Window { since: Some(at), until: None }, false).await?;
+                let download = read::download(
+                    &Backup { keys, ..backup },
+                    Window {
+                        since: Some(at),
+                        until: None,
+                    },
+                    false,
+                )
+                .await?;
                 fill.src = read::source(&download.last.origin, Some(&fill.src))?;
                 download.into()
             }
         };
-        let (bound, status) = (Bound::Time(at.as_microsecond()), StatusHandle::new(&fill.name));
-        let restoring = Box::pin(restore(config, &fill, &log, &bound, false, status, CancellationToken::new()));
+        let (bound, status) = (
+            Bound::Time(at.as_microsecond()),
+            StatusHandle::new(&fill.name),
+        );
+        let restoring = Box::pin(restore(
+            config,
+            &fill,
+            &log,
+            &bound,
+            false,
+            status,
+            CancellationToken::new(),
+        ));
         // Its log lines would read as if the replica were written.
-        let restored = waiting("the journal to restore that state", restoring.with_subscriber(NoSubscriber::default()))
-            .await?
-            .ok_or_else(Error::stopped)?;
+        let restored = waiting(
+            "the journal to restore that state",
+            restoring.with_subscriber(NoSubscriber::default()),
+        )
+        .await?
+        .ok_or_else(Error::stopped)?;
         let record = status::inspect(route).await?;
         // The claim would refuse it too, but only after the replica was marked as half written.
-        if let Some(began) = record.as_ref().map(|one| &one.scope.layout).filter(|one| **one != route.scope.layout) {
+        if let Some(began) = record
+            .as_ref()
+            .map(|one| &one.scope.layout)
+            .filter(|one| **one != route.scope.layout)
+        {
             let now = &route.scope.layout;
             return Err(Error::config(format!(
                 "the pipeline began as `{began}`, and is now `{now}`; change the configuration back"
             )));
         }
-        let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign) && !(fill.prune || config.permissions.prune);
-        let reached = record.map(|record| record.frontier().tail()).unwrap_or_default();
+        let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
+            && !(fill.prune || config.permissions.prune);
+        let reached = record
+            .map(|record| record.frontier().tail())
+            .unwrap_or_default();
         let is_complete = restored.later || Some(at.as_microsecond()) <= log.complete();
         if let (false, Some(end)) = (is_complete, log.complete().and_then(commit_time)) {
-            return Err(Error::config(format!("the backup ends earlier; use `--at {end}`")));
+            return Err(Error::config(format!(
+                "the backup ends earlier; use `--at {end}`"
+            )));
         }
-        if !is_complete && !shared::captured(config, &fill)?.is_some_and(|end| end.covers_open_partitions(&reached)) {
+        if !is_complete
+            && !shared::captured(config, &fill)?
+                .is_some_and(|end| end.covers_open_partitions(&reached))
+        {
             return Err(Error::config(
                 "this journal ends before the replica does; use the machine that ran the pipeline at that time",
             ));
         }
         let scratch = Route::open(config, &fill)?;
-        let (rewind, kept, unread) = compare(log, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
+        let (rewind, kept, unread) =
+            compare(log, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
         let refusal = rewind.rotated.as_ref().map(|kind| {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
         add(&scratch, &kept).await?;
-        let unread = unread
-            .map(|error| error.to_string())
-            .or((!is_complete).then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
+        let unread = unread.map(|error| error.to_string()).or((!is_complete)
+            .then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
         let consequences = rewind.consequences();
-        Ok(Self { at, is_complete, consequences, warning, refusal, scratch, _folder: folder })
+        Ok(Self {
+            at,
+            is_complete,
+            consequences,
+            warning,
+            refusal,
+            scratch,
+            _folder: folder,
+        })
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
     pub(super) async fn write(&self, config: &Config, pipeline: &Pipeline) -> Result<()> {
-        let route = Route::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
+        let route =
+            Route::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         // The pipeline's own lanes write it. That fences its process, and drops its positions.
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = status::inspect(&route).await?.ok_or_else(gone)?;
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(plan::generation(&record.checkpoints()));
-        let hold = Hold { before: Some(self.at), gap_in, ..Hold::new(Damage::Rewind, Timestamp::now()) };
+        let hold = Hold {
+            before: Some(self.at),
+            gap_in,
+            ..Hold::new(Damage::Rewind, Timestamp::now())
+        };
         hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = StatusHandle::new(&pipeline.name);
-        let mut work = work::pipeline(&route, config, ownership.owner().clone(), status, CancellationToken::new());
+        let mut work = work::pipeline(
+            &route,
+            config,
+            ownership.owner().clone(),
+            status,
+            CancellationToken::new(),
+        );
         // The scratch backend has the foreign items that must stay.
         let allowed = &mut work.settings.permissions;
-        (allowed.starts_with_diff, allowed.replace_copy, allowed.prune, allowed.takeover) = (true, true, true, true);
-        waiting("the replica to go back", Box::pin(copy::once(work, &route))).await.map(drop)
+        (
+            allowed.starts_with_diff,
+            allowed.replace_copy,
+            allowed.prune,
+            allowed.takeover,
+        ) = (true, true, true, true);
+        waiting("the replica to go back", Box::pin(copy::once(work, &route)))
+            .await
+            .map(drop)
     }
 }
 
@@ -146,27 +208,41 @@ async fn compare(
     at: Micros,
     keeps_foreign: bool,
 ) -> Result<(Rewind, Kept, Option<Error>)> {
-    let (mut found, [of_source, of_scratch]) = (<(Rewind, Kept, Kept)>::default(), scratch.codecs()?.clone());
+    let (mut found, [of_source, of_scratch]) =
+        (<(Rewind, Kept, Kept)>::default(), scratch.codecs()?.clone());
     let (mut earlier, now) = (HashSet::new(), wall_clock());
     let note = |row: Row<'_>| {
         earlier.extend(keeps_foreign.then(|| row.key.to_vec()));
         found.0.earlier(row, &*of_scratch);
     };
     each_row(&*scratch.whole_sink, note).await?;
-    let later = move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept), row: Row<'_>, codec: &dyn Codec, stays| {
+    let later = move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept),
+                      row: Row<'_>,
+                      codec: &dyn Codec,
+                      stays| {
         foreign.remove(row.key);
         let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
         let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
-        if (is_lock || stays) && codec.item(row).and_then(|item| of_scratch.encode(row, &item, now, &mut body)).is_ok()
+        if (is_lock || stays)
+            && codec
+                .item(row)
+                .and_then(|item| of_scratch.encode(row, &item, now, &mut body))
+                .is_ok()
         {
             if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
         }
     };
     let [_, of_sink] = route.codecs()?;
     let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
-    each_row(&*route.sink.store, |row| later(&mut found, row, &**of_sink, is_foreign(row.key))).await?;
+    each_row(&*route.sink.store, |row| {
+        later(&mut found, row, &**of_sink, is_foreign(row.key))
+    })
+    .await?;
     let changes = move |found: &mut _, batch: &Batch| {
-        batch.rows().filter(|row| row.at > at).for_each(|row| later(found, row, &*of_source, false))
+        batch
+            .rows()
+            .filter(|row| row.at > at)
+            .for_each(|row| later(found, row, &*of_source, false))
     };
     let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
     let ((rewind, locks, foreign), unread) = log.fold(open, found, changes).await?;
@@ -176,12 +252,30 @@ async fn compare(
 async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
     let mut rows = Batch::unpooled();
     let table = rows.table(&Arc::default());
-    kept.iter().for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
+    kept.iter()
+        .for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
     let changes = Changes::of(&Arc::new(rows));
-    let (pipeline, owner, scope) = (scratch.id.clone(), Owner("promote".into()), scratch.scope.clone());
-    let claim = Claim { pipeline, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: true };
+    let (pipeline, owner, scope) = (
+        scratch.id.clone(),
+        Owner("promote".into()),
+        scratch.scope.clone(),
+    );
+    let claim = Claim {
+        pipeline,
+        lane: 0,
+        owner,
+        scope,
+        seen_epoch: None,
+        seen_commit: None,
+        foreign: true,
+    };
     let (lane, mut writer) = scratch.sink.sink.claim(&claim).await?;
     writer
-        .commit(Arc::new(Commit { number: lane.number + 1, changes, forget: Vec::new(), upto: Checkpoint::default() }))
+        .commit(Arc::new(Commit {
+            number: lane.number + 1,
+            changes,
+            forget: Vec::new(),
+            upto: Checkpoint::default(),
+        }))
         .await
 }

@@ -49,11 +49,18 @@ struct RowDigest {
 
 /// Watches the source of `route` for [`driftless_core::timing::Periods::quiet`].
 pub(super) async fn watch(route: &Route) -> Result<Activity> {
-    let (quiet, ranges) = (route.timing.periods.quiet, route.source.followed.ranges(1).await?);
+    let (quiet, ranges) = (
+        route.timing.periods.quiet,
+        route.source.followed.ranges(1).await?,
+    );
     let (deadline, share) = (Instant::now() + quiet, ROWS / ranges.len().max(1));
     let first: Vec<_> = ranges
         .iter()
-        .map(|range| read(route, range, move |sample| sample.rows.len() >= share || Instant::now() > deadline))
+        .map(|range| {
+            read(route, range, move |sample| {
+                sample.rows.len() >= share || Instant::now() > deadline
+            })
+        })
         .collect();
     let before: Vec<Sample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
     tokio::time::sleep(quiet).await;
@@ -65,21 +72,45 @@ pub(super) async fn watch(route: &Route) -> Result<Activity> {
     let after: Vec<Sample> = stream::iter(second).buffered(AT_ONCE).try_collect().await?;
     let mut counts = BTreeMap::<&str, usize>::new();
     for (range, (before, after)) in ranges.iter().zip(before.iter().zip(&after)) {
-        let table = if range.table.name.is_empty() { "other keys" } else { range.table.name.trim_start_matches('!') };
-        changes(before, after)
-            .for_each(|row| *counts.entry(row.class.map_or(table, |class| class.name())).or_default() += 1);
+        let table = if range.table.name.is_empty() {
+            "other keys"
+        } else {
+            range.table.name.trim_start_matches('!')
+        };
+        changes(before, after).for_each(|row| {
+            *counts
+                .entry(row.class.map_or(table, |class| class.name()))
+                .or_default() += 1
+        });
     }
-    let counts: Vec<_> = counts.iter().map(|(what, count)| format!("{what} ({count})")).collect();
-    Ok(match (counts.is_empty(), before.iter().all(|sample| sample.is_whole)) {
-        (false, _) => Activity::Changed(format!("{} changed within {} s", counts.join(", "), quiet.as_secs_f64())),
-        (true, true) => Activity::Quiet,
-        (true, false) => Activity::QuietSample(before.iter().map(|sample| sample.rows.len()).sum()),
-    })
+    let counts: Vec<_> = counts
+        .iter()
+        .map(|(what, count)| format!("{what} ({count})"))
+        .collect();
+    Ok(
+        match (
+            counts.is_empty(),
+            before.iter().all(|sample| sample.is_whole),
+        ) {
+            (false, _) => Activity::Changed(format!(
+                "{} changed within {} s",
+                counts.join(", "),
+                quiet.as_secs_f64()
+            )),
+            (true, true) => Activity::Quiet,
+            (true, false) => {
+                Activity::QuietSample(before.iter().map(|sample| sample.rows.len()).sum())
+            }
+        },
+    )
 }
 
 /// Reads at least one page of `range`, and goes on until the sample `is_enough`.
 async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool) -> Result<Sample> {
-    let (mut pages, mut sample) = (Pages::new(&*route.source.followed, range, PAGE_BYTES), Sample::default());
+    let (mut pages, mut sample) = (
+        Pages::new(&*route.source.followed, range, PAGE_BYTES),
+        Sample::default(),
+    );
     let hash = |bytes: &[u8]| BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes);
     while let Some(page) = pages.next().await? {
         for row in page.rows() {
@@ -92,7 +123,12 @@ async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool)
                 ),
                 false => (hash(if expires { &[] } else { row.body }), None),
             };
-            sample.rows.push(RowDigest { key: hash(row.key), value, expires, class });
+            sample.rows.push(RowDigest {
+                key: hash(row.key),
+                value,
+                expires,
+                class,
+            });
         }
         (sample.pages, sample.is_whole) = (sample.pages + 1, *page.upto() == Position::End);
         if is_enough(&sample) {
@@ -104,14 +140,29 @@ async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool)
 
 /// Returns the rows that were added, changed or deleted, within the part that both samples cover. Pure.
 fn changes<'s>(before: &'s Sample, after: &'s Sample) -> impl Iterator<Item = &'s RowDigest> {
-    let values = |sample: &Sample| sample.rows.iter().map(|row| (row.key, row.value)).collect::<HashMap<_, _>>();
+    let values = |sample: &Sample| {
+        sample
+            .rows
+            .iter()
+            .map(|row| (row.key, row.value))
+            .collect::<HashMap<_, _>>()
+    };
     let (old, new) = (values(before), values(after));
     let covered = |sample: &'s Sample, other: &Sample, keys: &HashMap<u64, u64>| {
-        let last = sample.rows.iter().rposition(|row| other.is_whole || keys.contains_key(&row.key));
+        let last = sample
+            .rows
+            .iter()
+            .rposition(|row| other.is_whole || keys.contains_key(&row.key));
         &sample.rows[..last.map_or(0, |last| last + 1)]
     };
-    let written = covered(after, before, &old).iter().filter(move |row| old.get(&row.key) != Some(&row.value));
-    written.chain(covered(before, after, &new).iter().filter(move |row| !row.expires && !new.contains_key(&row.key)))
+    let written = covered(after, before, &old)
+        .iter()
+        .filter(move |row| old.get(&row.key) != Some(&row.value));
+    written.chain(
+        covered(before, after, &new)
+            .iter()
+            .filter(move |row| !row.expires && !new.contains_key(&row.key)),
+    )
 }
 
 #[cfg(test)]
@@ -145,7 +196,11 @@ mod tests {
             ("a", "a1", 1),
             ("ac+", "abcd+", 1),
         ] {
-            assert_eq!(changes(&sample(before), &sample(after)).count(), count, "{before} {after}");
+            assert_eq!(
+                changes(&sample(before), &sample(after)).count(),
+                count,
+                "{before} {after}"
+            );
         }
     }
 }

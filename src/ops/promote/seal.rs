@@ -36,7 +36,13 @@ pub(super) async fn seal(
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
-    for Replica { slices, receipt, own_epoch, .. } in replicas {
+    for Replica {
+        slices,
+        receipt,
+        own_epoch,
+        ..
+    } in replicas
+    {
         // While these live, no other process of this machine can write to the replica.
         let mut owned = Vec::new();
         for pipeline in &*slices {
@@ -53,26 +59,39 @@ pub(super) async fn seal(
         failpoint::reach("promote-fenced");
         all.push((owned, receipt, fenced));
     }
-    let with: Vec<String> = config.pipelines.iter().map(|pipeline| pipeline.name.clone()).collect();
+    let with: Vec<String> = config
+        .pipelines
+        .iter()
+        .map(|pipeline| pipeline.name.clone())
+        .collect();
     // The stores of the audit events belong to the same cluster.
     let cluster = all.iter().find_map(|(_, receipt, _)| receipt.contents.id);
     for (owned, receipt, _) in &mut all {
         if std::mem::replace(&mut receipt.promoted, true) {
             continue;
         }
-        receipt.warnings.extend(Box::pin(schema::go_live(&owned[0].0, receipt.source_used)).await);
+        receipt
+            .warnings
+            .extend(Box::pin(schema::go_live(&owned[0].0, receipt.source_used)).await);
         receipt.seconds += begun.elapsed().as_secs_f64();
-        let role = PromotedRole::Live { pipelines: with.clone(), receipt: receipt.stored() };
+        let role = PromotedRole::Live {
+            pipelines: with.clone(),
+            receipt: receipt.stored(),
+        };
         // Also close the gate of a source that answers and is not used.
         let answers = !matches!(receipt.source, Source::Silent | Source::OtherCluster);
-        let warning = promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), answers).await?;
+        let warning =
+            promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), answers)
+                .await?;
         receipt.warnings.extend(warning);
         failpoint::reach("promote-marked");
     }
     for (owned, receipt, fenced) in all {
         for ((route, ownership), record) in owned.iter().zip(fenced) {
             // Remove the record last: as long as it exists, the next `promote` repeats these steps.
-            receipt.warnings.extend(drop_slot(config, route, !receipt.source_used).await);
+            receipt
+                .warnings
+                .extend(drop_slot(config, route, !receipt.source_used).await);
             release_fenced(route, ownership.owner(), record).await?;
         }
         done(receipt)?;
@@ -89,8 +108,12 @@ async fn fence_and_check(
     receipt: &mut Receipt,
 ) -> Result<Vec<Option<PipelineRecord>>> {
     let (name, route) = (&receipt.pipeline, &owned[0].0);
-    let records =
-        try_join_all(owned.iter().map(|(route, ownership)| fence(route, ownership.owner(), own_epoch))).await?;
+    let records = try_join_all(
+        owned
+            .iter()
+            .map(|(route, ownership)| fence(route, ownership.owner(), own_epoch)),
+    )
+    .await?;
     for record in records.iter().flatten() {
         let is_forced = !receipt.replica_errors.is_empty() && status::resyncs_after_restart(record);
         if !is_forced && !status::is_copied_once(record) && !was_consistent(&record.frontier()) {
@@ -101,13 +124,19 @@ async fn fence_and_check(
             )));
         }
     }
-    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else { return Ok(records) };
+    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else {
+        return Ok(records);
+    };
     let contents = async {
         if has_run {
             return contents(route).await;
         }
         let Contents { items, classes, .. } = receipt.contents.clone();
-        Ok(Contents { items, classes, ..cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await? })
+        Ok(Contents {
+            items,
+            classes,
+            ..cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await?
+        })
     };
     (receipt.contents, receipt.heartbeats) = tokio::try_join!(contents, guard.sink_servers())?;
     if let Some(why) = receipt.contents.refusals().first() {
@@ -126,9 +155,17 @@ pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
 }
 
 /// The same, without another claim if the caller has just `fenced` the pipeline.
-async fn release_fenced(route: &Route, owner: &Owner, mut fenced: Option<PipelineRecord>) -> Result<()> {
+async fn release_fenced(
+    route: &Route,
+    owner: &Owner,
+    mut fenced: Option<PipelineRecord>,
+) -> Result<()> {
     loop {
-        let record = if fenced.is_some() { fenced.take() } else { fence(route, owner, None).await? };
+        let record = if fenced.is_some() {
+            fenced.take()
+        } else {
+            fence(route, owner, None).await?
+        };
         let Some(record) = record else { break };
         failpoint::reach("promote-releasing");
         match route.sink.sink.forget(&route.id, &record).await {
@@ -146,10 +183,14 @@ async fn release_fenced(route: &Route, owner: &Owner, mut fenced: Option<Pipelin
 /// Does not wait for a source that `is_lost`.
 pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
     let pipeline = &route.pipeline;
-    let slot = route.source.slot.as_ref().filter(|_| unchosen_readers(config, pipeline).is_empty())?;
+    let slot = route
+        .source
+        .slot
+        .as_ref()
+        .filter(|_| unchosen_readers(config, pipeline).is_empty())?;
     let dropped = tokio::time::timeout(route.timing.limits.answer, slot.remove());
-    let is_gone =
-        !is_lost && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
+    let is_gone = !is_lost
+        && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
     (!is_gone).then(|| {
         format!(
             "the old source still keeps its log for this pipeline; when it answers again, run \
@@ -161,11 +202,22 @@ pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> 
 
 /// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
 /// `None` if there is none. No new claim is needed if the last one has `own_epoch`, under which this process has run.
-async fn fence(route: &Route, owner: &Owner, own_epoch: Option<u64>) -> Result<Option<PipelineRecord>> {
+async fn fence(
+    route: &Route,
+    owner: &Owner,
+    own_epoch: Option<u64>,
+) -> Result<Option<PipelineRecord>> {
     let (sink, id) = (&route.sink.sink, &route.id);
     for _ in 0..TRIES {
-        let Some(record) = sink.inspect(id).await? else { return Ok(None) };
-        if record.owner == *owner && record.lanes.iter().all(|lane| Some(lane.epoch) == own_epoch) {
+        let Some(record) = sink.inspect(id).await? else {
+            return Ok(None);
+        };
+        if record.owner == *owner
+            && record
+                .lanes
+                .iter()
+                .all(|lane| Some(lane.epoch) == own_epoch)
+        {
             return Ok(Some(record));
         }
         let claimed = async {
@@ -179,5 +231,7 @@ async fn fence(route: &Route, owner: &Owner, own_epoch: Option<u64>) -> Result<O
             result => return result,
         }
     }
-    Err(Error::transient(format!("cannot claim {id}: other processes keep claiming the pipeline; stop them")))
+    Err(Error::transient(format!(
+        "cannot claim {id}: other processes keep claiming the pipeline; stop them"
+    )))
 }

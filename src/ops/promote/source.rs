@@ -36,32 +36,68 @@ impl Probed {
 
 /// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
 /// only news, and may take no longer than a silent source does.
-pub(super) async fn probe(config: &Config, slices: &[Pipeline], source_lost: bool, watches: bool) -> Result<Probed> {
-    let one =
-        |pipeline| async move { Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, watches).await) };
+pub(super) async fn probe(
+    config: &Config,
+    slices: &[Pipeline],
+    source_lost: bool,
+    watches: bool,
+) -> Result<Probed> {
+    let one = |pipeline| async move {
+        Result::Ok(
+            ask(
+                config,
+                &Route::open(config, pipeline)?,
+                source_lost,
+                watches,
+            )
+            .await,
+        )
+    };
     let all = try_join_all(slices.iter().map(one)).await?;
     let has_topic = all.iter().all(|one| one.has_topic);
-    Ok(Probed { has_topic, ..all.into_iter().max_by_key(|one| one.state).unwrap_or_default() })
+    Ok(Probed {
+        has_topic,
+        ..all
+            .into_iter()
+            .max_by_key(|one| one.state)
+            .unwrap_or_default()
+    })
 }
 
 /// Fails if a source that was healthy can no longer be trusted.
 pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
     let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
     let fact = objection(found.state, found.detail.as_deref());
-    admit(&format!("promote {}", pipeline.name), fact, Permissions::default())
+    admit(
+        &format!("promote {}", pipeline.name),
+        fact,
+        Permissions::default(),
+    )
 }
 
 /// Like [`refuse_changed`], beside a running pipeline, which notices a silent source.
 pub(super) async fn refuse_harmed(config: &Config, route: &Route) -> Result<()> {
-    let fact = harm(config, route).await?.and_then(|(state, detail)| objection(state, detail.as_deref()));
-    admit(&format!("promote {}", route.id), fact, Permissions::default())
+    let fact = harm(config, route)
+        .await?
+        .and_then(|(state, detail)| objection(state, detail.as_deref()));
+    admit(
+        &format!("promote {}", route.id),
+        fact,
+        Permissions::default(),
+    )
 }
 
 /// Watches a source, and returns whether nothing writes there. Fails if it can no longer be trusted.
 pub(super) async fn is_quiet(config: &Config, route: &Route) -> Result<bool> {
     let found = ask(config, route, false, true).await;
-    let fact = objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
-    admit(&format!("promote {}", route.id), fact, Permissions::default()).map(|()| found.state == Source::Healthy)
+    let fact =
+        objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
+    admit(
+        &format!("promote {}", route.id),
+        fact,
+        Permissions::default(),
+    )
+    .map(|()| found.state == Source::Healthy)
 }
 
 /// Returns what speaks against a promotion that uses a source in this state.
@@ -77,8 +113,15 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Pr
     /// LIMIT: how often a source that still answers gets more time. A far one needs it.
     const EXTENSIONS: u32 = 3;
     let (limits, mut found) = (config.timing.limits, Probed::default());
-    let (limit, extensions) = if is_lost { (limits.answer, 0) } else { (limits.progress, EXTENSIONS) };
-    found.set(Source::Silent, format!("no answer within {} s", limit.as_secs_f64()));
+    let (limit, extensions) = if is_lost {
+        (limits.answer, 0)
+    } else {
+        (limits.progress, EXTENSIONS)
+    };
+    found.set(
+        Source::Silent,
+        format!("no answer within {} s", limit.as_secs_f64()),
+    );
     let late = async {
         for left in (0..=extensions).rev() {
             tokio::time::sleep(limit).await;
@@ -92,7 +135,14 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Pr
         () = late => Ok(()),
     };
     if let Err(error) = examined {
-        found.set(if error.fault() == Fault::Corrupt { Source::Damaged } else { Source::Silent }, error.to_string());
+        found.set(
+            if error.fault() == Fault::Corrupt {
+                Source::Damaged
+            } else {
+                Source::Silent
+            },
+            error.to_string(),
+        );
     }
     found
 }
@@ -108,9 +158,18 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
     if let Some(topic) = &route.source.topic {
         found.has_topic = true;
         while topic.complete() < Some(begun) {
-            let since = topic.complete().map(|at| format!(" since {}", time(at))).unwrap_or_default();
-            found.set(Source::Silent, format!("its topic answers, but has had no news from the capture{since}"));
-            if topic.complete().is_none_or(|at| wall_clock() - at > CAPTURE_SILENCE) {
+            let since = topic
+                .complete()
+                .map(|at| format!(" since {}", time(at)))
+                .unwrap_or_default();
+            found.set(
+                Source::Silent,
+                format!("its topic answers, but has had no news from the capture{since}"),
+            );
+            if topic
+                .complete()
+                .is_none_or(|at| wall_clock() - at > CAPTURE_SILENCE)
+            {
                 return Ok(());
             }
             tokio::time::sleep(route.timing.periods.tick).await;
@@ -127,25 +186,37 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
         match sample::watch(route).await? {
             Activity::Changed(what) => found.set(Source::Written, what),
             Activity::Quiet => found.detail = None,
-            Activity::QuietSample(rows) => found.detail = Some(format!("no write was seen in a sample of {rows} rows")),
+            Activity::QuietSample(rows) => {
+                found.detail = Some(format!("no write was seen in a sample of {rows} rows"))
+            }
         }
     }
     Ok(())
 }
 
 /// Returns the state of a source that is no longer what its replica was made from, and the evidence.
-pub(crate) async fn harm(config: &Config, route: &Route) -> Result<Option<(Source, Option<String>)>> {
+pub(crate) async fn harm(
+    config: &Config,
+    route: &Route,
+) -> Result<Option<(Source, Option<String>)>> {
     let record = status::inspect(route).await?;
-    let Some(fact) = preflight::distrust(&work::observer(route, config), record.as_ref()).await? else {
+    let Some(fact) = preflight::distrust(&work::observer(route, config), record.as_ref()).await?
+    else {
         return Ok(None);
     };
     Ok(Some(match fact {
         Fact::DamagedSource(why) => (Source::Damaged, Some(why)),
         Fact::RolledBack(sign) => (Source::RolledBack, Some(sign)),
-        Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => {
-            (Source::Damaged, Some("it has lost the cluster's name".to_owned()))
-        }
+        Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => (
+            Source::Damaged,
+            Some("it has lost the cluster's name".to_owned()),
+        ),
         Fact::ClusterGone | Fact::EmptySource => (Source::Empty, None),
-        _ => (Source::OtherCluster, route.is_cluster().then(|| "it holds another cluster".to_owned())),
+        _ => (
+            Source::OtherCluster,
+            route
+                .is_cluster()
+                .then(|| "it holds another cluster".to_owned()),
+        ),
     }))
 }

@@ -10,7 +10,9 @@ use driftless_core::error::Result;
 use driftless_core::model::{Finding, Retention};
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::{self, ClusterSettings};
-use driftless_teleport::standby::{Review, Standby, rotations, version_mismatch, with_audit_settings};
+use driftless_teleport::standby::{
+    Review, Standby, rotations, version_mismatch, with_audit_settings,
+};
 use serde_json::Value;
 
 use crate::config::{Config, Pipeline};
@@ -37,21 +39,36 @@ pub(crate) struct Reviewed {
 /// When the destination does not answer.
 pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Result<Reviewed> {
     let (pipeline, unknown) = (&route.pipeline, Standby::default());
-    if !(route.is_cluster() || pipeline.is_audit()) || route.sink.control.is_none() || pipeline.rules.profile.is_some()
+    if !(route.is_cluster() || pipeline.is_audit())
+        || route.sink.control.is_none()
+        || pipeline.rules.profile.is_some()
     {
         return Ok(Reviewed::default());
     }
     // After a failback, the cluster returns to the servers and the files that it came from.
-    let standby = if pipeline.is_reversed { &unknown } else { &config.standby.servers };
-    let mut findings =
-        route.sink.inspector.server_findings(&standby.storage(pipeline.is_audit(), pipeline.dst.backend().0)).await?;
+    let standby = if pipeline.is_reversed {
+        &unknown
+    } else {
+        &config.standby.servers
+    };
+    let mut findings = route
+        .sink
+        .inspector
+        .server_findings(&standby.storage(pipeline.is_audit(), pipeline.dst.backend().0))
+        .await?;
     if pipeline.is_audit() {
-        return Ok(Reviewed { storage: Value::Null, findings });
+        return Ok(Reviewed {
+            storage: Value::Null,
+            findings,
+        });
     }
     let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
-    let (contents, settings) =
-        tokio::try_join!(cluster::read_authorities(store, bodies), ClusterSettings::read(store, bodies))?;
-    let [source, replica] = [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
+    let (contents, settings) = tokio::try_join!(
+        cluster::read_authorities(store, bodies),
+        ClusterSettings::read(store, bodies)
+    )?;
+    let [source, replica] =
+        [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
     findings.extend(rotations(&contents));
     if config.standby.on_promote.is_some() && !Path::new(promoted::SHELL).exists() {
         findings.push(Finding::warning(
@@ -61,42 +78,87 @@ pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Res
     }
     if !pipeline.is_reversed {
         findings.extend(
-            Review { standby, contents: &contents, settings: &settings, source: &source, replica: &replica }.findings(),
+            Review {
+                standby,
+                contents: &contents,
+                settings: &settings,
+                source: &source,
+                replica: &replica,
+            }
+            .findings(),
         );
         findings.extend(config.standby.unreadable.clone());
-        findings.extend(config.pipelines.iter().filter_map(|one| shorter_retention(one, &settings)));
+        findings.extend(
+            config
+                .pipelines
+                .iter()
+                .filter_map(|one| shorter_retention(one, &settings)),
+        );
         if standby.version.is_none()
             && standby.chart().is_none()
             && let Some(version) = installed_version(config).await
         {
-            let what = version_mismatch(&settings, &version).map(|what| format!("this machine {what}"));
+            let what =
+                version_mismatch(&settings, &version).map(|what| format!("this machine {what}"));
             findings.extend(what.map(|what| {
-                Finding::warning(what, "if the standby has another version, set `standby: { version: N }`")
+                Finding::warning(
+                    what,
+                    "if the standby has another version, set `standby: { version: N }`",
+                )
             }));
         }
     }
-    Ok(Reviewed { storage: replica, findings })
+    Ok(Reviewed {
+        storage: replica,
+        findings,
+    })
 }
 
 /// Returns the keys of `storage:` with which auth servers use one side of `state`, and of the pipelines beside it.
 fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSettings) -> Value {
-    let of = |one: &Pipeline| Arc::clone(if side == Side::Source { &one.src } else { &one.dst });
+    let of = |one: &Pipeline| {
+        Arc::clone(if side == Side::Source {
+            &one.src
+        } else {
+            &one.dst
+        })
+    };
     let mut keys = of(state).storage();
     keys.push(("type", of(state).backend().0.into()));
-    let mut events: Vec<_> = config.pipelines.iter().filter_map(|one| of(one).audit_uri()).collect();
+    let mut events: Vec<_> = config
+        .pipelines
+        .iter()
+        .filter_map(|one| of(one).audit_uri())
+        .collect();
     events.dedup();
     keys.extend((!events.is_empty()).then(|| ("audit_events_uri", events.into())));
-    let recordings = config.object_pipelines.iter().find(|one| one.dst.layout == ObjectLayout::Recordings);
-    keys.extend(
-        recordings.map(|one| {
-            ("audit_sessions_uri", if side == Side::Source { &one.src } else { &one.dst }.uri.as_str().into())
-        }),
-    );
+    let recordings = config
+        .object_pipelines
+        .iter()
+        .find(|one| one.dst.layout == ObjectLayout::Recordings);
+    keys.extend(recordings.map(|one| {
+        (
+            "audit_sessions_uri",
+            if side == Side::Source {
+                &one.src
+            } else {
+                &one.dst
+            }
+            .uri
+            .as_str()
+            .into(),
+        )
+    }));
     with_audit_settings(
         keys.into_iter().collect(),
         settings,
         // Log files keep everything, which says nothing about the tables beside them.
-        config.pipelines.iter().filter(|one| one.dst.expires_events()).filter_map(Pipeline::retention).max(),
+        config
+            .pipelines
+            .iter()
+            .filter(|one| one.dst.expires_events())
+            .filter_map(Pipeline::retention)
+            .max(),
     )
 }
 
@@ -106,16 +168,28 @@ fn shorter_retention(pipeline: &Pipeline, settings: &ClusterSettings) -> Option<
     let is_converted = pipeline.is_audit() && pipeline.src.backend() != pipeline.dst.backend();
     let (now, next) = (
         settings.retention().or(pipeline.src.audit_retention())?,
-        pipeline.retention().or(is_converted.then_some(Retention::USUAL))?,
+        pipeline
+            .retention()
+            .or(is_converted.then_some(Retention::USUAL))?,
     );
-    let what = format!("pipeline {} keeps audit events {next}, and the cluster keeps them {now}", pipeline.name);
-    (next < now).then(|| Finding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
+    let what = format!(
+        "pipeline {} keeps audit events {next}, and the cluster keeps them {now}",
+        pipeline.name
+    );
+    (next < now)
+        .then(|| Finding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
 }
 
 /// Returns the version of the `teleport` in `PATH`, if there is one.
 async fn installed_version(config: &Config) -> Option<String> {
-    let output = tokio::process::Command::from(isolated("teleport")).arg("version").kill_on_drop(true).output();
-    let output = tokio::time::timeout(config.timing.limits.status, output).await.ok()?.ok()?;
+    let output = tokio::process::Command::from(isolated("teleport"))
+        .arg("version")
+        .kill_on_drop(true)
+        .output();
+    let output = tokio::time::timeout(config.timing.limits.status, output)
+        .await
+        .ok()?
+        .ok()?;
     String::from_utf8_lossy(&output.stdout)
         .split_whitespace()
         .find_map(|word| word.strip_prefix('v'))
@@ -126,9 +200,10 @@ async fn installed_version(config: &Config) -> Option<String> {
 /// systems.
 pub(super) fn isolated(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    command
-        .stdin(Stdio::null())
-        .env_clear()
-        .envs(["HOME", "PATH"].iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    command.stdin(Stdio::null()).env_clear().envs(
+        ["HOME", "PATH"]
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?))),
+    );
     command
 }

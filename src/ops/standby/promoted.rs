@@ -51,7 +51,10 @@ pub struct Confirmed {
 
 impl Promoted {
     fn clusters(&self) -> Vec<&Replica> {
-        self.replicas.iter().filter(|replica| !replica.receipt.contents.cluster.is_empty()).collect()
+        self.replicas
+            .iter()
+            .filter(|replica| !replica.receipt.contents.cluster.is_empty())
+            .collect()
     }
 
     /// Returns what the operator must do now, in order.
@@ -67,8 +70,14 @@ impl Promoted {
         }
         let pipelines = self.replicas.iter().map(|replica| &replica.slices[0]);
         for raw in pipelines.filter(|one| one.dst.layout() == Layout::Raw && !one.is_audit()) {
-            let what = format!("Point the application at {}.", self.config.open_sink(raw)?.place);
-            all.push(Step { what, commands: Vec::new() });
+            let what = format!(
+                "Point the application at {}.",
+                self.config.open_sink(raw)?.place
+            );
+            all.push(Step {
+                what,
+                commands: Vec::new(),
+            });
         }
         Ok(all)
     }
@@ -79,9 +88,19 @@ impl Promoted {
     /// Transient, if it fails or takes over five minutes. The promotion stands.
     pub async fn run_hook(&self) -> Result<()> {
         // Users must not be sent to a cluster whose state is still a replica.
-        let is_left_out = self.config.unselected.iter().any(|one| one.dst.layout() == Layout::Cluster);
-        let replica = self.clusters().first().copied().or(self.replicas.first().filter(|_| !is_left_out));
-        let (Some(script), Some(Replica { receipt, .. })) = (&self.config.standby.on_promote, replica) else {
+        let is_left_out = self
+            .config
+            .unselected
+            .iter()
+            .any(|one| one.dst.layout() == Layout::Cluster);
+        let replica = self
+            .clusters()
+            .first()
+            .copied()
+            .or(self.replicas.first().filter(|_| !is_left_out));
+        let (Some(script), Some(Replica { receipt, .. })) =
+            (&self.config.standby.on_promote, replica)
+        else {
             return Ok(());
         };
         let failed = |why: String| {
@@ -93,11 +112,15 @@ impl Promoted {
         let mut input = json!(receipt);
         input["live"] = if receipt.failback { "src" } else { "dst" }.into();
         // Root may have started this process, and its home is closed to the user that the process has become.
-        let home = uzers::get_user_by_uid(uzers::get_effective_uid()).map(|user| ("HOME", user.home_dir().to_owned()));
+        let home = uzers::get_user_by_uid(uzers::get_effective_uid())
+            .map(|user| ("HOME", user.home_dir().to_owned()));
         let child = Command::new(SHELL)
             .envs(home)
             // The script may hold secrets, and all users can read the arguments of a process.
-            .env("DRIFTLESS_HOOK", format!("unset DRIFTLESS_HOOK; {}", script.reveal()))
+            .env(
+                "DRIFTLESS_HOOK",
+                format!("unset DRIFTLESS_HOOK; {}", script.reveal()),
+            )
             .args(["-c", r#"exec >&2; eval "$DRIFTLESS_HOOK""#])
             .stdin(Stdio::piped())
             .kill_on_drop(true)
@@ -114,7 +137,10 @@ impl Promoted {
             Ok(Ok(status)) if status.success() => Ok(()),
             Ok(Ok(status)) => Err(failed(format!("it ended with {status}"))),
             Ok(Err(error)) => Err(failed(error.to_string())),
-            Err(_) => Err(failed(format!("it did not end within {} s", HOOK.as_secs()))),
+            Err(_) => Err(failed(format!(
+                "it did not end within {} s",
+                HOOK.as_secs()
+            ))),
         }
     }
 
@@ -123,13 +149,29 @@ impl Promoted {
     /// # Errors
     /// Transient, if none comes within `patience`. Corrupt, if it has replaced an authority.
     pub async fn wait(&self, patience: Duration) -> Result<Vec<Confirmed>> {
-        try_join_all(self.clusters().into_iter().map(|replica| self.confirm(replica, patience))).await
+        try_join_all(
+            self.clusters()
+                .into_iter()
+                .map(|replica| self.confirm(replica, patience)),
+        )
+        .await
     }
 
-    async fn confirm(&self, Replica { slices, receipt, .. }: &Replica, patience: Duration) -> Result<Confirmed> {
-        let (route, cluster) = (Route::open(&self.config, &slices[0])?, receipt.contents.cluster.clone());
+    async fn confirm(
+        &self,
+        Replica {
+            slices, receipt, ..
+        }: &Replica,
+        patience: Duration,
+    ) -> Result<Confirmed> {
+        let (route, cluster) = (
+            Route::open(&self.config, &slices[0])?,
+            receipt.contents.cluster.clone(),
+        );
         let (place, store, bodies) = (&route.sink.place, &*route.whole_sink, &*route.codecs()?[1]);
-        tracing::info!("waiting for an auth server on {place}; the promotion stands if you stop waiting");
+        tracing::info!(
+            "waiting for an auth server on {place}; the promotion stands if you stop waiting"
+        );
         let none = |_| {
             Error::transient(format!(
                 "cannot confirm cluster {cluster}: {place} is promoted, but no auth server has appeared there within \
@@ -137,32 +179,50 @@ impl Promoted {
                 patience.as_secs()
             ))
         };
-        let server = tokio::time::timeout(patience, new_server(&route, receipt)).await.map_err(none)??;
-        let replaced = cluster::read_authorities(store, bodies).await?.replaced_since(&receipt.contents).join(", ");
+        let server = tokio::time::timeout(patience, new_server(&route, receipt))
+            .await
+            .map_err(none)??;
+        let replaced = cluster::read_authorities(store, bodies)
+            .await?
+            .replaced_since(&receipt.contents)
+            .join(", ");
         if !replaced.is_empty() {
             return Err(Error::corrupt(format!(
                 "cannot confirm cluster {cluster}: auth server {server} runs with other authorities than the promoted \
                  ones ({replaced}), so it refuses every client; stop it, and check its `cluster_name`"
             )));
         }
-        let proxy = self.config.standby.servers.public_address(&ClusterSettings::read(store, bodies).await?);
+        let proxy = self
+            .config
+            .standby
+            .servers
+            .public_address(&ClusterSettings::read(store, bodies).await?);
         let mut proxy_error = None;
         // A proxy starts some seconds after its auth server.
         let deadline = Instant::now() + route.timing.limits.facts;
         while let Some(address) = &proxy {
-            proxy_error = ping(address, &cluster, route.timing.limits.answer).await.err();
+            proxy_error = ping(address, &cluster, route.timing.limits.answer)
+                .await
+                .err();
             if proxy_error.is_none() || Instant::now() > deadline {
                 break;
             }
             tokio::time::sleep(route.timing.periods.tick).await;
         }
-        Ok(Confirmed { cluster, server, proxy, proxy_error })
+        Ok(Confirmed {
+            cluster,
+            server,
+            proxy,
+            proxy_error,
+        })
     }
 }
 
 /// Returns the first auth server whose heartbeat is newer than the one that was replicated, and has not expired.
 async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
-    let guard = route.guard().ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
+    let guard = route
+        .guard()
+        .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
     let mut hint = Some(Instant::now() + route.timing.limits.progress);
     loop {
         let servers = match guard.sink_servers().await {
@@ -170,10 +230,9 @@ async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
             Err(error) if error.fault().is_transient() => BTreeMap::new(),
             servers => servers?,
         };
-        if let Some((server, _)) = servers
-            .into_iter()
-            .find(|(server, until)| receipt.heartbeats.get(server) < Some(until) && *until > wall_clock())
-        {
+        if let Some((server, _)) = servers.into_iter().find(|(server, until)| {
+            receipt.heartbeats.get(server) < Some(until) && *until > wall_clock()
+        }) {
             return Ok(server);
         }
         if hint.take_if(|due| Instant::now() > *due).is_some() {
@@ -187,10 +246,18 @@ async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
 async fn ping(address: &str, cluster: &str, limit: Duration) -> Result<(), String> {
     /// LIMIT: bytes of the answer that are read. It has about a thousand.
     const LONGEST: usize = 1 << 20;
-    let url = format!("https://{}/webapi/ping", address.trim_start_matches("https://").trim_end_matches('/'));
+    let url = format!(
+        "https://{}/webapi/ping",
+        address.trim_start_matches("https://").trim_end_matches('/')
+    );
     let asked = async {
-        let mut answer =
-            reqwest::Client::builder().timeout(limit).build()?.get(url).send().await?.error_for_status()?;
+        let mut answer = reqwest::Client::builder()
+            .timeout(limit)
+            .build()?
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?;
         let mut body = Vec::new();
         while body.len() < LONGEST
             && let Some(chunk) = answer.chunk().await?
@@ -199,6 +266,11 @@ async fn ping(address: &str, cluster: &str, limit: Duration) -> Result<(), Strin
         }
         reqwest::Result::Ok(body)
     };
-    let answer: Value = serde_json::from_slice(&asked.await.map_err(|error| root_cause(&error))?).unwrap_or_default();
-    if answer["cluster_name"] == cluster { Ok(()) } else { Err(format!("what answers there is no proxy of {cluster}")) }
+    let answer: Value = serde_json::from_slice(&asked.await.map_err(|error| root_cause(&error))?)
+        .unwrap_or_default();
+    if answer["cluster_name"] == cluster {
+        Ok(())
+    } else {
+        Err(format!("what answers there is no proxy of {cluster}"))
+    }
 }

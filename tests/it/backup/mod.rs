@@ -33,9 +33,16 @@ struct Case {
 
 /// Runs a script in the site's folder, and returns what it prints.
 fn sh(site: &Site, script: &str) -> String {
-    let done =
-        Command::new("bash").args(["-eo", "pipefail", "-c", script]).current_dir(site.folder()).output().unwrap();
-    assert!(done.status.success(), "{script}: {}", String::from_utf8_lossy(&done.stderr));
+    let done = Command::new("bash")
+        .args(["-eo", "pipefail", "-c", script])
+        .current_dir(site.folder())
+        .output()
+        .unwrap();
+    assert!(
+        done.status.success(),
+        "{script}: {}",
+        String::from_utf8_lossy(&done.stderr)
+    );
     String::from_utf8(done.stdout).unwrap().trim().to_owned()
 }
 
@@ -43,9 +50,13 @@ fn sh(site: &Site, script: &str) -> String {
 fn until_shipped(site: &Site) -> String {
     let now = Timestamp::now();
     site.until("the backup is complete", PATIENCE, |status| {
-        status["backup"]["complete"].as_str().is_some_and(|at| at.parse::<Timestamp>().unwrap() > now)
+        status["backup"]["complete"]
+            .as_str()
+            .is_some_and(|at| at.parse::<Timestamp>().unwrap() > now)
     });
-    until("the clock moves on", || Timestamp::now().as_second() > now.as_second());
+    until("the clock moves on", || {
+        Timestamp::now().as_second() > now.as_second()
+    });
     now.to_string()
 }
 
@@ -55,15 +66,32 @@ impl Case {
         let site = s3::site(name, "", &[]);
         let users = (0..12).map(|n| item(&user(n), &json!({"kind": "user"})));
         let all: Vec<_> = users.chain(cluster_items()).collect();
-        let (source, folder) = (side(&site, backend, name, Some(&all)), site.folder().display().to_string());
+        let (source, folder) = (
+            side(&site, backend, name, Some(&all)),
+            site.folder().display().to_string(),
+        );
         source.set("/roles/dev/params", ROLE);
-        sh(&site, r"printf 'planted-license\xff' > license.pem; chmod 640 license.pem");
+        sh(
+            &site,
+            r"printf 'planted-license\xff' > license.pem; chmod 640 license.pem",
+        );
         let uri = uri.unwrap_or_else(|| format!("file://{folder}/bucket"));
-        let backup = format!("{{ uri: '{uri}', recipients: [{}], files: [{folder}/license.pem] }}", site.recipient());
-        let yaml =
-            format!("name: {name}\nsrc: {}\nbackup: {backup}\n{}", source.yaml(), more.replace("{site}", &folder));
+        let backup = format!(
+            "{{ uri: '{uri}', recipients: [{}], files: [{folder}/license.pem] }}",
+            site.recipient()
+        );
+        let yaml = format!(
+            "name: {name}\nsrc: {}\nbackup: {backup}\n{}",
+            source.yaml(),
+            more.replace("{site}", &folder)
+        );
         site.configure(&yaml);
-        Self { site, source, uri, yaml }
+        Self {
+            site,
+            source,
+            uri,
+            yaml,
+        }
     }
 
     fn start(&self) -> Running {
@@ -74,13 +102,23 @@ impl Case {
 
     /// Runs a command that has only the bucket and the identity.
     fn read(&self, verb: &str, options: &[&str]) -> Finished {
-        self.site.run_alone(verb, &[&["--from", &self.uri, "--identity", "identity"], options].concat())
+        self.site.run_alone(
+            verb,
+            &[&["--from", &self.uri, "--identity", "identity"], options].concat(),
+        )
     }
 
     /// Restores into a new SQLite backend.
     fn restore(&self, options: &[&str]) -> (Finished, Side) {
         let folder = self.site.folder().join(format!("restored-{}", now_us()));
-        let done = self.read("restore", &[&["--to", &format!("sqlite://{}", folder.display())], options].concat());
+        let done = self.read(
+            "restore",
+            &[
+                &["--to", &format!("sqlite://{}", folder.display())],
+                options,
+            ]
+            .concat(),
+        );
         (done, Side::sqlite(&folder, None))
     }
 
@@ -96,21 +134,39 @@ const REPLICA: &str = "dst: { type: sqlite, path: {site}/replica }";
 #[test]
 fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_driftless() {
     let case = Case::new("on-demand", "sqlite", None, "");
-    let Side::Sqlite(db) = &case.source else { unreachable!() };
-    db.put(&Item { key: "/nodes/default/beats".into(), ..crate::promote::heartbeat("beats") });
+    let Side::Sqlite(db) = &case.source else {
+        unreachable!()
+    };
+    db.put(&Item {
+        key: "/nodes/default/beats".into(),
+        ..crate::promote::heartbeat("beats")
+    });
     case.source.set("/nodes/default/static", "{}");
     let made = case.site.done("backup", &[]);
     case.source.unset("/nodes/default/beats");
     fs::remove_file(case.site.config()).unwrap();
 
-    case.source.assert_in(&case.restored(&["--files-to", "files", "--at", made["at"].as_str().unwrap()]));
+    case.source.assert_in(&case.restored(&[
+        "--files-to",
+        "files",
+        "--at",
+        made["at"].as_str().unwrap(),
+    ]));
     let file = format!("{0}/files{0}/license.pem", case.site.folder().display());
     assert_eq!(fs::read(&file).unwrap(), b"planted-license\xff");
-    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
-    let roles =
-        r#"age -d -i identity bucket/snapshots/*/* | zstd -d | jq -c '.value | select(.metadata.name == "dev")'"#;
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o640
+    );
+    let roles = r#"age -d -i identity bucket/snapshots/*/* | zstd -d | jq -c '.value | select(.metadata.name == "dev")'"#;
     assert_eq!(sh(&case.site, roles), ROLE);
-    assert_eq!(sh(&case.site, "grep -rl -e planted -e $(age-keygen -y identity) bucket || true"), "");
+    assert_eq!(
+        sh(
+            &case.site,
+            "grep -rl -e planted -e $(age-keygen -y identity) bucket || true"
+        ),
+        ""
+    );
 
     sh(&case.site, "rm identity; age-keygen -o identity");
     assert_says(&case.restore(&[]).0, 2, &["not written for this identity"]);
@@ -128,7 +184,12 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         ["dynamodb", "sqlite"],
         ["firestore", "firestore"],
     ] {
-        let case = Case::new(&format!("from_{from}"), from, Some(s3.uri(&format!("all/{from}"))), REPLICA);
+        let case = Case::new(
+            &format!("from_{from}"),
+            from,
+            Some(s3.uri(&format!("all/{from}"))),
+            REPLICA,
+        );
         let (running, source) = (case.start(), &case.source);
         source.set("/apps/first", "planted-\"text\"\n");
         until_shipped(&case.site);
@@ -145,23 +206,58 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
             Side::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
             Side::Pg(db) => db.url(),
             Side::Firestore(db, _) => {
-                format!("firestore://teleport?projectID={}&endpoint=127.0.0.1:{}", db.project, db.port)
+                format!(
+                    "firestore://teleport?projectID={}&endpoint=127.0.0.1:{}",
+                    db.project, db.port
+                )
             }
-            Side::Etcd(db, _) => format!("etcd://127.0.0.1:{}{}?insecure=true", db.server.port, db.prefix),
+            Side::Etcd(db, _) => format!(
+                "etcd://127.0.0.1:{}{}?insecure=true",
+                db.server.port, db.prefix
+            ),
             Side::Dynamo(db, _) => {
-                format!("dynamodb://{}?region=us-east-1&endpoint={}", db.table, db.server.service.url())
+                format!(
+                    "dynamodb://{}?region=us-east-1&endpoint={}",
+                    db.table,
+                    db.server.service.url()
+                )
             }
         };
-        assert_says(&case.read("restore", &["--to", &uri]), 0, &["cluster example.com, CA pin sha256:"]);
+        assert_says(
+            &case.read("restore", &["--to", &uri]),
+            0,
+            &["cluster example.com, CA pin sha256:"],
+        );
         source.assert_in(&sink);
         assert_says(&case.read("restore", &["--to", &uri]), 2, &[]);
-        assert_says(&case.read("history", &["--since", "1h", "role"]), 0, &["deleted  role/dev"]);
-        assert_says(&case.read("show", &["role/dev", "--at", &at]), 0, &["logins"]);
-        assert_says(&case.restore(&["--at", "1h"]).0, 2, &["the backup begins at"]);
+        assert_says(
+            &case.read("history", &["--since", "1h", "role"]),
+            0,
+            &["deleted  role/dev"],
+        );
+        assert_says(
+            &case.read("show", &["role/dev", "--at", &at]),
+            0,
+            &["logins"],
+        );
+        assert_says(
+            &case.restore(&["--at", "1h"]).0,
+            2,
+            &["the backup begins at"],
+        );
         let test = case.site.folder().join("test");
-        let fill = ["--since", &at, "--test-cluster", "--to", &format!("sqlite://{}", test.display())];
+        let fill = [
+            "--since",
+            &at,
+            "--test-cluster",
+            "--to",
+            &format!("sqlite://{}", test.display()),
+        ];
         assert_says(&case.read("replay", &fill), 0, &["replayed 2 changes"]);
-        assert_eq!(["/web/", "/authorities/"].map(|prefix| Side::sqlite(&test, None).keys(prefix).len()), [12, 0]);
+        assert_eq!(
+            ["/web/", "/authorities/"].map(|prefix| Side::sqlite(&test, None).keys(prefix).len()),
+            [12, 0]
+        );
     }
 }
 
@@ -172,7 +268,9 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
         let case = Case::new(name, "postgresql", None, more);
         let (running, site) = (case.start(), &case.site);
         // The brake of a replica is armed only once that is consistent.
-        site.until("the pipeline is consistent", PATIENCE, |status| status["consistent"] == true);
+        site.until("the pipeline is consistent", PATIENCE, |status| {
+            status["consistent"] == true
+        });
         case.source.set("/apps/last", "{}");
         let good = case.source.dump(now_us());
         (0..12).for_each(|n| case.source.unset(&user(n)));
@@ -188,12 +286,22 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
         assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
-        assert_says(&case.read("show", &["user/u3"]), 2, &["run: driftless show user/u3 --at"]);
+        assert_says(
+            &case.read("show", &["user/u3"]),
+            2,
+            &["run: driftless show user/u3 --at"],
+        );
         site.done("resume", &[]);
-        site.wait("the backup has no hold", PATIENCE, || site.done("backup ls", &[])["hold"].is_null());
+        site.wait("the backup has no hold", PATIENCE, || {
+            site.done("backup ls", &[])["hold"].is_null()
+        });
         case.source.assert_in(&case.restored(&[]));
         case.source.unset("/cluster_configuration/name");
-        assert_says(&site.run("backup", &[]), 2, &["the source is empty, or not the cluster"]);
+        assert_says(
+            &site.run("backup", &[]),
+            2,
+            &["the source is empty, or not the cluster"],
+        );
     }
 }
 
@@ -201,8 +309,12 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
 #[ignore = "make test-long"]
 fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
     let case = Case::new("held_gap", "sqlite", None, REPLICA);
-    let (running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
-    site.until("the pipeline is consistent", PATIENCE, |status| status["consistent"] == true);
+    let (running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else {
+        unreachable!()
+    };
+    site.until("the pipeline is consistent", PATIENCE, |status| {
+        status["consistent"] == true
+    });
     running.kill();
     (0..12).for_each(|n| case.source.unset(&user(n)));
     db.run("delete from events where id < (select max(id) from events)");
@@ -220,11 +332,25 @@ fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
 fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
     for name in ["unjudged", "unjudged_gap"] {
         let sink = Side::dynamo(boto::simulated(&json!({})), name, None);
-        let case = Case::new(name, "sqlite", None, &format!("dst: {}\njournal: {{ snapshot_every: 2s }}", sink.yaml()));
-        let (mut running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
+        let case = Case::new(
+            name,
+            "sqlite",
+            None,
+            &format!("dst: {}\njournal: {{ snapshot_every: 2s }}", sink.yaml()),
+        );
+        let (mut running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else {
+            unreachable!()
+        };
         let until_snapshot_after = |time: Timestamp| {
-            let is_later = |one: &Value| one["time"].as_str().unwrap().parse::<Timestamp>().unwrap() > time;
-            let has_one = || site.done("backup ls", &[])["snapshots"].as_array().unwrap().iter().any(is_later);
+            let is_later =
+                |one: &Value| one["time"].as_str().unwrap().parse::<Timestamp>().unwrap() > time;
+            let has_one = || {
+                site.done("backup ls", &[])["snapshots"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .any(is_later)
+            };
             site.wait("the backup has a newer snapshot", PATIENCE, has_one);
         };
         let soon = || Timestamp::now() + SignedDuration::from_secs(2);
@@ -238,7 +364,9 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         let (good, time) = if name == "unjudged" {
             sink.way().set(Weather::Cut);
             case.source.set("/apps/last", "{}");
-            site.wait("the replica is away", PATIENCE, || site.log().contains("did not accept a commit"));
+            site.wait("the replica is away", PATIENCE, || {
+                site.log().contains("did not accept a commit")
+            });
             until_snapshot_after(soon());
             assert!(!case.restore(&[]).0.stdout.contains("STOPPING"));
             disaster()
@@ -251,7 +379,9 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
             let other = format!("name: {name}\nsrc: {}\n{REPLICA}", case.source.yaml());
             site.configure(&other.replace("{site}", &site.folder().display().to_string()));
             let (from, other) = (site.log().len(), site.start("run", &[]));
-            site.wait("a snapshot follows the gap", PATIENCE, || site.log()[from..].contains("has a new snapshot"));
+            site.wait("a snapshot follows the gap", PATIENCE, || {
+                site.log()[from..].contains("has a new snapshot")
+            });
             assert!(other.stop(PATIENCE).success());
             site.configure(&case.yaml);
             sink.way().silent_at("deletions");
@@ -275,22 +405,32 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
 #[ignore = "make test-long"]
 fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
     let case = Case::new("hidden", "sqlite", None, "");
-    let (Side::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else { unreachable!() };
+    let (Side::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else {
+        unreachable!()
+    };
     case.start().kill();
     (0..12).for_each(|n| case.source.unset(&user(n)));
     let within = Timestamp::now().to_string();
     db.run("delete from events where id < (select max(id) from events)");
     let _running = case.start();
-    case.site.until("the status says so", PATIENCE, |status| status["reason"].to_string().contains("driftless resume"));
+    case.site.until("the status says so", PATIENCE, |status| {
+        status["reason"].to_string().contains("driftless resume")
+    });
     assert_same(&good, &case.restored(&[]).dump(now_us()));
-    assert_says(&case.restore(&["--at", &within]).0, 2, &["it has nothing between"]);
+    assert_says(
+        &case.restore(&["--at", &within]).0,
+        2,
+        &["it has nothing between"],
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn without_a_replica_forget_keeps_the_journal_until_its_disaster_is_accepted() {
     let case = Case::new("forgotten", "postgresql", None, "reader: other_name");
-    let (running, site, Side::Pg(db)) = (case.start(), &case.site, &case.source) else { unreachable!() };
+    let (running, site, Side::Pg(db)) = (case.start(), &case.site, &case.source) else {
+        unreachable!()
+    };
     (0..12).for_each(|n| case.source.unset(&user(n)));
     until_shipped(site);
     assert!(running.stop(PATIENCE).success());
@@ -298,20 +438,30 @@ fn without_a_replica_forget_keeps_the_journal_until_its_disaster_is_accepted() {
     site.done("resume", &[]);
     site.done("forget", &[]);
     assert_eq!(sh(site, "find state -name '*.segment'"), "");
-    assert_eq!(db.run("select count(*) from pg_replication_slots where database = current_database()"), "0");
+    assert_eq!(
+        db.run("select count(*) from pg_replication_slots where database = current_database()"),
+        "0"
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
     let case = Case::new("removed", "sqlite", None, "");
-    let times = [(); 3].map(|()| case.site.done("backup", &[])["at"].as_str().unwrap().to_owned());
+    let times = [(); 3].map(|()| {
+        case.site.done("backup", &[])["at"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    });
     sh(&case.site, "rm bucket/log/*[23].*");
     assert_says(&case.site.run("backup verify", &[]), 4, &["are missing"]);
     assert_says(&case.restore(&[]).0, 1, &[&format!("--at {}", times[0])]);
     let _running = case.start();
     sh(&case.site, "mv bucket/snapshots stolen");
-    case.site.wait("the writer notices", PATIENCE, || case.site.log().contains("someone has removed"));
+    case.site.wait("the writer notices", PATIENCE, || {
+        case.site.log().contains("someone has removed")
+    });
     until_shipped(&case.site);
     case.source.assert_in(&case.restored(&[]));
 }
@@ -321,13 +471,28 @@ fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
 fn a_killed_restore_continues_although_the_backup_has_grown() {
     let case = Case::new("resumed", "sqlite", None, "memory: 16MiB");
     case.source.put_much(5_000, "/apps/middle");
-    let at = case.site.done("backup", &[])["at"].as_str().unwrap().to_owned();
+    let at = case.site.done("backup", &[])["at"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let folder = case.site.folder().join("half");
-    let options = ["-i", "identity", "--to", &format!("sqlite://{}", folder.display())];
-    case.site.spawn_until(case.site.command("restore", &options), "commit-landed", 2).kill();
+    let options = [
+        "-i",
+        "identity",
+        "--to",
+        &format!("sqlite://{}", folder.display()),
+    ];
+    case.site
+        .spawn_until(case.site.command("restore", &options), "commit-landed", 2)
+        .kill();
     case.site.done("backup", &[]);
-    assert_says(&case.site.run("restore", &options), 2, &[&format!("`restore --at {at}` is not finished")]);
-    case.site.done("restore", &[&options[..], &["--at", &at]].concat());
+    assert_says(
+        &case.site.run("restore", &options),
+        2,
+        &[&format!("`restore --at {at}` is not finished")],
+    );
+    case.site
+        .done("restore", &[&options[..], &["--at", &at]].concat());
     case.source.assert_in(&Side::sqlite(&folder, None));
 }
 
@@ -335,22 +500,36 @@ fn a_killed_restore_continues_although_the_backup_has_grown() {
 #[ignore = "make test-long"]
 fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
     let case = Case::new("rewound", "sqlite", None, REPLICA);
-    let (running, site, replica) = (case.start(), &case.site, Side::sqlite(&case.site.folder().join("replica"), None));
+    let (running, site, replica) = (
+        case.start(),
+        &case.site,
+        Side::sqlite(&case.site.folder().join("replica"), None),
+    );
     let at = until_shipped(site);
     case.source.unset("/roles/dev/params");
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
     sh(site, "rm -r state");
     assert_says(&site.run("promote", &["--at", &at]), 2, &["journal"]);
-    receipt(&site.run("promote", &["--at", &at, "--identity", "identity", "--json"]));
+    receipt(&site.run(
+        "promote",
+        &["--at", &at, "--identity", "identity", "--json"],
+    ));
     assert!(replica.keys("/roles/").contains("/roles/dev/params"));
 
     // From now on the replica is the cluster.
     replica.set("/apps/after", "{}");
     site.done("backup", &[]);
-    sh(site, "mv replica away; mkdir replica; head -c 8192 /dev/urandom > replica/sqlite.db");
+    sh(
+        site,
+        "mv replica away; mkdir replica; head -c 8192 /dev/urandom > replica/sqlite.db",
+    );
     let refused = site.run("backup", &[]);
-    assert!(refused.code != Some(0) && refused.stderr.contains("has no `dst`"), "{}", refused.stderr);
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("has no `dst`"),
+        "{}",
+        refused.stderr
+    );
     sh(site, "rm -r replica; mv away replica");
     replica.assert_in(&case.restored(&[]));
 }
@@ -359,10 +538,14 @@ fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
 #[ignore = "make test-long"]
 fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
     let case = Case::new("series", "sqlite", None, "");
-    let (Side::Sqlite(db), site) = (&case.source, &case.site) else { unreachable!() };
+    let (Side::Sqlite(db), site) = (&case.source, &case.site) else {
+        unreachable!()
+    };
     case.start().kill();
     for step in ["gap", "journal", "recipient"] {
-        ["a", "b"].iter().for_each(|key| case.source.set(&format!("/apps/{step}-{key}"), "{}"));
+        ["a", "b"]
+            .iter()
+            .for_each(|key| case.source.set(&format!("/apps/{step}-{key}"), "{}"));
         match step {
             "gap" => db.run("delete from events where id < (select max(id) from events)"),
             "journal" => drop(sh(site, "rm -r state")),
@@ -373,7 +556,10 @@ fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
                     &["role/gap", "role/journal", "may be missing"],
                 );
                 sh(site, "rm identity");
-                site.configure(&case.yaml.replace("recipients: [", &format!("recipients: [{}, ", site.recipient())));
+                site.configure(&case.yaml.replace(
+                    "recipients: [",
+                    &format!("recipients: [{}, ", site.recipient()),
+                ));
             }
         }
         let _running = case.start();
@@ -381,7 +567,13 @@ fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
         until_shipped(site);
         case.source.assert_in(&case.restored(&[]));
     }
-    assert_eq!(site.done("backup ls", &[])["snapshots"].as_array().unwrap().len(), 4);
+    assert_eq!(
+        site.done("backup ls", &[])["snapshots"]
+            .as_array()
+            .unwrap()
+            .len(),
+        4
+    );
     assert_says(&site.run("backup verify", &[]), 0, &["complete"]);
 }
 
@@ -397,23 +589,33 @@ fn a_transaction_of_several_objects_is_restored_whole_or_not_at_all() {
     let ends = "age -d -i identity $last | zstd -d | grep -c commit";
     sh(
         &case.site,
-        &format!("for last in $(ls -r bucket/log/*); do n=$({ends} || true); rm $last; [ $n = 0 ] || break; done"),
+        &format!(
+            "for last in $(ls -r bucket/log/*); do n=$({ends} || true); rm $last; [ $n = 0 ] || break; done"
+        ),
     );
-    assert_ne!(sh(&case.site, "find bucket/log -size +10k"), "", "the transaction's beginning is still there");
+    assert_ne!(
+        sh(&case.site, "find bucket/log -size +10k"),
+        "",
+        "the transaction's beginning is still there"
+    );
     assert_same(&before, &case.restored(&[]).dump(now_us()));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_come_back_with_their_definitions() {
-    let [source, sink] = ["raw_backed_up", "raw_restored"].map(|name| PgDb::empty(pg::primary(), name));
+    let [source, sink] =
+        ["raw_backed_up", "raw_restored"].map(|name| PgDb::empty(pg::primary(), name));
     source.run(
         "create table t (id bigserial primary key, n int, large text); create table none (id int primary key);
          alter table t alter large set storage external; insert into t (n, large) values (1, repeat('x', 9000)), (2, null)",
     );
     let site = Site::new("raw-backup", "");
     site.timing("tables=300ms");
-    let src = format!("{{ type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*'] }}", source.url());
+    let src = format!(
+        "{{ type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*'] }}",
+        source.url()
+    );
     let uri = format!("file://{}/bucket", site.folder().display());
     site.configure(&format!(
         "name: raw_backup\nsrc: {src}\nbackup: {{ uri: '{uri}', recipients: [{}] }}",
@@ -422,15 +624,27 @@ fn raw_tables_come_back_with_their_definitions() {
     let running = site.start("run", &[]);
     until_shipped(&site);
     source.run("create table keyless (n int)");
-    site.wait("a snapshot follows", PATIENCE, || site.log().matches("has a new snapshot").count() > 1);
+    site.wait("a snapshot follows", PATIENCE, || {
+        site.log().matches("has a new snapshot").count() > 1
+    });
     until_shipped(&site);
     source.run("update t set n = 7, id = 9 where id = 1; delete from t where id = 2");
     until_shipped(&site);
     assert!(running.stop(PATIENCE).success());
     site.done("forget", &[]);
-    assert_eq!(source.run("select count(*) from pg_replication_slots where database = current_database()"), "0");
-    let restored = site.run_alone("restore", &["--from", &uri, "-i", "identity", "--to", &sink.url()]);
-    assert_says(&restored, 0, &["the source did not stream them: public.keyless"]);
+    assert_eq!(
+        source.run("select count(*) from pg_replication_slots where database = current_database()"),
+        "0"
+    );
+    let restored = site.run_alone(
+        "restore",
+        &["--from", &uri, "-i", "identity", "--to", &sink.url()],
+    );
+    assert_says(
+        &restored,
+        0,
+        &["the source did not stream them: public.keyless"],
+    );
     let rows = "select md5(t::text), (select count(*) from none) from t";
     assert_eq!(source.run(rows), sink.run(rows));
 }
@@ -438,33 +652,78 @@ fn raw_tables_come_back_with_their_definitions() {
 #[test]
 fn init_shows_the_identity_once_and_lists_the_files() {
     let site = Site::new("init-backup", "");
-    let (source, folder) = (side(&site, "sqlite", "backend", Some(&cluster_items())), site.folder().display());
+    let (source, folder) = (
+        side(&site, "sqlite", "backend", Some(&cluster_items())),
+        site.folder().display(),
+    );
     let yaml = format!(
         "teleport: {{ data_dir: {folder} }}\nproxy_service: {{ https_keypairs: [{{ key_file: {folder}/tls.key }}] }}"
     );
-    sh(&site, &format!("rm clone.yaml; touch license.pem tls.key; echo '{yaml}' > teleport.yaml"));
+    sh(
+        &site,
+        &format!("rm clone.yaml; touch license.pem tls.key; echo '{yaml}' > teleport.yaml"),
+    );
     let init = |more: &[&str]| {
-        site.run_alone("init", &[&["--teleport-config", "teleport.yaml", "--backup-to"], more].concat())
+        site.run_alone(
+            "init",
+            &[&["--teleport-config", "teleport.yaml", "--backup-to"], more].concat(),
+        )
     };
     let bucket = init(&["s3://safe/cluster?region=eu-west-1", "--to", "/mnt/standby"]);
-    assert_says(&bucket, 0, &["put-object-lock-configuration --bucket safe", "s3:PutObject", "backup:"]);
+    assert_says(
+        &bucket,
+        0,
+        &[
+            "put-object-lock-configuration --bucket safe",
+            "s3:PutObject",
+            "backup:",
+        ],
+    );
     assert!(!bucket.stdout.contains("AGE-SECRET") && !bucket.stderr.contains("Delete"));
 
-    let shown = event(&init(&[&format!("file://{folder}/bucket"), "-o", "clone.yaml", "--json"]), "backup");
+    let shown = event(
+        &init(&[
+            &format!("file://{folder}/bucket"),
+            "-o",
+            "clone.yaml",
+            "--json",
+        ]),
+        "backup",
+    );
     for file in ["license.pem", "teleport.yaml", "tls.key"] {
-        assert!(shown["files"].as_array().unwrap().contains(&json!(format!("{folder}/{file}"))), "{file}");
+        assert!(
+            shown["files"]
+                .as_array()
+                .unwrap()
+                .contains(&json!(format!("{folder}/{file}"))),
+            "{file}"
+        );
     }
-    assert_eq!(sh(&site, "grep -rl --exclude='*.log' AGE-SECRET . || true"), "");
-    fs::write(site.folder().join("identity"), shown["identity"].as_str().unwrap()).unwrap();
+    assert_eq!(
+        sh(&site, "grep -rl --exclude='*.log' AGE-SECRET . || true"),
+        ""
+    );
+    fs::write(
+        site.folder().join("identity"),
+        shown["identity"].as_str().unwrap(),
+    )
+    .unwrap();
     site.done("backup", &[]);
-    let keys = sh(&site, "age -d -i identity bucket/snapshots/*/* | zstd -d | jq -r .key");
-    assert_eq!(Vec::from_iter(source.keys("")), Vec::from_iter(keys.lines()));
+    let keys = sh(
+        &site,
+        "age -d -i identity bucket/snapshots/*/* | zstd -d | jq -r .key",
+    );
+    assert_eq!(
+        Vec::from_iter(source.keys("")),
+        Vec::from_iter(keys.lines())
+    );
 }
 
 /// Ships a snapshot and a change to `uri`, and restores them. `variables` has the credentials.
 pub fn round_trip(uri: &str, variables: Vec<String>) {
     let mut case = Case::new("round-trip", "sqlite", Some(uri.to_owned()), "");
-    case.site.start_within([vec!["env".to_owned()], variables].concat());
+    case.site
+        .start_within([vec!["env".to_owned()], variables].concat());
     case.start().kill();
     case.source.set("/apps/later", "{}");
     case.start().kill();
@@ -475,8 +734,15 @@ pub fn round_trip(uri: &str, variables: Vec<String>) {
 fn a_restore_creates_its_database_once_it_has_something_to_write() {
     let (case, server) = (Case::new("new-database", "sqlite", None, ""), pg::primary());
     case.start().kill();
-    let sink = PgDb { server, name: "made_by_restore".into() };
-    assert_says(&case.read("restore", &["--to", &sink.url(), "--at", "1h"]), 2, &["out of range"]);
+    let sink = PgDb {
+        server,
+        name: "made_by_restore".into(),
+    };
+    assert_says(
+        &case.read("restore", &["--to", &sink.url(), "--at", "1h"]),
+        2,
+        &["out of range"],
+    );
     assert!(server.try_psql(&sink.name, "select").is_err());
     assert_says(&case.read("restore", &["--to", &sink.url()]), 0, &[]);
     case.source.assert_in(&Side::Pg(sink.into()));

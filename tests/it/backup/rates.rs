@@ -18,14 +18,19 @@ fn measure(site: &Site, command: &str) -> (f64, u64) {
 #[test]
 fn a_million_items_take_no_longer_than_with_pg_dump_and_pg_restore() {
     let case = Case::new("million", "postgresql", None, "");
-    let (Side::Pg(source), site) = (&case.source, &case.site) else { unreachable!() };
+    let (Side::Pg(source), site) = (&case.source, &case.site) else {
+        unreachable!()
+    };
     source.run(
         "insert into kv (key, value, revision) select convert_to('/apps/' || md5(n::text), 'UTF8'), convert_to(json_build_object(
            'kind', 'app', 'name', md5(n::text), 'key', encode(sha512(n::text::bytea), 'hex'), 'labels', repeat('env=prod,', 32)
          )::text, 'UTF8'), gen_random_uuid() from generate_series(1, 1000000) n",
     );
     source.run("vacuum analyze kv");
-    let (ours, theirs) = (driftless_testkit::paths::program(), pg::bin_dir().display().to_string());
+    let (ours, theirs) = (
+        driftless_testkit::paths::program(),
+        pg::bin_dir().display().to_string(),
+    );
     let sum = "select count(*), sum(hashtextextended(kv::text, 0)) from kv";
     let rounds = [(); 3].map(|()| {
         let [by_them, by_us] = ["dumped", "restored"].map(|name| PgDb::empty(pg::primary(), name));
@@ -33,7 +38,11 @@ fn a_million_items_take_no_longer_than_with_pg_dump_and_pg_restore() {
             format!("{theirs}/pg_dump -Fc -f dump '{}'", source.url()),
             format!("{ours} backup -c clone.yaml"),
             format!("{theirs}/pg_restore -d '{}' dump", by_them.url()),
-            format!("{ours} restore --from {} -i identity --to '{}'", case.uri, by_us.url()),
+            format!(
+                "{ours} restore --from {} -i identity --to '{}'",
+                case.uri,
+                by_us.url()
+            ),
         ];
         let measured = commands.map(|command| {
             source.run("checkpoint");
@@ -47,11 +56,19 @@ fn a_million_items_take_no_longer_than_with_pg_dump_and_pg_restore() {
         times.sort_by(f64::total_cmp);
         times[1]
     };
-    let holds = [(1, "backup", "pg_dump -Fc"), (3, "restore", "pg_restore")].map(|(index, name, peer)| {
-        let (ours, theirs, peak) =
-            (median(index), median(index - 1), rounds.iter().map(|round| round[index].1).max().unwrap());
-        figure("11.2", name, format!("1 M items in {ours:.1} s and {peak} MiB; {peer} {theirs:.1} s"));
-        ours <= theirs && peak <= 256 + 32
-    });
+    let holds =
+        [(1, "backup", "pg_dump -Fc"), (3, "restore", "pg_restore")].map(|(index, name, peer)| {
+            let (ours, theirs, peak) = (
+                median(index),
+                median(index - 1),
+                rounds.iter().map(|round| round[index].1).max().unwrap(),
+            );
+            figure(
+                "11.2",
+                name,
+                format!("1 M items in {ours:.1} s and {peak} MiB; {peer} {theirs:.1} s"),
+            );
+            ours <= theirs && peak <= 256 + 32
+        });
     assert_eq!(holds, [true; 2]);
 }

@@ -23,7 +23,13 @@ struct Change {
 }
 
 fn put(key: &str, value: Value) -> Vec<Change> {
-    vec![Change { op: Op::Put, key: key.to_owned(), value, expires: false, second: 1 }]
+    vec![Change {
+        op: Op::Put,
+        key: key.to_owned(),
+        value,
+        expires: false,
+        second: 1,
+    }]
 }
 
 fn each(op: Op, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<Change> {
@@ -39,27 +45,58 @@ fn each(op: Op, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<
 }
 
 fn delete(key: &str) -> Vec<Change> {
-    vec![Change { op: Op::Delete, ..put(key, json!({})).remove(0) }]
+    vec![Change {
+        op: Op::Delete,
+        ..put(key, json!({})).remove(0)
+    }]
 }
 
 fn authority(keys: &[&str], rotation: &Value) -> Vec<Change> {
     let pairs: Vec<_> = keys.iter().map(|key| json!({"key": key})).collect();
-    put(HOST, json!({"spec": {"active_keys": {"tls": pairs}, "rotation": rotation}}))
+    put(
+        HOST,
+        json!({"spec": {"active_keys": {"tls": pairs}, "rotation": rotation}}),
+    )
 }
 
 fn codec() -> Arc<dyn Codec> {
-    (driftless::sqlite::Options::new("unused").registration().codec)(&Largest::default()).unwrap()
+    (driftless::sqlite::Options::new("unused")
+        .registration()
+        .codec)(&Largest::default())
+    .unwrap()
 }
 
 fn batch(changes: &[Change]) -> Batch {
     let (mut batch, table, codec) = (Batch::unpooled(), Arc::default(), codec());
     let number = batch.table(&table);
-    for (index, Change { op, key, value, expires, second }) in changes.iter().enumerate() {
-        let item = Item { value: value.to_string().into(), expires: expires.then_some(1 << 61), revision: Vec::new() };
+    for (
+        index,
+        Change {
+            op,
+            key,
+            value,
+            expires,
+            second,
+        },
+    ) in changes.iter().enumerate()
+    {
+        let item = Item {
+            value: value.to_string().into(),
+            expires: expires.then_some(1 << 61),
+            revision: Vec::new(),
+        };
         let (key, mut body) = (key.as_bytes(), Vec::new());
         codec
             .encode(
-                Row { op: *op, fresh: false, table: &table, key, body: &[], from: None, at: 0 },
+                Row {
+                    op: *op,
+                    fresh: false,
+                    table: &table,
+                    key,
+                    body: &[],
+                    from: None,
+                    at: 0,
+                },
                 &item,
                 0,
                 &mut body,
@@ -73,7 +110,10 @@ fn batch(changes: &[Change]) -> Batch {
 
 fn cluster() -> Vec<Change> {
     [
-        put(NAME, json!({"spec": {"cluster_name": "root", "cluster_id": "a"}})),
+        put(
+            NAME,
+            json!({"spec": {"cluster_name": "root", "cluster_id": "a"}}),
+        ),
         authority(&["AAAA"], &json!({"last_rotated": "2026-01-01T00:00:00Z"})),
         each(Op::Put, "/authorities/host/leaf", 0..20, 0),
         each(Op::Put, "/roles/", 0..100, 0),
@@ -84,7 +124,10 @@ fn cluster() -> Vec<Change> {
 }
 
 fn brake(replica: &[Change]) -> Brake {
-    let mut brake = Brake::new(Arc::new(Items::new(codec(), codec(), true)), Threshold::default());
+    let mut brake = Brake::new(
+        Arc::new(Items::new(codec(), codec(), true)),
+        Threshold::default(),
+    );
     batch(replica).rows().for_each(|row| brake.note(row, true));
     brake.is_armed = true;
     brake
@@ -93,70 +136,168 @@ fn brake(replica: &[Change]) -> Brake {
 #[test]
 fn only_a_disaster_trips_the_brake() {
     let deletes = |prefix, count, pause| each(Op::Delete, prefix, 0..count, pause);
-    let phase = |keys, phase| authority(keys, &json!({"started": "2026-02-01T00:00:00Z", "phase": phase}));
+    let phase = |keys, phase| {
+        authority(
+            keys,
+            &json!({"started": "2026-02-01T00:00:00Z", "phase": phase}),
+        )
+    };
     let rotated = |keys, at| authority(keys, &json!({"last_rotated": format!("{at}T00:00:00Z")}));
-    let churn =
-        (20..60).flat_map(|n| [Op::Put, Op::Delete].map(|op| each(op, "/tokens/", n..n + 1, 0)).concat()).collect();
+    let churn = (20..60)
+        .flat_map(|n| {
+            [Op::Put, Op::Delete]
+                .map(|op| each(op, "/tokens/", n..n + 1, 0))
+                .concat()
+        })
+        .collect();
     let table = [
         ("a fifth", deletes("/roles/", 20, 0), ""),
-        ("over a fifth", deletes("/roles/", 21, 0), "21 of 100 items in roles"),
-        ("within five minutes", deletes("/roles/", 21, 15), "21 of 100"),
+        (
+            "over a fifth",
+            deletes("/roles/", 21, 0),
+            "21 of 100 items in roles",
+        ),
+        (
+            "within five minutes",
+            deletes("/roles/", 21, 15),
+            "21 of 100",
+        ),
         ("slower", deletes("/roles/", 21, 16), ""),
         ("fewer than ten", deletes("/tokens/", 9, 0), ""),
-        ("ten", deletes("/tokens/", 10, 0), "10 of 12 items in tokens"),
-        ("the same deletes again", [deletes("/roles/", 15, 0), deletes("/roles/", 15, 0)].concat(), ""),
+        (
+            "ten",
+            deletes("/tokens/", 10, 0),
+            "10 of 12 items in tokens",
+        ),
+        (
+            "the same deletes again",
+            [deletes("/roles/", 15, 0), deletes("/roles/", 15, 0)].concat(),
+            "",
+        ),
         ("items that come and go", churn, ""),
         ("expiry", deletes("/nodes/", 100, 0), ""),
-        ("leaf clusters", deletes("/authorities/host/leaf", 20, 0), ""),
+        (
+            "leaf clusters",
+            deletes("/authorities/host/leaf", 20, 0),
+            "",
+        ),
         ("truncate", each(Op::Clear, "", 0..1, 0), "host authority"),
         ("no name", delete(NAME), "the cluster's name"),
-        ("another id", put(NAME, json!({"spec": {"cluster_name": "root", "cluster_id": "b"}})), "another cluster"),
+        (
+            "another id",
+            put(
+                NAME,
+                json!({"spec": {"cluster_name": "root", "cluster_id": "b"}}),
+            ),
+            "another cluster",
+        ),
         ("no authority", delete(HOST), "host authority"),
-        ("an authority that expires", vec![Change { expires: true, ..cluster().remove(1) }], "host authority"),
+        (
+            "an authority that expires",
+            vec![Change {
+                expires: true,
+                ..cluster().remove(1)
+            }],
+            "host authority",
+        ),
         ("garbage", put(HOST, json!("encrypted")), "host authority"),
-        ("other keys", rotated(&["BBBB"], "2026-01-01"), "host authority"),
-        ("keys from before the last rotation", rotated(&["BBBB"], "2025-01-01"), "host authority"),
+        (
+            "other keys",
+            rotated(&["BBBB"], "2026-01-01"),
+            "host authority",
+        ),
+        (
+            "keys from before the last rotation",
+            rotated(&["BBBB"], "2025-01-01"),
+            "host authority",
+        ),
         ("an added key", rotated(&["AAAA", "BBBB"], "2026-01-01"), ""),
         (
             "a rotation",
-            [phase(&["AAAA"], "init"), phase(&["BBBB"], "update_clients"), phase(&["AAAA"], "rollback")].concat(),
+            [
+                phase(&["AAAA"], "init"),
+                phase(&["BBBB"], "update_clients"),
+                phase(&["AAAA"], "rollback"),
+            ]
+            .concat(),
             "",
         ),
-        ("a rotation that nobody saw", rotated(&["BBBB"], "2026-03-01"), ""),
-        ("no keys in a rotation", phase(&[], "init"), "host authority"),
+        (
+            "a rotation that nobody saw",
+            rotated(&["BBBB"], "2026-03-01"),
+            "",
+        ),
+        (
+            "no keys in a rotation",
+            phase(&[], "init"),
+            "host authority",
+        ),
     ];
     for (case, changes, expected) in table {
-        let damage =
-            brake(&cluster()).judge(&mut batch(&changes), 1).map(|hold| hold.damage.to_string()).unwrap_or_default();
-        assert!(damage.contains(expected) && damage.is_empty() == expected.is_empty(), "{case}: {damage:?}");
+        let damage = brake(&cluster())
+            .judge(&mut batch(&changes), 1)
+            .map(|hold| hold.damage.to_string())
+            .unwrap_or_default();
+        assert!(
+            damage.contains(expected) && damage.is_empty() == expected.is_empty(),
+            "{case}: {damage:?}"
+        );
     }
 }
 
 #[test]
 fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
     let mut brake = brake(&cluster());
-    assert_eq!(brake.judge(&mut batch(&each(Op::Delete, "/tokens/", 4..7, 1)), 1), None);
-    let mut changes = batch(&[put("/locks/a", json!({})), each(Op::Delete, "/roles/", 10..90, 1)].concat());
+    assert_eq!(
+        brake.judge(&mut batch(&each(Op::Delete, "/tokens/", 4..7, 1)), 1),
+        None
+    );
+    let mut changes = batch(
+        &[
+            put("/locks/a", json!({})),
+            each(Op::Delete, "/roles/", 10..90, 1),
+        ]
+        .concat(),
+    );
     let hold = brake.judge(&mut changes, 1).unwrap();
     assert_eq!(hold.before.unwrap().as_microsecond(), 4_999_999);
-    assert_eq!((changes.len(), changes.upto()), (1, &Position::at(0_usize.to_be_bytes())));
+    assert_eq!(
+        (changes.len(), changes.upto()),
+        (1, &Position::at(0_usize.to_be_bytes()))
+    );
 }
 
 #[test]
 fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
-    let at = |second, mut changes: Vec<Change>| Change { second, ..changes.remove(0) };
+    let at = |second, mut changes: Vec<Change>| Change {
+        second,
+        ..changes.remove(0)
+    };
     let garbage = |key| put(key, json!("encrypted"));
     for (earlier, last, began) in [
         (at(200, garbage("/roles/1")), garbage(HOST), 200),
         (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
-        (Change { expires: true, ..at(200, garbage("/tokens/short")) }, garbage(HOST), 200),
+        (
+            Change {
+                expires: true,
+                ..at(200, garbage("/tokens/short"))
+            },
+            garbage(HOST),
+            200,
+        ),
         (at(99, garbage("/roles/1")), garbage(HOST), 400),
         (at(200, garbage("/roles/new")), garbage(HOST), 400),
-        (at(200, each(Op::Put, "/nodes/", 0..1, 0)), garbage(HOST), 400),
+        (
+            at(200, each(Op::Put, "/nodes/", 0..1, 0)),
+            garbage(HOST),
+            400,
+        ),
         (at(200, garbage("/roles/1")), delete(HOST), 400),
         (at(200, garbage("/tokens/1")), delete(HOST), 200),
     ] {
-        let hold = brake(&cluster()).judge(&mut batch(&[earlier, at(400, last)]), 1).unwrap();
+        let hold = brake(&cluster())
+            .judge(&mut batch(&[earlier, at(400, last)]), 1)
+            .unwrap();
         assert_eq!(hold.before.unwrap().as_microsecond(), began * 1_000_000 - 1);
     }
 }
@@ -165,9 +306,26 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
 fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
     let large = brake(&[cluster(), each(Op::Put, "/roles/", 0..30_000, 0)].concat());
     for role in each(Op::Put, "/roles/", 0..20, 0) {
-        let changes =
-            [Change { second: 200, ..role }, Change { second: 400, ..put(HOST, json!("encrypted")).remove(0) }];
-        assert_eq!(large.clone().judge(&mut batch(&changes), 1).unwrap().before.unwrap().as_second(), 199);
+        let changes = [
+            Change {
+                second: 200,
+                ..role
+            },
+            Change {
+                second: 400,
+                ..put(HOST, json!("encrypted")).remove(0)
+            },
+        ];
+        assert_eq!(
+            large
+                .clone()
+                .judge(&mut batch(&changes), 1)
+                .unwrap()
+                .before
+                .unwrap()
+                .as_second(),
+            199
+        );
     }
 }
 
@@ -178,6 +336,15 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
     for (kept, trips) in [(24_600, false), (23_400, true)] {
         let mut removed = brake.clone();
         source.rows().take(kept).for_each(|row| removed.strike(row));
-        assert_eq!(matches!(brake.judge_resync(&removed), Some(Damage::Deletions { of: 29_000..31_000, .. })), trips);
+        assert_eq!(
+            matches!(
+                brake.judge_resync(&removed),
+                Some(Damage::Deletions {
+                    of: 29_000..31_000,
+                    ..
+                })
+            ),
+            trips
+        );
     }
 }

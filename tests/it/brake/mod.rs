@@ -43,17 +43,38 @@ pub fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> S
 impl Case {
     fn start(name: &str, [from, to]: [&str; 2], more: &str) -> (Self, Running) {
         let site = Site::new(name, "");
-        let items: Vec<_> = (0..12).map(|n| item(&user(n), &json!({"kind": "user"}))).chain(cluster_items()).collect();
-        let (source, sink) = (side(&site, from, name, Some(&items)), side(&site, to, &format!("{name}_dst"), None));
-        let yaml = format!("name: {name}\nsrc: {}\ndst: {}\n{more}", source.yaml(), sink.yaml());
-        Self { site, source, sink, items, yaml }.run()
+        let items: Vec<_> = (0..12)
+            .map(|n| item(&user(n), &json!({"kind": "user"})))
+            .chain(cluster_items())
+            .collect();
+        let (source, sink) = (
+            side(&site, from, name, Some(&items)),
+            side(&site, to, &format!("{name}_dst"), None),
+        );
+        let yaml = format!(
+            "name: {name}\nsrc: {}\ndst: {}\n{more}",
+            source.yaml(),
+            sink.yaml()
+        );
+        Self {
+            site,
+            source,
+            sink,
+            items,
+            yaml,
+        }
+        .run()
     }
 
     fn run(self) -> (Self, Running) {
-        let Self { site, source, yaml, .. } = &self;
+        let Self {
+            site, source, yaml, ..
+        } = &self;
         site.configure(yaml);
         let running = site.start("run", &[]);
-        site.wait("the journal has a snapshot", PATIENCE, || site.log().contains("has a new snapshot"));
+        site.wait("the journal has a snapshot", PATIENCE, || {
+            site.log().contains("has a new snapshot")
+        });
         source.set("/roles/late", "planted-role");
         site.until_caught_up(PATIENCE);
         (self, running)
@@ -65,8 +86,17 @@ impl Case {
 
     /// Returns the time, once every later change has a later one. DynamoDB's have whole seconds.
     fn moment(&self) -> String {
-        let (now, unit) = (jiff::Timestamp::now(), if self.source.has_one_order() { 10_000 } else { 2_000_000 });
-        until("the clock moves on", || jiff::Timestamp::now().as_microsecond() > now.as_microsecond() + unit);
+        let (now, unit) = (
+            jiff::Timestamp::now(),
+            if self.source.has_one_order() {
+                10_000
+            } else {
+                2_000_000
+            },
+        );
+        until("the clock moves on", || {
+            jiff::Timestamp::now().as_microsecond() > now.as_microsecond() + unit
+        });
         now.to_string()
     }
 
@@ -80,7 +110,11 @@ impl Case {
     fn wipe(&self) {
         match &self.source {
             Side::Pg(db) => drop(db.run("delete from kv")),
-            source => source.keys("/").iter().rev().for_each(|key| source.unset(key)),
+            source => source
+                .keys("/")
+                .iter()
+                .rev()
+                .for_each(|key| source.unset(key)),
         }
     }
 
@@ -95,20 +129,39 @@ impl Case {
     /// Waits until the journal has a held lock.
     fn lock_while_held(&self) {
         self.source.set("/locks/held", LOCK);
-        let held =
-            || event(&self.site.run("promote", &["--dry-run", "--source-lost", "--json"]), "receipt")["held"].clone();
-        self.site.wait("the journal has the lock", PATIENCE, || held()["writes"]["locks"] == 1);
+        let held = || {
+            event(
+                &self
+                    .site
+                    .run("promote", &["--dry-run", "--source-lost", "--json"]),
+                "receipt",
+            )["held"]
+                .clone()
+        };
+        self.site.wait("the journal has the lock", PATIENCE, || {
+            held()["writes"]["locks"] == 1
+        });
     }
 }
 
 fn fill(side: &Side, items: &[Item]) {
-    items.iter().for_each(|one| side.set(&one.key, std::str::from_utf8(one.value.as_ref().unwrap()).unwrap()));
+    items.iter().for_each(|one| {
+        side.set(
+            &one.key,
+            std::str::from_utf8(one.value.as_ref().unwrap()).unwrap(),
+        )
+    });
 }
 
 /// Waits until the pipeline is held, and returns the hold.
 pub fn held(site: &Site) -> Value {
-    let status = site.until("the brake holds", PATIENCE, |status| status["state"] == "held");
-    assert!(status["consistent"] == false && status["reason"].to_string().contains("driftless resume"), "{status}");
+    let status = site.until("the brake holds", PATIENCE, |status| {
+        status["state"] == "held"
+    });
+    assert!(
+        status["consistent"] == false && status["reason"].to_string().contains("driftless resume"),
+        "{status}"
+    );
     status["reasons"][0]["detail"].clone()
 }
 
@@ -117,9 +170,18 @@ fn survives(backends: [&str; 2], damage: &str) {
     let (case, running) = Case::start(
         &format!("{}_{damage}", backends[0]),
         backends,
-        if (backends[0], damage) == ("sqlite", "truncate") { "verify_every: 2s" } else { "" },
+        if (backends[0], damage) == ("sqlite", "truncate") {
+            "verify_every: 2s"
+        } else {
+            ""
+        },
     );
-    let (Case { site, source, sink, .. }, at) = (&case, case.moment());
+    let (
+        Case {
+            site, source, sink, ..
+        },
+        at,
+    ) = (&case, case.moment());
     let good = side(site, "sqlite", "good", Some(&case.items));
     good.set("/roles/late", "planted-role");
     source.set("/roles/too-late", "planted-role");
@@ -130,12 +192,17 @@ fn survives(backends: [&str; 2], damage: &str) {
         ("truncate", Side::Pg(db)) => drop(db.run("truncate kv")),
         ("truncate", Side::Etcd(db, _)) => drop(db.server.ctl(&["del", "--prefix", &db.prefix])),
         ("truncate", Side::Dynamo(db, _)) => {
-            db.server.call("delete_table", &json!({"TableName": db.table}));
+            db.server
+                .call("delete_table", &json!({"TableName": db.table}));
             db.server.teleport(&db.table);
             db.stream(true);
         }
         ("slow", _) => case.delete_slowly(),
-        ("overwrite", _) => source.keys("/").iter().rev().for_each(|key| source.set(key, "planted-ransom")),
+        ("overwrite", _) => source
+            .keys("/")
+            .iter()
+            .rev()
+            .for_each(|key| source.set(key, "planted-ransom")),
         ("authorities", _) => case.fill(&cluster_items()),
         _ => case.wipe(),
     }
@@ -143,7 +210,10 @@ fn survives(backends: [&str; 2], damage: &str) {
         "reinstall" => case.fill(
             &[
                 &cluster_items()[..2],
-                &[item(NAME, &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}))],
+                &[item(
+                    NAME,
+                    &json!({"spec": {"cluster_name": "example.com", "cluster_id": "new"}}),
+                )],
             ]
             .concat(),
         ),
@@ -160,7 +230,11 @@ fn survives(backends: [&str; 2], damage: &str) {
     running.ended(PATIENCE);
     locks.iter().for_each(|lock| good.set(lock, LOCK));
     assert_near(&good.lines(), &sink.lines(), false);
-    assert_eq!(receipt["rewind"]["kept_locks"].as_array().unwrap().len(), locks.len(), "{receipt}");
+    assert_eq!(
+        receipt["rewind"]["kept_locks"].as_array().unwrap().len(),
+        locks.len(),
+        "{receipt}"
+    );
     assert_says(&site.run("gate", &[]), 0, &["open"]);
     for side in [source, sink] {
         if let Side::Etcd(db, _) = side {
@@ -170,7 +244,15 @@ fn survives(backends: [&str; 2], damage: &str) {
 }
 
 fn survives_all(backends: [&str; 2]) {
-    for damage in ["wipe", "truncate", "slow", "overwrite", "authorities", "reinstall", "dump"] {
+    for damage in [
+        "wipe",
+        "truncate",
+        "slow",
+        "overwrite",
+        "authorities",
+        "reinstall",
+        "dump",
+    ] {
         survives(backends, damage);
     }
 }
@@ -209,7 +291,11 @@ fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
     let too_late = case.moment();
     case.source.set(HOST, "planted-ransom");
     let hold = held(site);
-    assert_says(&site.run("promote", &["--at", &too_late, "--dry-run"]), 0, &["Teleport cannot read"]);
+    assert_says(
+        &site.run("promote", &["--at", &too_late, "--dry-run"]),
+        0,
+        &["Teleport cannot read"],
+    );
     site.done("promote", &["--at", hold["before"].as_str().unwrap()]);
     assert_same(&before, &case.sink.dump(now_us()));
 }
@@ -221,9 +307,21 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     case.wipe();
     held(site);
     assert_says(&site.run("verify", &["--repair"]), 2, &["the brake holds"]);
-    assert_says(&site.run("resume", &[]), 2, &["promote --at", "--replace-copy"]);
-    assert_says(&site.run("promote", &["--source-lost", "--accept-held"]), 2, &["would leave no cluster"]);
-    assert_says(&site.run("promote", &["--source-lost"]), 0, &["12 users", "left out"]);
+    assert_says(
+        &site.run("resume", &[]),
+        2,
+        &["promote --at", "--replace-copy"],
+    );
+    assert_says(
+        &site.run("promote", &["--source-lost", "--accept-held"]),
+        2,
+        &["would leave no cluster"],
+    );
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        0,
+        &["12 users", "left out"],
+    );
     assert_same(&before, &case.sink.dump(now_us()));
 }
 
@@ -238,9 +336,11 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     assert_says(&case.site.run("forget", &[]), 2, &["the brake holds"]);
     let other = Site::new("held-other", &case.yaml);
     let _running = other.start("run", &["--takeover"]);
-    other.until("the other machine has read the deletes", PATIENCE, |status| {
-        status["lag_changes"] == users && status["state"] == "held"
-    });
+    other.until(
+        "the other machine has read the deletes",
+        PATIENCE,
+        |status| status["lag_changes"] == users && status["state"] == "held",
+    );
     assert_says(
         &other.run("promote", &["--at", hold["before"].as_str().unwrap()]),
         2,
@@ -266,7 +366,11 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
         let at = format!("--at {}", held(&case.site)["before"].as_str().unwrap());
         case.lock_while_held();
         for options in [&[source, "--dry-run"][..], &[source]] {
-            assert_says(&case.site.run("promote", options), 2, &["1 locks", &at, "--accept-held"]);
+            assert_says(
+                &case.site.run("promote", options),
+                2,
+                &["1 locks", &at, "--accept-held"],
+            );
         }
         case.site.done("promote", &[source, "--accept-held"]);
         case.source.assert_in(&case.sink);
@@ -279,7 +383,11 @@ fn the_last_changes_of_a_promotion_pass_the_brake_too() {
     let (case, running) = Case::sqlite("held-late", "");
     running.stop(PATIENCE);
     (0..12).for_each(|n| case.source.unset(&user(n)));
-    assert_says(&case.site.run("promote", &[]), 2, &["items in users", "--accept-held"]);
+    assert_says(
+        &case.site.run("promote", &[]),
+        2,
+        &["items in users", "--accept-held"],
+    );
     assert_eq!(case.users(), 12);
 }
 
@@ -288,11 +396,16 @@ fn the_last_changes_of_a_promotion_pass_the_brake_too() {
 fn a_resync_is_held_before_its_first_write() {
     let (case, running) = Case::sqlite("held-resync", "");
     running.stop(PATIENCE);
-    let (Side::Sqlite(db), before) = (&case.source, case.sink.dump(now_us())) else { panic!() };
+    let (Side::Sqlite(db), before) = (&case.source, case.sink.dump(now_us())) else {
+        panic!()
+    };
     case.source.set("/roles/late", "planted-other");
     db.run("delete from kv where key like '/web/%'; delete from events");
     let _running = case.site.start("run", &[]);
-    assert_eq!(held(&case.site)["damage"]["deletions"], json!({"class": "users", "deleted": 12, "of": 12}));
+    assert_eq!(
+        held(&case.site)["damage"]["deletions"],
+        json!({"class": "users", "deleted": 12, "of": 12})
+    );
     assert_same(&before, &case.sink.dump(now_us()));
     case.site.done("resume", &[]);
     case.site.until_caught_up(PATIENCE);
@@ -303,24 +416,43 @@ fn a_resync_is_held_before_its_first_write() {
 #[ignore = "make test-long"]
 fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     let (case, running) = Case::sqlite("rewind", "");
-    let Case { site, source, sink, .. } = &case;
+    let Case {
+        site, source, sink, ..
+    } = &case;
     source.set("/bot_instance/ci/1", "generation 1");
     source.set("/tokens/planted-token", "planted");
     site.until_caught_up(PATIENCE);
     let (before, at) = (sink.dump(now_us()), case.moment());
     source.set("/bot_instance/ci/1", "generation 2");
-    [&user(3), "/tokens/planted-token"].iter().for_each(|key| source.unset(key));
+    [&user(3), "/tokens/planted-token"]
+        .iter()
+        .for_each(|key| source.unset(key));
     site.until_caught_up(PATIENCE);
     assert_says(&site.run("promote", &["--at", "1h"]), 2, &["out of range"]);
-    site.spawn_until(site.command("promote", &["--at", &at]), "resync-page", 2).kill();
+    site.spawn_until(site.command("promote", &["--at", &at]), "resync-page", 2)
+        .kill();
     running.ended(PATIENCE);
     assert_says(&site.run("gate", &[]), 1, &["closed"]);
-    assert_says(&site.run("promote", &["--source-lost"]), 2, &[&format!("promote --at {at}")]);
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        2,
+        &[&format!("promote --at {at}")],
+    );
     let _restarted = site.start("run", &[]);
-    site.wait("the restarted process holds", PATIENCE, || site.log().contains("the brake holds"));
-    assert_says(&site.run("promote", &["--at", &at]), 0, &["user/u3, token/#", "bot/ci"]);
+    site.wait("the restarted process holds", PATIENCE, || {
+        site.log().contains("the brake holds")
+    });
+    assert_says(
+        &site.run("promote", &["--at", &at]),
+        0,
+        &["user/u3, token/#", "bot/ci"],
+    );
     assert_same(&before, &sink.dump(now_us()));
-    assert!(!site.log().contains("planted") && !site.folder().join("state/rewind/rewind").exists(), "{}", site.log());
+    assert!(
+        !site.log().contains("planted") && !site.folder().join("state/rewind/rewind").exists(),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
@@ -328,22 +460,35 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
 fn a_rewind_does_not_cross_a_rotation() {
     let (case, _running) = Case::sqlite("rewind-rotation", "");
     let at = case.moment();
-    let mut host: Value = serde_json::from_slice(cluster_items()[0].value.as_ref().unwrap()).unwrap();
+    let mut host: Value =
+        serde_json::from_slice(cluster_items()[0].value.as_ref().unwrap()).unwrap();
     host["spec"]["rotation"] = json!({"phase": "standby", "last_rotated": at});
     case.source.set(HOST, &host.to_string());
     case.site.until_caught_up(PATIENCE);
-    assert_says(&case.site.run("promote", &["--at", &at]), 2, &["host authority was rotated"]);
+    assert_says(
+        &case.site.run("promote", &["--at", &at]),
+        2,
+        &["host authority was rotated"],
+    );
     case.source.assert_in(&case.sink);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_snapshot_without_authorities_never_replaces_one_with_them() {
-    let (case, _running) = Case::sqlite("last-snapshot", "brake: { enabled: false }\njournal: { snapshot_every: 2s }");
+    let (case, _running) = Case::sqlite(
+        "last-snapshot",
+        "brake: { enabled: false }\njournal: { snapshot_every: 2s }",
+    );
     case.wipe();
-    case.site
-        .wait("the snapshot is refused", PATIENCE, || case.site.log().contains("keeps the last snapshot with them"));
-    until("without the brake, the wipe arrives", || case.sink.keys("/").is_empty());
+    case.site.wait("the snapshot is refused", PATIENCE, || {
+        case.site
+            .log()
+            .contains("keeps the last snapshot with them")
+    });
+    until("without the brake, the wipe arrives", || {
+        case.sink.keys("/").is_empty()
+    });
 }
 
 #[test]
@@ -351,15 +496,30 @@ fn a_snapshot_without_authorities_never_replaces_one_with_them() {
 fn what_others_write_into_the_replica_is_repaired_and_remembered() {
     let planted: Vec<_> = (20..40).map(|n| item(&user(n), &json!({}))).collect();
     // Authorities need no interval.
-    for (every, tamper) in [("2s", &planted[..]), ("1h", &cluster_items()[..1]), ("1h", &[])] {
-        let (Case { site, source, sink, .. }, _running) = &Case::sqlite("watched", &format!("verify_every: {every}"));
+    for (every, tamper) in [
+        ("2s", &planted[..]),
+        ("1h", &cluster_items()[..1]),
+        ("1h", &[]),
+    ] {
+        let (
+            Case {
+                site, source, sink, ..
+            },
+            _running,
+        ) = &Case::sqlite("watched", &format!("verify_every: {every}"));
         fill(sink, tamper);
         if let (Side::Sqlite(db), []) = (sink, tamper) {
             db.run("delete from kv");
         }
-        site.wait("the replica is repaired", PATIENCE, || sink.dump(now_us()) == source.dump(now_us()));
+        site.wait("the replica is repaired", PATIENCE, || {
+            sink.dump(now_us()) == source.dump(now_us())
+        });
         site.until_caught_up(PATIENCE);
-        assert_says(&site.run("promote", &["--dry-run"]), 0, &["others may have written to the replica"]);
+        assert_says(
+            &site.run("promote", &["--dry-run"]),
+            0,
+            &["others may have written to the replica"],
+        );
     }
 }
 
@@ -367,8 +527,12 @@ fn what_others_write_into_the_replica_is_repaired_and_remembered() {
 #[ignore = "make test-long"]
 fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
     let (case, running) = Case::sqlite("unwatched", "");
-    let Case { site, source, sink, .. } = &case;
-    until("the pins are noted", || site.folder().join("state/unwatched/pins").exists());
+    let Case {
+        site, source, sink, ..
+    } = &case;
+    until("the pins are noted", || {
+        site.folder().join("state/unwatched/pins").exists()
+    });
     running.stop(PATIENCE);
     sink.unset(&user(1));
     site.timing("first_verify=1s");
@@ -376,7 +540,11 @@ fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
     site.wait("the user is back", PATIENCE, || case.users() == 12);
     running.stop(PATIENCE);
     fill(sink, &cluster_items()[..1]);
-    assert_says(&site.run("promote", &["--source-lost"]), 2, &["no rotation explains it: host"]);
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        2,
+        &["no rotation explains it: host"],
+    );
     site.done("promote", &["--at", &case.moment()]);
     source.assert_in(sink);
 }
@@ -393,8 +561,13 @@ fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
             "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'{answers}'); \
   sys.exit(subprocess.call(sys.argv[1:], stdin=its))"
         );
-        case.site.start_within(vec!["python3".into(), "-c".into(), terminal]);
-        assert_says(&case.site.run("promote", &[]), code, &["REVIVED", "Promote this state"]);
+        case.site
+            .start_within(vec!["python3".into(), "-c".into(), terminal]);
+        assert_says(
+            &case.site.run("promote", &[]),
+            code,
+            &["REVIVED", "Promote this state"],
+        );
         assert_eq!(case.users() == 12, code == 0);
     }
 }
@@ -408,15 +581,22 @@ fn raw_tables_may_have_the_brake() {
         side(&site, "postgresql", "held_raw_dst", None),
     );
     let (src, dst) = (
-        source.yaml().replace(" }", ", layout: raw, tables: [public.kv] }"),
+        source
+            .yaml()
+            .replace(" }", ", layout: raw, tables: [public.kv] }"),
         sink.yaml().replace(" }", ", layout: raw }"),
     );
-    site.configure(&format!("name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}"));
+    site.configure(&format!(
+        "name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}"
+    ));
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let Side::Pg(db) = &source else { panic!() };
     db.run("delete from kv where key like '/authorities/%'");
-    assert_eq!(held(&site)["damage"]["deletions"], json!({"class": "public.kv", "deleted": 2, "of": 3}));
+    assert_eq!(
+        held(&site)["damage"]["deletions"],
+        json!({"class": "public.kv", "deleted": 2, "of": 3})
+    );
     assert_eq!(sink.keys("/").len(), 3);
     site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
@@ -442,7 +622,8 @@ fn the_resync_for_another_number_of_lanes_is_braked() {
     let (case, running) = Case::start("held_lanes", ["sqlite", "dynamodb"], "lanes: 3");
     running.stop(PATIENCE);
     (0..12).for_each(|n| case.source.unset(&user(n)));
-    case.site.configure(&case.yaml.replace("lanes: 3", "lanes: 2"));
+    case.site
+        .configure(&case.yaml.replace("lanes: 3", "lanes: 2"));
     let _running = case.site.start("run", &[]);
     assert_eq!((&held(&case.site)["gap_in"], case.users()), (&json!(1), 12));
 }
@@ -458,9 +639,17 @@ fn without_a_journal_an_overwritten_replica_needs_force() {
     running.stop(PATIENCE);
     std::fs::remove_dir_all(case.site.folder().join("state/held-overwritten/journal")).unwrap();
     let at = hold["before"].as_str().unwrap();
-    assert_says(&case.site.run("promote", &["--at", at]), 2, &["overwrites", "--force"]);
+    assert_says(
+        &case.site.run("promote", &["--at", at]),
+        2,
+        &["overwrites", "--force"],
+    );
     for result in ["PROMOTED", "is the live backend since"] {
-        assert_says(&case.site.run("promote", &["--at", at, "--force"]), 0, &[result]);
+        assert_says(
+            &case.site.run("promote", &["--at", at, "--force"]),
+            0,
+            &[result],
+        );
     }
 }
 
@@ -470,9 +659,25 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
     for prune in [false, true] {
         let site = Site::new("rewind-foreign", "");
         let source = side(&site, "sqlite", "src", Some(&cluster_items()));
-        let sink = side(&site, "sqlite", "dst", Some(&[item("/roles/foreign", &json!({}))]));
-        let yaml = format!("src: {}\ndst: {}\nforce: true\n", source.yaml(), sink.yaml());
-        let (case, _running) = Case { site, source, sink, items: Vec::new(), yaml }.run();
+        let sink = side(
+            &site,
+            "sqlite",
+            "dst",
+            Some(&[item("/roles/foreign", &json!({}))]),
+        );
+        let yaml = format!(
+            "src: {}\ndst: {}\nforce: true\n",
+            source.yaml(),
+            sink.yaml()
+        );
+        let (case, _running) = Case {
+            site,
+            source,
+            sink,
+            items: Vec::new(),
+            yaml,
+        }
+        .run();
         let (before, at) = (case.sink.dump(now_us()), case.moment());
         case.source.set("/roles/too-late", "planted-role");
         case.site.until_caught_up(PATIENCE);
@@ -480,7 +685,14 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
         case.site.done("promote", &["--at", &at]);
         assert_eq!(case.sink.keys("/roles/").contains("/roles/foreign"), !prune);
         case.source.unset("/roles/too-late");
-        assert_same(&if prune { case.source.dump(now_us()) } else { before }, &case.sink.dump(now_us()));
+        assert_same(
+            &if prune {
+                case.source.dump(now_us())
+            } else {
+                before
+            },
+            &case.sink.dump(now_us()),
+        );
     }
 }
 
@@ -492,8 +704,18 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
     case.source.set("/roles/good", "planted-role");
     (0..12).for_each(|n| case.source.unset(&user(n)));
     let _running = case.site.start("run", &[]);
-    let promoted =
-        receipt(&case.site.run("promote", &["--at", held(&case.site)["before"].as_str().unwrap(), "--json"]));
-    assert!(case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12, "{}", case.site.log());
+    let promoted = receipt(&case.site.run(
+        "promote",
+        &[
+            "--at",
+            held(&case.site)["before"].as_str().unwrap(),
+            "--json",
+        ],
+    ));
+    assert!(
+        case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12,
+        "{}",
+        case.site.log()
+    );
     assert_eq!(promoted["data_at_risk_estimated"], true);
 }

@@ -24,8 +24,11 @@ fn doorman() -> (u16, Receiver<String>) {
                 }
             }
             let head = String::from_utf8_lossy(&head).to_lowercase();
-            let signed = head.lines().find_map(|line| line.strip_prefix("authorization:"));
-            let body = r#"{"__type":"com.amazon.coral.service#AccessDeniedException","Message":"no"}"#;
+            let signed = head
+                .lines()
+                .find_map(|line| line.strip_prefix("authorization:"));
+            let body =
+                r#"{"__type":"com.amazon.coral.service#AccessDeniedException","Message":"no"}"#;
             let answer = format!(
                 "HTTP/1.1 400 Bad Request\r\ncontent-type: application/x-amz-json-1.0\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
                 body.len()
@@ -48,13 +51,22 @@ fn site(hint: &str, keys: &str, environment: &[&str]) -> Site {
     let mut site = Site::new(&format!("dynamodb-access-{hint}"), "");
     SqliteDb::create(site.folder().join("src"), &items(3));
     let (shared, config) = (site.folder().join("shared"), site.folder().join("config"));
-    std::fs::write(&shared, "[dr]\naws_access_key_id = theprofiles\naws_secret_access_key = planted-dr\n").unwrap();
+    std::fs::write(
+        &shared,
+        "[dr]\naws_access_key_id = theprofiles\naws_secret_access_key = planted-dr\n",
+    )
+    .unwrap();
     std::fs::write(&config, CONFIG).unwrap();
     site.configure(&format!(
         "src: {{type: sqlite, path: {}}}\ndst: {{type: dynamodb, table_name: copy{keys}}}\n",
         site.folder().join("src").display()
     ));
-    let known = ["HOME=/nowhere", "AWS_EC2_METADATA_DISABLED=true", "AWS_REGION=us-east-1"].map(str::to_owned);
+    let known = [
+        "HOME=/nowhere",
+        "AWS_EC2_METADATA_DISABLED=true",
+        "AWS_REGION=us-east-1",
+    ]
+    .map(str::to_owned);
     let mut words: Vec<String> = ["env", "-i"].map(str::to_owned).to_vec();
     words.extend(known);
     words.push(format!("AWS_SHARED_CREDENTIALS_FILE={}", shared.display()));
@@ -64,7 +76,10 @@ fn site(hint: &str, keys: &str, environment: &[&str]) -> Site {
     site
 }
 
-const ANOTHERS: [&str; 2] = ["AWS_ACCESS_KEY_ID=anothers", "AWS_SECRET_ACCESS_KEY=planted-another"];
+const ANOTHERS: [&str; 2] = [
+    "AWS_ACCESS_KEY_ID=anothers",
+    "AWS_SECRET_ACCESS_KEY=planted-another",
+];
 
 #[test]
 fn a_profile_takes_precedence_over_credentials_in_the_environment() {
@@ -72,8 +87,17 @@ fn a_profile_takes_precedence_over_credentials_in_the_environment() {
     let keys = format!(", endpoint: 'http://127.0.0.1:{port}', profile: dr");
     let torn = site("torn", &keys, &ANOTHERS).run("run", &[]);
     assert_eq!(torn.code, Some(2), "{}", torn.stderr);
-    assert!(torn.stderr.contains("names region eu-west-1, but the environment names us-east-1"), "{}", torn.stderr);
-    let site = site("profile", &keys, &[&ANOTHERS[..], &["AWS_REGION=eu-west-1"]].concat());
+    assert!(
+        torn.stderr
+            .contains("names region eu-west-1, but the environment names us-east-1"),
+        "{}",
+        torn.stderr
+    );
+    let site = site(
+        "profile",
+        &keys,
+        &[&ANOTHERS[..], &["AWS_REGION=eu-west-1"]].concat(),
+    );
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
     let mut asked = 0;
@@ -99,43 +123,79 @@ fn a_configured_region_takes_precedence_over_the_profiles() {
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
     let signed = heard.try_iter().next().unwrap_or_default();
-    assert!(signed.contains("/ap-south-1/dynamodb/"), "{signed}\n{}", site.log());
+    assert!(
+        signed.contains("/ap-south-1/dynamodb/"),
+        "{signed}\n{}",
+        site.log()
+    );
 }
 
 #[test]
 fn printed_iam_policies_use_the_environments_region() {
     let printed = site("policy", "", &["AWS_REGION=us-gov-west-1"]).run("check", &["--print-iam"]);
     assert_eq!(printed.code, Some(0), "{}", printed.stderr);
-    assert!(printed.stdout.contains("arn:aws-us-gov:dynamodb:us-gov-west-1:*:table/copy"), "{}", printed.stdout);
+    assert!(
+        printed
+            .stdout
+            .contains("arn:aws-us-gov:dynamodb:us-gov-west-1:*:table/copy"),
+        "{}",
+        printed.stdout
+    );
 }
 
 #[test]
 fn a_profile_that_needs_an_interactive_sign_in_is_refused() {
     let (port, heard) = doorman();
-    let site = site("people", &format!(", endpoint: 'http://127.0.0.1:{port}', profile: people"), &ANOTHERS);
+    let site = site(
+        "people",
+        &format!(", endpoint: 'http://127.0.0.1:{port}', profile: people"),
+        &ANOTHERS,
+    );
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
-    assert!(site.log().contains("the profile signs in by IAM Identity Center"), "{}", site.log());
+    assert!(
+        site.log()
+            .contains("the profile signs in by IAM Identity Center"),
+        "{}",
+        site.log()
+    );
     assert!(heard.try_iter().next().is_none(), "no request must be sent");
 }
 
 #[test]
 fn a_missing_profile_does_not_fall_back_to_other_credentials() {
     let (port, heard) = doorman();
-    let site = site("mistyped", &format!(", endpoint: 'http://127.0.0.1:{port}', profile: dd"), &ANOTHERS);
+    let site = site(
+        "mistyped",
+        &format!(", endpoint: 'http://127.0.0.1:{port}', profile: dd"),
+        &ANOTHERS,
+    );
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
-    assert!(site.log().contains("profile dd has no credentials"), "{}", site.log());
+    assert!(
+        site.log().contains("profile dd has no credentials"),
+        "{}",
+        site.log()
+    );
     assert!(heard.try_iter().next().is_none(), "no request must be sent");
 }
 
 #[test]
 fn missing_credentials_stop_the_program_with_an_error() {
     let (port, _heard) = doorman();
-    let site = site("none", &format!(", endpoint: 'http://127.0.0.1:{port}'"), &[]);
+    let site = site(
+        "none",
+        &format!(", endpoint: 'http://127.0.0.1:{port}'"),
+        &[],
+    );
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
-    assert!(site.log().contains("find credentials for table copy: found none"), "{}", site.log());
+    assert!(
+        site.log()
+            .contains("find credentials for table copy: found none"),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
@@ -146,7 +206,11 @@ fn an_endpoint_from_the_environment_must_use_tls() {
         let site = site("clear", "", &[ANOTHERS[0], ANOTHERS[1], &place]);
         let status = site.start("run", &[]).ended(PATIENCE);
         assert_eq!(status.code(), Some(2), "{}", site.log());
-        assert!(site.log().contains("sends secrets unencrypted"), "{}", site.log());
+        assert!(
+            site.log().contains("sends secrets unencrypted"),
+            "{}",
+            site.log()
+        );
     }
 }
 
@@ -163,16 +227,30 @@ fn an_error_names_region_address_proxy_and_cause() {
     };
     let here = ", endpoint: 'http://127.0.0.1:1', region: eu-west-1";
     let (told_here, all) = told("away", here, &[]);
-    for part in ["table copy", "region eu-west-1", "http://127.0.0.1:1", "Connection refused"] {
+    for part in [
+        "table copy",
+        "region eu-west-1",
+        "http://127.0.0.1:1",
+        "Connection refused",
+    ] {
         assert!(told_here.contains(part), "{part}: {told_here}");
     }
-    assert!(!told_here.contains("proxy") && all.contains("causes="), "{all}");
+    assert!(
+        !told_here.contains("proxy") && all.contains("causes="),
+        "{all}"
+    );
     let (by_proxy, _) = told("proxy", here, &[proxy]);
-    assert!(by_proxy.contains("through the proxy 127.0.0.1:2, which an environment variable sets"), "{by_proxy}");
+    assert!(
+        by_proxy.contains("through the proxy 127.0.0.1:2, which an environment variable sets"),
+        "{by_proxy}"
+    );
     let (around, _) = told("no-proxy", here, &[proxy, "NO_PROXY=127.0.0.1"]);
     assert!(!around.contains("proxy"), "{around}");
     let (nowhere, _) = told("nowhere", ", region: nowhere-1", &[]);
-    assert!(nowhere.contains("https://dynamodb.nowhere-1.amazonaws.com"), "{nowhere}");
+    assert!(
+        nowhere.contains("https://dynamodb.nowhere-1.amazonaws.com"),
+        "{nowhere}"
+    );
 }
 
 #[test]
@@ -181,8 +259,21 @@ fn a_configured_region_needs_no_request_to_instance_metadata() {
     let (metadata, heard) = doorman();
     let place = format!("AWS_EC2_METADATA_SERVICE_ENDPOINT=http://127.0.0.1:{metadata}");
     let keys = format!(", endpoint: 'http://127.0.0.1:{port}', region: eu-west-1");
-    let words = [ANOTHERS[0], ANOTHERS[1], &place, "AWS_EC2_METADATA_DISABLED=false", "env", "-u", "AWS_REGION"];
+    let words = [
+        ANOTHERS[0],
+        ANOTHERS[1],
+        &place,
+        "AWS_EC2_METADATA_DISABLED=false",
+        "env",
+        "-u",
+        "AWS_REGION",
+    ];
     let checked = site("metadata", &keys, &words).run("check", &["-v"]);
-    assert!(checked.stdout.contains("AWS does not allow this"), "{}{}", checked.stdout, checked.stderr);
+    assert!(
+        checked.stdout.contains("AWS does not allow this"),
+        "{}{}",
+        checked.stdout,
+        checked.stderr
+    );
     assert!(heard.try_iter().next().is_none(), "{}", checked.stderr);
 }

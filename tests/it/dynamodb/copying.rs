@@ -15,7 +15,10 @@ fn count() -> usize {
 
 /// Uses one lane: in DynamoDB Local, transactions wait for each other, whatever they write.
 fn site(name: &str, src: &str, dst: &str) -> Site {
-    Site::new(&format!("dynamodb-{name}"), &format!("src: {src}\ndst: {dst}\nparallel: 4\nlanes: 1\n"))
+    Site::new(
+        &format!("dynamodb-{name}"),
+        &format!("src: {src}\ndst: {dst}\nparallel: 4\nlanes: 1\n"),
+    )
 }
 
 fn copied(name: &str, site: &Site, items: usize) {
@@ -24,20 +27,31 @@ fn copied(name: &str, site: &Site, items: usize) {
     let seconds = begun.elapsed().as_secs_f64();
     assert_eq!(done["items"].as_u64(), Some(items as u64), "{done}");
     assert_eq!(site.done("verify", &[])["equal"], true);
-    figure("6", "dynamodb-copy", format!("{name}: {items} items in {seconds:.1} s"));
+    figure(
+        "6",
+        "dynamodb-copy",
+        format!("{name}: {items} items in {seconds:.1} s"),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn clone_copies_every_attribute_and_later_deletes() {
     let server = boto::own();
-    let (source, sink) = (DynamoDb::create_at(server, "from", &items(count())), DynamoDb::absent_at(server, "to"));
+    let (source, sink) = (
+        DynamoDb::create_at(server, "from", &items(count())),
+        DynamoDb::absent_at(server, "to"),
+    );
     let site = site("to_dynamodb", &source.yaml(), &sink.yaml());
     copied("to_dynamodb", &site, source.dump(now_us()).len());
     assert_exact(&source.dump(now_us()), &sink.dump(now_us()));
     // boto3 must see equal items in both tables, in every attribute including `Timestamp`.
     let all = |table: &str| {
-        let mut all: Vec<String> = server.items(table).iter().map(ToString::to_string).collect();
+        let mut all: Vec<String> = server
+            .items(table)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         all.retain(|item| !item.contains("teleport.locks/") && !item.contains("/expired"));
         all.sort();
         all
@@ -56,34 +70,72 @@ fn clone_copies_every_attribute_and_later_deletes() {
     server.write(&source.table, &[("/apps/foo".into(), Some(later))]);
     assert_eq!(site.run("verify", &[]).code, Some(4));
     site.done("clone", &[]);
-    assert_eq!(sink.dump(now_us())["2f617070732f666f6f"].1, Some(3_984_120_999));
+    assert_eq!(
+        sink.dump(now_us())["2f617070732f666f6f"].1,
+        Some(3_984_120_999)
+    );
     assert_eq!(site.done("verify", &[])["equal"], true);
     server.service.end();
 }
 
 #[test]
 fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
-    let (source, sink) = (DynamoDb::create("few", &items(30)), DynamoDb::absent("made"));
+    let (source, sink) = (
+        DynamoDb::create("few", &items(30)),
+        DynamoDb::absent("made"),
+    );
     let route = site("made", &source.yaml(), &sink.yaml());
     route.done("clone", &[]);
-    let made = server().call("describe_table", &serde_json::json!({"TableName": sink.table}))["Table"].clone();
-    assert_eq!(made["KeySchema"][0], serde_json::json!({"AttributeName": "HashKey", "KeyType": "HASH"}));
-    assert_eq!(made["KeySchema"][1], serde_json::json!({"AttributeName": "FullPath", "KeyType": "RANGE"}));
+    let made = server().call(
+        "describe_table",
+        &serde_json::json!({"TableName": sink.table}),
+    )["Table"]
+        .clone();
+    assert_eq!(
+        made["KeySchema"][0],
+        serde_json::json!({"AttributeName": "HashKey", "KeyType": "HASH"})
+    );
+    assert_eq!(
+        made["KeySchema"][1],
+        serde_json::json!({"AttributeName": "FullPath", "KeyType": "RANGE"})
+    );
     assert_eq!(made["BillingModeSummary"]["BillingMode"], "PAY_PER_REQUEST");
-    assert_eq!(made["StreamSpecification"], serde_json::json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"}));
-    let expiry = server().call("describe_time_to_live", &serde_json::json!({"TableName": sink.table}));
+    assert_eq!(
+        made["StreamSpecification"],
+        serde_json::json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"})
+    );
+    let expiry = server().call(
+        "describe_time_to_live",
+        &serde_json::json!({"TableName": sink.table}),
+    );
     assert_eq!(expiry["TimeToLiveDescription"]["AttributeName"], "Expires");
 
     // This table already exists, without a stream and without expiry. driftless must add neither.
     let back = DynamoDb::absent("there");
     server().teleport(&back.table);
     site("there", &sink.yaml(), &back.yaml()).done("clone", &[]);
-    let there = server().call("describe_table", &serde_json::json!({"TableName": back.table}))["Table"].clone();
+    let there = server().call(
+        "describe_table",
+        &serde_json::json!({"TableName": back.table}),
+    )["Table"]
+        .clone();
     assert!(there["StreamSpecification"].is_null(), "{there}");
     assert_exact(&source.dump(now_us()), &back.dump(now_us()));
-    let checked = site("checked", &back.yaml(), &DynamoDb::absent("nowhere").yaml()).run("check", &["-v"]);
-    assert_eq!(checked.code, Some(1), "`check` must fail where `run` refuses: {}{}", checked.stdout, checked.stderr);
-    for said in ["do not expire", "write units", "does not exist yet; `run` and", "it has no stream"] {
+    let checked =
+        site("checked", &back.yaml(), &DynamoDb::absent("nowhere").yaml()).run("check", &["-v"]);
+    assert_eq!(
+        checked.code,
+        Some(1),
+        "`check` must fail where `run` refuses: {}{}",
+        checked.stdout,
+        checked.stderr
+    );
+    for said in [
+        "do not expire",
+        "write units",
+        "does not exist yet; `run` and",
+        "it has no stream",
+    ] {
         assert!(checked.stdout.contains(said), "{said}: {}", checked.stdout);
     }
 }
@@ -110,8 +162,11 @@ fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
 fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     let source = PgDb::create(pg::primary(), "to_dynamodb", &items(count()));
     let sink = DynamoDb::absent_at(boto::own(), "pg");
-    let site =
-        site("from_postgresql", &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()), &sink.yaml());
+    let site = site(
+        "from_postgresql",
+        &format!("{{ type: postgresql, conn_string: {:?} }}", source.url()),
+        &sink.yaml(),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
@@ -129,8 +184,11 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     running.stop(PATIENCE);
     assert_eq!(site.done("verify", &[])["equal"], true);
     let back = PgDb::empty(pg::secondary(), "from_dynamodb");
-    let again =
-        self::site("to_postgresql", &sink.yaml(), &format!("{{ type: postgresql, conn_string: {:?} }}", back.url()));
+    let again = self::site(
+        "to_postgresql",
+        &sink.yaml(),
+        &format!("{{ type: postgresql, conn_string: {:?} }}", back.url()),
+    );
     copied("to_postgresql", &again, 300);
     assert_exact(&sink.dump(now_us()), &boto::lines(&back.dump(now_us())));
     sink.server.service.end();
@@ -145,7 +203,9 @@ fn etcd_is_copied_to_dynamodb_and_back() {
     let micros = |lines: Lines| -> etcddb::Lines {
         lines
             .into_iter()
-            .map(|(key, (value, at, revision))| (key, (value, at.map(|at| at * 1_000_000), revision)))
+            .map(|(key, (value, at, revision))| {
+                (key, (value, at.map(|at| at * 1_000_000), revision))
+            })
             .collect()
     };
     // An expiry in etcd is a lease. Revisions are copied unchanged.
@@ -157,10 +217,17 @@ fn etcd_is_copied_to_dynamodb_and_back() {
 
 #[test]
 fn run_refuses_a_table_without_a_stream_and_prints_the_fix() {
-    let (source, sink) = (DynamoDb::create("unfollowed", &items(30)), DynamoDb::absent("unfilled"));
+    let (source, sink) = (
+        DynamoDb::create("unfollowed", &items(30)),
+        DynamoDb::absent("unfilled"),
+    );
     let refused = site("run", &source.yaml(), &sink.yaml()).run("run", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    for said in ["it has no stream", "aws dynamodb update-table", "StreamViewType=NEW_IMAGE"] {
+    for said in [
+        "it has no stream",
+        "aws dynamodb update-table",
+        "StreamViewType=NEW_IMAGE",
+    ] {
         assert!(refused.stderr.contains(said), "{said}: {}", refused.stderr);
     }
 }
@@ -169,17 +236,42 @@ fn run_refuses_a_table_without_a_stream_and_prints_the_fix() {
 fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> bool) {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(50));
-    let large = |key: &str| Item { key: key.into(), value: Some(vec![b'x'; 2_500_000]), ..items(1)[0].clone() };
-    let put = |key: &str| source.put(&Item { key: key.into(), ..items(1)[0].clone() });
+    let large = |key: &str| Item {
+        key: key.into(),
+        value: Some(vec![b'x'; 2_500_000]),
+        ..items(1)[0].clone()
+    };
+    let put = |key: &str| {
+        source.put(&Item {
+            key: key.into(),
+            ..items(1)[0].clone()
+        })
+    };
     source.put(&large("/zz/large/planted-name"));
     source.run(
         "insert into kv (key, modified, expires, value) values ('/for/ever', 1, '9999-12-31 23:59:59+00:00', 'x')",
     );
     let site = site(name, &source.yaml(), dst);
     let checked = site.run("check", &["-v"]);
-    assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, checked.stderr);
-    assert!(checked.stdout.contains("1 items are larger than the destination takes"), "{}", checked.stdout);
-    assert!(checked.stdout.contains("/zz/… #") && !checked.stdout.contains("planted"), "{}", checked.stdout);
+    assert_eq!(
+        checked.code,
+        Some(0),
+        "{}{}",
+        checked.stdout,
+        checked.stderr
+    );
+    assert!(
+        checked
+            .stdout
+            .contains("1 items are larger than the destination takes"),
+        "{}",
+        checked.stdout
+    );
+    assert!(
+        checked.stdout.contains("/zz/… #") && !checked.stdout.contains("planted"),
+        "{}",
+        checked.stdout
+    );
     let left_out = || {
         let verified = site.done("verify", &[]);
         assert_eq!(verified["equal"], true, "{verified}");
@@ -195,10 +287,23 @@ fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> b
     source.put(&large("/plugin_data/big"));
     put("/after");
     site.until_caught_up(PATIENCE);
-    assert!(holds("/after") && !holds("/plugin_data/big"), "{}", site.log());
+    assert!(
+        holds("/after") && !holds("/plugin_data/big"),
+        "{}",
+        site.log()
+    );
     assert_eq!(left_out(), before + 1);
-    assert!(site.status()["left_out"].as_u64() >= Some(2), "{}", site.status());
-    assert!(site.log().contains("it is larger than the destination takes"), "{}", site.log());
+    assert!(
+        site.status()["left_out"].as_u64() >= Some(2),
+        "{}",
+        site.status()
+    );
+    assert!(
+        site.log()
+            .contains("it is larger than the destination takes"),
+        "{}",
+        site.log()
+    );
     source.delete("/plugin_data/big");
     source.delete("/zz/large/planted-name");
     site.until_caught_up(PATIENCE);
@@ -230,18 +335,39 @@ fn missing_or_unreachable_tables_are_errors_and_are_not_created() {
     let route = site("absent", &absent.yaml(), &sink.yaml());
     let failed = route.run("clone", &[]);
     assert_eq!(failed.code, Some(2), "{}", failed.stderr);
-    assert!(failed.stderr.contains("the table does not exist; check `table_name`"), "{}", failed.stderr);
+    assert!(
+        failed
+            .stderr
+            .contains("the table does not exist; check `table_name`"),
+        "{}",
+        failed.stderr
+    );
     assert_eq!(route.run("check", &["-v"]).code, Some(1));
-    assert!(server().try_call("describe_table", &serde_json::json!({"TableName": absent.table})).is_err());
+    assert!(
+        server()
+            .try_call(
+                "describe_table",
+                &serde_json::json!({"TableName": absent.table})
+            )
+            .is_err()
+    );
 
     let empty = DynamoDb::create("empty", &[]);
     let failed = site("empty", &empty.yaml(), &sink.yaml()).run("clone", &[]);
-    assert!(failed.code == Some(2) && failed.stderr.contains("it holds no Teleport items"), "{}", failed.stderr);
+    assert!(
+        failed.code == Some(2) && failed.stderr.contains("it holds no Teleport items"),
+        "{}",
+        failed.stderr
+    );
 
     let away = "{ type: dynamodb, region: r, table_name: tab, endpoint: 'http://127.0.0.1:1', access_key: a, secret_key: planted-5 }";
     let failed = site("away", &empty.yaml(), away).run("clone", &[]);
     assert_eq!(failed.code, Some(1), "{}", failed.stderr);
-    assert!(failed.stderr.contains("does not answer") && !failed.stderr.contains("planted-5"), "{}", failed.stderr);
+    assert!(
+        failed.stderr.contains("does not answer") && !failed.stderr.contains("planted-5"),
+        "{}",
+        failed.stderr
+    );
 }
 
 #[test]
@@ -252,14 +378,30 @@ fn a_replica_of_the_same_global_table_is_refused_as_destination() {
     let sink = |table: &str| there.yaml(table).replace("us-east-1", "eu-west-1");
     there.teleport(&source.table);
     there.write(&source.table, &[("/older".into(), Some(boto::value(b"1")))]);
-    let refused = site("global", &source.yaml(), &format!("{}\nforce: true", sink(&source.table)));
+    let refused = site(
+        "global",
+        &source.yaml(),
+        &format!("{}\nforce: true", sink(&source.table)),
+    );
     for verb in ["clone", "run"] {
         let ended = refused.run(verb, &[]);
         assert_eq!(ended.code, Some(2), "{}", ended.stderr);
-        assert!(ended.stderr.contains("`src` and `dst` are replicas of one global table"), "{}", ended.stderr);
+        assert!(
+            ended
+                .stderr
+                .contains("`src` and `dst` are replicas of one global table"),
+            "{}",
+            ended.stderr
+        );
     }
     let checked = refused.run("check", &["-v"]);
-    assert!(checked.stdout.contains("choose a table for `dst` that is not one of these"), "{}", checked.stdout);
+    assert!(
+        checked
+            .stdout
+            .contains("choose a table for `dst` that is not one of these"),
+        "{}",
+        checked.stdout
+    );
     assert_eq!(there.items(&source.table).len(), 1, "nothing was written");
     // Another table in that region is a valid destination.
     site("beside", &source.yaml(), &sink("another")).done("clone", &[]);

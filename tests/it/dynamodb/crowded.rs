@@ -15,9 +15,11 @@ struct Cluster {
 impl Cluster {
     /// The clock stands still, so the first two readers keep their places until the test moves it.
     fn new(name: &str, readers: u32, more: &str) -> Self {
-        let limits =
-            json!({"readers_per_shard": readers, "get_records_per_second": 0, "describe_stream_per_second": 0});
-        let (source, site) = (Simulated::start(&limits, 0), Site::new(&format!("dynamodb-crowded-{name}"), ""));
+        let limits = json!({"readers_per_shard": readers, "get_records_per_second": 0, "describe_stream_per_second": 0});
+        let (source, site) = (
+            Simulated::start(&limits, 0),
+            Site::new(&format!("dynamodb-crowded-{name}"), ""),
+        );
         let sink = SqliteDb::at(site.folder().join("dst"));
         let src = source.yaml(&format!(", stream_settle: 100ms, reader_budget: 20{more}"));
         site.configure(&format!("src: {src}\ndst: {}\n", sink.yaml()));
@@ -27,18 +29,28 @@ impl Cluster {
     }
 
     fn start_server(&self, name: &str) -> OtherReader<'_> {
-        self.source.put(&format!("/authservers/{name}"), b"{}", Some((now_us() / 1_000_000 + 3_000) as u64));
+        self.source.put(
+            &format!("/authservers/{name}"),
+            b"{}",
+            Some((now_us() / 1_000_000 + 3_000) as u64),
+        );
         OtherReader::of(&self.source)
     }
 
     /// Replaces the only role, and waits until that has arrived by this `way`.
     fn assert_follows(&self, way: &str, role: u32) -> Value {
-        let status =
-            self.site.until(way, PATIENCE, |status| status["feed"]["way"] == way && status["state"] == "following");
+        let status = self.site.until(way, PATIENCE, |status| {
+            status["feed"]["way"] == way && status["state"] == "following"
+        });
         self.source.delete(&format!("/roles/{}", role - 1));
         self.source.put(&format!("/roles/{role}"), b"{}", None);
-        let roles = || self.sink.query("select key from kv where key like '/roles/%'");
-        self.site.wait("the role is replaced", PATIENCE, || roles() == format!("/roles/{role}"));
+        let roles = || {
+            self.sink
+                .query("select key from kv where key like '/roles/%'")
+        };
+        self.site.wait("the role is replaced", PATIENCE, || {
+            roles() == format!("/roles/{role}")
+        });
         status
     }
 
@@ -49,7 +61,9 @@ impl Cluster {
         let running = self.site.start("run", &[]);
         self.assert_follows("stream", 1);
         let mut second = self.start_server("b");
-        self.site.until("driftless gives way", PATIENCE, |status| status["feed"]["way"] == "paused");
+        self.site.until("driftless gives way", PATIENCE, |status| {
+            status["feed"]["way"] == "paused"
+        });
         self.source.service.advance(1);
         assert!(first.is_served() && second.is_served());
         running
@@ -61,8 +75,14 @@ fn driftless_leaves_the_stream_to_two_servers_and_comes_back_to_one() {
     let cluster = Cluster::new("refused", 2, "");
     let _running = cluster.grow();
     assert_eq!(cluster.assert_follows("compare", 2)["gaps"], 1);
-    let (status, check) = (cluster.site.run("status", &[]).stdout, cluster.site.run("check", &[]).stdout);
-    assert!(status.contains("in passes (RPO about") && status.contains("about $1"), "{status}");
+    let (status, check) = (
+        cluster.site.run("status", &[]).stdout,
+        cluster.site.run("check", &[]).stdout,
+    );
+    assert!(
+        status.contains("in passes (RPO about") && status.contains("about $1"),
+        "{status}"
+    );
     assert!(check.contains("2 auth servers read"), "{check}");
     assert_eq!(cluster.site.done("verify", &[])["equal"], true);
     cluster.source.service.advance(1);
@@ -83,9 +103,17 @@ fn passes_begin_without_a_gap_and_outlast_an_outage_and_a_restart() {
     assert!(cluster.start_server("a").is_served() && cluster.start_server("b").is_served());
     let running = cluster.site.start("run", &[]);
     cluster.assert_follows("compare", 1);
-    cluster.source.service.simulate("options", &json!({"faults": {"internal_error": 1000}}));
-    cluster.site.wait("a pass fails", PATIENCE, || cluster.site.log().contains("into the journal failed"));
-    cluster.source.service.simulate("options", &json!({"faults": {"internal_error": 0}}));
+    cluster
+        .source
+        .service
+        .simulate("options", &json!({"faults": {"internal_error": 1000}}));
+    cluster.site.wait("a pass fails", PATIENCE, || {
+        cluster.site.log().contains("into the journal failed")
+    });
+    cluster
+        .source
+        .service
+        .simulate("options", &json!({"faults": {"internal_error": 0}}));
     cluster.assert_follows("compare", 2);
     assert_eq!(cluster.site.status()["gaps"], 0);
     running.kill();
@@ -101,7 +129,9 @@ fn changes_compare_never_touches_the_stream() {
     cluster.assert_follows("compare", 1);
     let calls = &cluster.source.world()["calls"];
     assert!(
-        calls["Query"].is_object() && calls["GetRecords"].is_null() && calls["DescribeStream"].is_null(),
+        calls["Query"].is_object()
+            && calls["GetRecords"].is_null()
+            && calls["DescribeStream"].is_null(),
         "{calls}"
     );
 }
@@ -114,9 +144,13 @@ fn a_source_that_is_lost_during_the_resync_leaves_a_state_to_promote() {
 fn promote_during_resync(wanted: &str) {
     let cluster = Cluster::new(wanted, 2, ", changes: compare");
     let Cluster { source, sink, site } = &cluster;
-    crate::promote::cluster_items().iter().for_each(|item| source.put(&item.key, item.value.as_ref().unwrap(), None));
+    crate::promote::cluster_items()
+        .iter()
+        .for_each(|item| source.put(&item.key, item.value.as_ref().unwrap(), None));
     let running = site.start("run", &[]);
-    site.wait("the journal has a snapshot", PATIENCE, || site.log().contains("the journal has a new snapshot"));
+    site.wait("the journal has a snapshot", PATIENCE, || {
+        site.log().contains("the journal has a new snapshot")
+    });
     let ann = || sink.query("select cast(value as text) from kv where key = '/users/ann'");
     let [good, _] = ["good", "evil"].map(|value| {
         source.put("/users/ann", value.as_bytes(), None);
@@ -127,6 +161,13 @@ fn promote_during_resync(wanted: &str) {
     site.start_until("resync-page", 1).kill();
     let refused = site.run("promote", &["--source-lost"]);
     assert!(refused.stderr.contains("`--at TIME`"), "{}", refused.stderr);
-    site.done("promote", &if wanted == "good" { ["--at", &good] } else { ["--source-lost", "--force"] });
+    site.done(
+        "promote",
+        &if wanted == "good" {
+            ["--at", &good]
+        } else {
+            ["--source-lost", "--force"]
+        },
+    );
     assert_eq!(ann(), wanted);
 }

@@ -14,8 +14,13 @@ use crate::promote::{assert_says, cluster_items};
 #[ignore = "make test-long"]
 fn two_policies_are_enough_for_a_failover_and_no_more() {
     let log = Log::create(Kind::Dynamodb);
-    let Log::Dynamodb(server) = &log else { panic!("the log is a table") };
-    let (old, new) = (DynamoDb::create_at(server, "old", &cluster_items()), DynamoDb::absent_at(server, "new"));
+    let Log::Dynamodb(server) = &log else {
+        panic!("the log is a table")
+    };
+    let (old, new) = (
+        DynamoDb::create_at(server, "old", &cluster_items()),
+        DynamoDb::absent_at(server, "new"),
+    );
     old.stream(true);
     log.emit(&events(0..3));
     let audit = format!(
@@ -25,7 +30,11 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
     );
     let site = Site::new(
         "iam",
-        &format!("pipelines:\n- {{name: state, src: {}, dst: {}}}\n- {{name: audit, {audit}}}", old.yaml(), new.yaml()),
+        &format!(
+            "pipelines:\n- {{name: state, src: {}, dst: {}}}\n- {{name: audit, {audit}}}",
+            old.yaml(),
+            new.yaml()
+        ),
     );
     let policies = |verb| -> [Value; 2] {
         let lines = site.run(verb, &["--print-iam", "--json"]).stdout;
@@ -36,8 +45,19 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
             .try_into()
             .unwrap()
     };
-    let enforce = |policy: &Value| server.service.simulate("options", &json!({ "policy": policy }));
-    let is_denied = |call, body: Value| server.service.call(call, &body).body.to_string().contains("AccessDenied");
+    let enforce = |policy: &Value| {
+        server
+            .service
+            .simulate("options", &json!({ "policy": policy }))
+    };
+    let is_denied = |call, body: Value| {
+        server
+            .service
+            .call(call, &body)
+            .body
+            .to_string()
+            .contains("AccessDenied")
+    };
     let put = |table: &str| json!({"TableName": table, "Item": teleport_key("/roles/new")});
     let [driftless, servers] = policies("check");
 
@@ -45,9 +65,13 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
     assert!(is_denied("PutItem", put(&old.table)));
     site.done("check", &[]);
     let running = site.start("run", &[]);
-    site.wait("both replicas are complete", PATIENCE, || streams(&site).iter().all(|one| one["consistent"] == true));
+    site.wait("both replicas are complete", PATIENCE, || {
+        streams(&site).iter().all(|one| one["consistent"] == true)
+    });
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
-    enforce(&serde_json::from_str(&driftless.to_string().replace("UpdateItem", "GetItem")).unwrap());
+    enforce(
+        &serde_json::from_str(&driftless.to_string().replace("UpdateItem", "GetItem")).unwrap(),
+    );
     assert_says(&site.run("promote", &["--dry-run"]), 2, &["--print-iam"]);
     enforce(&driftless);
     site.done("promote", &[]);
@@ -55,9 +79,18 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
     enforce(&servers);
     site.done("gate", &[]);
     assert!(!is_denied("PutItem", put("standby-events")));
-    assert!(!is_denied("DeleteItem", json!({"TableName": new.table, "Key": teleport_key("/none")})));
-    assert!(!is_denied("Query", json!({"TableName": "standby-events", "IndexName": "timesearchV2"})));
-    assert!(is_denied("PutItem", put(&old.table)) && is_denied("CreateTable", json!({"TableName": new.table})));
+    assert!(!is_denied(
+        "DeleteItem",
+        json!({"TableName": new.table, "Key": teleport_key("/none")})
+    ));
+    assert!(!is_denied(
+        "Query",
+        json!({"TableName": "standby-events", "IndexName": "timesearchV2"})
+    ));
+    assert!(
+        is_denied("PutItem", put(&old.table))
+            && is_denied("CreateTable", json!({"TableName": new.table}))
+    );
 
     enforce(&driftless);
     assert_says(&site.run("failback", &[]), 2, &["failback --print-iam"]);

@@ -16,26 +16,59 @@ use crate::prove::sides::{Side, Writer};
 /// All values of each key, in order, from the table's own stream. `None` is a delete.
 async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {
     let client = sink.server.service.streams();
-    let arn = client.list_streams().table_name(&sink.table).send().await.unwrap().streams()[0]
+    let arn = client
+        .list_streams()
+        .table_name(&sink.table)
+        .send()
+        .await
+        .unwrap()
+        .streams()[0]
         .stream_arn()
         .unwrap()
         .to_owned();
-    let described = client.describe_stream().stream_arn(&arn).send().await.unwrap().stream_description.unwrap();
+    let described = client
+        .describe_stream()
+        .stream_arn(&arn)
+        .send()
+        .await
+        .unwrap()
+        .stream_description
+        .unwrap();
     let mut all: BTreeMap<String, Vec<Option<String>>> = BTreeMap::new();
     for shard in described.shards() {
-        let iterator = client.get_shard_iterator().stream_arn(&arn).shard_id(shard.shard_id().unwrap());
-        let mut next =
-            iterator.shard_iterator_type(ShardIteratorType::TrimHorizon).send().await.unwrap().shard_iterator;
+        let iterator = client
+            .get_shard_iterator()
+            .stream_arn(&arn)
+            .shard_id(shard.shard_id().unwrap());
+        let mut next = iterator
+            .shard_iterator_type(ShardIteratorType::TrimHorizon)
+            .send()
+            .await
+            .unwrap()
+            .shard_iterator;
         while let Some(iterator) = next.take() {
-            let page = client.get_records().shard_iterator(iterator).send().await.unwrap();
+            let page = client
+                .get_records()
+                .shard_iterator(iterator)
+                .send()
+                .await
+                .unwrap();
             for record in page.records() {
                 let record = record.dynamodb().unwrap();
-                let text =
-                    |value: &AttributeValue| String::from_utf8_lossy(value.as_b().unwrap().as_ref()).into_owned();
+                let text = |value: &AttributeValue| {
+                    String::from_utf8_lossy(value.as_b().unwrap().as_ref()).into_owned()
+                };
                 let key = record.keys().unwrap()["FullPath"].as_s().unwrap().clone();
-                all.entry(key).or_default().push(record.new_image().and_then(|image| image.get("Value")).map(text));
+                all.entry(key).or_default().push(
+                    record
+                        .new_image()
+                        .and_then(|image| image.get("Value"))
+                        .map(text),
+                );
             }
-            next = page.next_shard_iterator.filter(|_| !page.records.unwrap_or_default().is_empty());
+            next = page
+                .next_shard_iterator
+                .filter(|_| !page.records.unwrap_or_default().is_empty());
         }
     }
     all
@@ -44,23 +77,37 @@ async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {
 /// Fails if any key was ever written out of order. Returns the number of versions seen.
 fn assert_in_order(history: &BTreeMap<String, Vec<Option<String>>>) -> usize {
     let mut seen = 0;
-    for (key, values) in history.iter().filter(|(key, _)| key.starts_with("teleport/hot/")) {
+    for (key, values) in history
+        .iter()
+        .filter(|(key, _)| key.starts_with("teleport/hot/"))
+    {
         let versions: Vec<&String> = values.iter().flatten().collect();
-        assert!(versions.is_sorted(), "{key} returned to an older value: {versions:?}");
+        assert!(
+            versions.is_sorted(),
+            "{key} returned to an older value: {versions:?}"
+        );
         seen += versions.len();
     }
     // These keys are written once, and some of them are then removed once.
-    for (key, values) in history.iter().filter(|(key, _)| key.starts_with("teleport/once/")) {
+    for (key, values) in history
+        .iter()
+        .filter(|(key, _)| key.starts_with("teleport/once/"))
+    {
         let put = values.iter().position(Option::is_some);
         let removed = values.iter().position(Option::is_none);
-        assert!(removed.is_none_or(|removed| removed + 1 == values.len() && Some(removed) > put), "{key}: {values:?}");
+        assert!(
+            removed.is_none_or(|removed| removed + 1 == values.len() && Some(removed) > put),
+            "{key}: {values:?}"
+        );
     }
     seen
 }
 
 fn records(sink: &DynamoDb) -> usize {
     let ours = sink.server.items(&format!("{}_driftless", sink.table));
-    ours.iter().filter(|item| item["Record"]["S"].as_str().unwrap().starts_with("lane/")).count()
+    ours.iter()
+        .filter(|item| item["Record"]["S"].as_str().unwrap().starts_with("lane/"))
+        .count()
 }
 
 #[test]
@@ -70,7 +117,13 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
     let server = simulated(&json!({"get_records_per_second": 0}));
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(400)));
     let sink = DynamoDb::absent_at(server, "lanes");
-    let yaml = |lanes: u16| format!("src: {}\ndst: {}\nlanes: {lanes}\n", source.yaml(), sink.yaml());
+    let yaml = |lanes: u16| {
+        format!(
+            "src: {}\ndst: {}\nlanes: {lanes}\n",
+            source.yaml(),
+            sink.yaml()
+        )
+    };
     let site = Site::new("dynamodb-lanes", &yaml(4));
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -89,7 +142,11 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
         running = site.start("run", &[]);
     }
     let has = |lanes: u16| {
-        site.wait("the stream has the configured number of lanes", PATIENCE, || records(&sink) == usize::from(lanes));
+        site.wait(
+            "the stream has the configured number of lanes",
+            PATIENCE,
+            || records(&sink) == usize::from(lanes),
+        );
     };
     // The lane count changes after a clean stop, while the source stays busy.
     for lanes in [1, 3, 2] {
@@ -116,9 +173,14 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
     assert!(lines(&source.dump(now)) == sink.dump(now));
     // Each change resyncs, but no change of the source is lost.
     assert!(!site.log().contains("gap:"), "{}", site.log());
-    let history = tokio::runtime::Runtime::new().unwrap().block_on(history(&sink));
+    let history = tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(history(&sink));
     let seen = assert_in_order(&history);
-    assert!(seen > 50, "the test saw too few versions to prove anything: {seen}");
+    assert!(
+        seen > 50,
+        "the test saw too few versions to prove anything: {seen}"
+    );
     figure(
         "6.5",
         "lanes",
@@ -149,10 +211,19 @@ fn a_stream_keeps_its_lane_count_with_lanes_auto() {
 
 #[test]
 fn lanes_share_the_write_units_of_a_partition() {
-    let (site, server) = (Site::new("dynamodb-budget", ""), simulated(&json!({"write_units_per_second": 1000})));
-    let (source, sink) =
-        (Side::sqlite(&site.folder().join("src"), Some(&items(2_500))), Side::dynamo(server, "budget", None));
-    site.configure(&format!("src: {}\ndst: {}\nlanes: 8\n", source.yaml(), sink.yaml()));
+    let (site, server) = (
+        Site::new("dynamodb-budget", ""),
+        simulated(&json!({"write_units_per_second": 1000})),
+    );
+    let (source, sink) = (
+        Side::sqlite(&site.folder().join("src"), Some(&items(2_500))),
+        Side::dynamo(server, "budget", None),
+    );
+    site.configure(&format!(
+        "src: {}\ndst: {}\nlanes: 8\n",
+        source.yaml(),
+        sink.yaml()
+    ));
     let cost = site.run("check", &[]).stdout;
     site.done("clone", &[]);
     source.assert_in(&sink);
@@ -167,9 +238,15 @@ fn small_table(served: u32) -> (Site, Side, Side) {
     let site = Site::new(&format!("dynamodb-small-{served}"), "");
     let source = Side::sqlite(&site.folder().join("src"), Some(&[]));
     (0..24).for_each(|n| source.set(&format!("/apps/{n}"), &"x".repeat(1_100)));
-    let sink = Side::dynamo(simulated(&json!({"write_units_per_second": served})), "small", None);
-    let dst =
-        sink.yaml().replace(" }", ", billing_mode: provisioned, read_capacity_units: 99, write_capacity_units: 40 }");
+    let sink = Side::dynamo(
+        simulated(&json!({"write_units_per_second": served})),
+        "small",
+        None,
+    );
+    let dst = sink.yaml().replace(
+        " }",
+        ", billing_mode: provisioned, read_capacity_units: 99, write_capacity_units: 40 }",
+    );
     site.configure(&format!("src: {}\ndst: {dst}\nlanes: 1\n", source.yaml()));
     (site, source, sink)
 }
@@ -190,7 +267,9 @@ fn a_table_that_takes_no_commit_says_why_and_holds_up_no_stop() {
         let (site, _source, _sink) = small_table(served);
         site.timing("stop_grace=1s");
         let running = site.start("run", &[]);
-        site.until("the refusal is shown", Duration::from_secs(25), |status| status.to_string().contains("capacity"));
+        site.until("the refusal is shown", Duration::from_secs(25), |status| {
+            status.to_string().contains("capacity")
+        });
         running.stop(Duration::from_secs(25));
     }
 }

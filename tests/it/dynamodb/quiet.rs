@@ -17,7 +17,10 @@ struct Story {
 impl Story {
     /// Ann was an admin, and was revoked after a `pause`. That is `ago` seconds ago.
     fn new(page_seconds: u64, pause: u64, ago: u64) -> Self {
-        let source = Simulated::start(&json!({"page_seconds": page_seconds, "get_records_per_second": 0}), 1);
+        let source = Simulated::start(
+            &json!({"page_seconds": page_seconds, "get_records_per_second": 0}),
+            1,
+        );
         for (value, seconds) in [("admin", pause), ("revoked", ago)] {
             source.put("/users/ann", value.as_bytes(), None);
             source.service.advance(seconds);
@@ -30,14 +33,21 @@ impl Story {
     }
 
     fn value(&self, key: &str) -> String {
-        self.sink.query(&format!("select cast(value as text) from kv where key = '{key}'"))
+        self.sink.query(&format!(
+            "select cast(value as text) from kv where key = '{key}'"
+        ))
     }
 
     /// Runs driftless until it first says "consistent".
     fn assert_consistent_with(&self, ann: &str) {
         let running = self.site.start("run", &[]);
-        let is_consistent = || self.site.ask_control_socket().is_some_and(|status| status["consistent"] == true);
-        self.site.wait("the replica is consistent", PATIENCE, is_consistent);
+        let is_consistent = || {
+            self.site
+                .ask_control_socket()
+                .is_some_and(|status| status["consistent"] == true)
+        };
+        self.site
+            .wait("the replica is consistent", PATIENCE, is_consistent);
         assert_eq!(self.value("/users/ann"), ann);
         running.stop(PATIENCE);
     }
@@ -56,7 +66,10 @@ impl Story {
         self.source.service.advance(600);
         self.assert_consistent_with("locked");
         let written = self.sink.query("select cast(value as text) from written");
-        assert!(written.contains("locked") && !written.contains("admin"), "{written}");
+        assert!(
+            written.contains("locked") && !written.contains("admin"),
+            "{written}"
+        );
     }
 }
 
@@ -73,7 +86,13 @@ fn a_replica_is_not_consistent_while_a_change_may_wait_behind_empty_pages() {
 #[test]
 #[ignore = "make test-long"]
 fn no_old_value_is_consistent_whatever_the_pages_and_pauses() {
-    for (page_seconds, pause) in [(10, 3 * HOUR), (10, 23 * HOUR), (120, 23 * HOUR), (720, 60), (720, 23 * HOUR)] {
+    for (page_seconds, pause) in [
+        (10, 3 * HOUR),
+        (10, 23 * HOUR),
+        (120, 23 * HOUR),
+        (720, 60),
+        (720, 23 * HOUR),
+    ] {
         Story::new(page_seconds, pause, 600).play(pause);
     }
 }
@@ -91,9 +110,15 @@ fn a_comparison_confirms_the_replica_and_the_lag_stays_an_estimate() {
     source.service.advance(1200);
     site.timing("first_verify=100ms");
     let _running = site.start("run", &[]);
-    assert_eq!(site.until_caught_up(PATIENCE)["feed"]["evidence"], "unconfirmed");
+    assert_eq!(
+        site.until_caught_up(PATIENCE)["feed"]["evidence"],
+        "unconfirmed"
+    );
     let text = site.run("status", &[]).stdout;
-    assert!(text.contains("~0.0 s") && text.contains("quiet stretch") && !text.contains("up to date"), "{text}");
+    assert!(
+        text.contains("~0.0 s") && text.contains("quiet stretch") && !text.contains("up to date"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -102,15 +127,27 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
     story.assert_consistent_with("revoked");
     let (Story { source, sink, site }, listen) = (&story, driftless_testkit::port::address());
     let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
-    site.configure(&format!("listen: {listen}\nsrc: {src}\ndst: {}\n", sink.yaml()));
+    site.configure(&format!(
+        "listen: {listen}\nsrc: {src}\ndst: {}\n",
+        sink.yaml()
+    ));
     // After four hours the shard would be closed, and its end known.
     source.service.advance(3 * HOUR);
     source.put("/users/ann", b"locked", None);
     let claims = || site.log().matches("is consistent").count();
     let (before, _running) = (claims(), site.start("run", &[]));
-    site.until("the stream seems to have ended", PATIENCE, |status| status["state"] == "following");
-    assert!(driftless_testkit::program::get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503"));
-    assert_eq!((claims(), story.value("/users/ann")), (before, "revoked".into()));
+    site.until("the stream seems to have ended", PATIENCE, |status| {
+        status["state"] == "following"
+    });
+    assert!(
+        driftless_testkit::program::get(listen, "/readyz")
+            .unwrap()
+            .starts_with("HTTP/1.1 503")
+    );
+    assert_eq!(
+        (claims(), story.value("/users/ann")),
+        (before, "revoked".into())
+    );
 }
 
 #[test]

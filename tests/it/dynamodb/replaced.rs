@@ -11,11 +11,13 @@ const GAP: &str = "gap: the replica lacks changes";
 
 /// Replaces the table with another one of the same name, which holds these items. `None` only deletes the table.
 fn replace(sink: &DynamoDb, held: Option<&[Value]>) {
-    sink.server.call("delete_table", &json!({"TableName": sink.table}));
+    sink.server
+        .call("delete_table", &json!({"TableName": sink.table}));
     let Some(held) = held else { return };
     sink.server.teleport(&sink.table);
     for item in held {
-        sink.server.call("put_item", &json!({"TableName": sink.table, "Item": item}));
+        sink.server
+            .call("put_item", &json!({"TableName": sink.table, "Item": item}));
     }
 }
 
@@ -26,13 +28,25 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
     let all = items(40);
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = DynamoDb::absent("replaced");
-    let site = Site::new("dynamodb-replaced", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
-    let put = |item: &Item, value: &str| source.put(&Item { value: Some(value.into()), ..item.clone() });
+    let site = Site::new(
+        "dynamodb-replaced",
+        &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+    );
+    let put = |item: &Item, value: &str| {
+        source.put(&Item {
+            value: Some(value.into()),
+            ..item.clone()
+        })
+    };
     let follow = |gaps: usize| {
         let running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         assert!(running.stop(PATIENCE).success(), "{}", site.log());
-        assert!(lines(&source.dump(now_us())) == sink.dump(now_us()), "{}", site.log());
+        assert!(
+            lines(&source.dump(now_us())) == sink.dump(now_us()),
+            "{}",
+            site.log()
+        );
         assert_eq!(site.log().matches(GAP).count(), gaps, "{}", site.log());
     };
     follow(0);
@@ -54,19 +68,37 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
 #[ignore = "make test-long"]
 fn changes_made_while_the_stream_was_off_are_resynced() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (DynamoDb::create("switched-off", &items(40)), SqliteDb::at(folder.path().join("dst")));
+    let (source, sink) = (
+        DynamoDb::create("switched-off", &items(40)),
+        SqliteDb::at(folder.path().join("dst")),
+    );
     source.stream(true);
-    let site = Site::new("dynamodb-off", &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
+    let site = Site::new(
+        "dynamodb-off",
+        &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.stream(false);
     source.put("/apps/while-it-is-off", b"1");
-    site.until("the status reports the missing stream", PATIENCE, |status| {
-        status["reason"].as_str().unwrap().contains("it has no stream")
-    });
+    site.until(
+        "the status reports the missing stream",
+        PATIENCE,
+        |status| {
+            status["reason"]
+                .as_str()
+                .unwrap()
+                .contains("it has no stream")
+        },
+    );
     source.stream(true);
     site.until_caught_up(PATIENCE);
-    assert_eq!(lines(&sink.dump(now_us())), source.dump(now_us()), "{}", site.log());
+    assert_eq!(
+        lines(&sink.dump(now_us())),
+        source.dump(now_us()),
+        "{}",
+        site.log()
+    );
     assert_eq!(site.log().matches(GAP).count(), 1, "{}", site.log());
     assert!(running.stop(PATIENCE).success());
 }

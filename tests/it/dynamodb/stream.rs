@@ -12,7 +12,10 @@ use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 fn site(name: &str, src: &str, dst: &str) -> Site {
-    Site::new(&format!("dynamodb-stream-{name}"), &format!("src: {src}\ndst: {dst}\nparallel: 4\n"))
+    Site::new(
+        &format!("dynamodb-stream-{name}"),
+        &format!("src: {src}\ndst: {dst}\nparallel: 4\n"),
+    )
 }
 
 /// A side whose records and shard listings are at most a tenth of a second late.
@@ -22,20 +25,36 @@ fn settled(yaml: &str) -> String {
 
 /// The content of a Teleport database, read by `sqlite3` alone: key to value.
 fn held(db: &SqliteDb) -> BTreeMap<String, Vec<u8>> {
-    let text =
-        |hex: &str| (0..hex.len() / 2).map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap()).collect();
+    let text = |hex: &str| {
+        (0..hex.len() / 2)
+            .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
+            .collect()
+    };
     let line = |line: String| {
         let mut parts = line.split(' ');
         let (key, value) = (parts.next().unwrap(), parts.next().unwrap());
-        (String::from_utf8(text(key)).unwrap(), text(if value == "-" { "" } else { value }))
+        (
+            String::from_utf8(text(key)).unwrap(),
+            text(if value == "-" { "" } else { value }),
+        )
     };
     db.dump(now_us()).into_iter().map(line).collect()
 }
 
 fn assert_equal(source: &Simulated, sink: &SqliteDb) {
     let (from, to) = (source.items(), held(sink));
-    let differ: Vec<_> = from.keys().chain(to.keys()).filter(|key| from.get(*key) != to.get(*key)).take(5).collect();
-    assert!(differ.is_empty(), "{} items and {}; these differ: {differ:?}", from.len(), to.len());
+    let differ: Vec<_> = from
+        .keys()
+        .chain(to.keys())
+        .filter(|key| from.get(*key) != to.get(*key))
+        .take(5)
+        .collect();
+    assert!(
+        differ.is_empty(),
+        "{} items and {}; these differ: {differ:?}",
+        from.len(),
+        to.len()
+    );
 }
 
 /// The end of a stream is known only after `stream_settle`. A resync that waits for it at each page takes hours.
@@ -49,7 +68,11 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     // A page has a quarter of a MiB, so both scans together read more than sixty pages.
-    let yaml = format!("src: {}\ndst: {}\nmemory: 16MiB\n", source.source("2s"), sink.yaml());
+    let yaml = format!(
+        "src: {}\ndst: {}\nmemory: 16MiB\n",
+        source.source("2s"),
+        sink.yaml()
+    );
     let site = Site::new("dynamodb-stream-healed", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -102,9 +125,20 @@ fn manage_stream_enables_a_missing_stream() {
     let yaml = format!("src: {}\ndst: {}\n", source.source("100ms"), sink.yaml());
     let refused = Site::new("dynamodb-stream-unmanaged", &yaml).run("run", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    assert!(refused.stderr.contains("manage: { stream: true }"), "{}", refused.stderr);
-    let site = Site::new("dynamodb-stream-managed", &format!("{yaml}manage: {{ stream: true }}\n"));
-    assert!(site.run("check", &["-v"]).stdout.contains("`run` turns on a stream"));
+    assert!(
+        refused.stderr.contains("manage: { stream: true }"),
+        "{}",
+        refused.stderr
+    );
+    let site = Site::new(
+        "dynamodb-stream-managed",
+        &format!("{yaml}manage: {{ stream: true }}\n"),
+    );
+    assert!(
+        site.run("check", &["-v"])
+            .stdout
+            .contains("`run` turns on a stream")
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.put("/b", b"1", None);
@@ -113,14 +147,22 @@ fn manage_stream_enables_a_missing_stream() {
     assert_eq!(site.status()["gaps"], 0);
     running.stop(PATIENCE);
     assert_eq!(
-        source.world()["streams"].as_array().unwrap().iter().filter(|stream| stream["ended"].is_null()).count(),
+        source.world()["streams"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|stream| stream["ended"].is_null())
+            .count(),
         1
     );
 }
 
 fn with_stream(db: &DynamoDb, view: &str) {
     let stream = json!({"StreamEnabled": true, "StreamViewType": view});
-    server().call("update_table", &json!({"TableName": db.table, "StreamSpecification": stream}));
+    server().call(
+        "update_table",
+        &json!({"TableName": db.table, "StreamSpecification": stream}),
+    );
 }
 
 #[test]
@@ -149,8 +191,15 @@ fn changes_pass_through_two_chained_pipelines() {
     second.until_caught_up(PATIENCE);
     assert_eq!(middle.dump(now_us()), boto::lines(&sink.dump(now_us())));
     let verified = second.done("verify", &[]);
-    assert_eq!((verified["equal"].as_bool(), verified["live"].as_bool()), (Some(true), Some(true)), "{verified}");
-    assert_ne!(verified["head"], "", "`verify` requests the head from the running process");
+    assert_eq!(
+        (verified["equal"].as_bool(), verified["live"].as_bool()),
+        (Some(true), Some(true)),
+        "{verified}"
+    );
+    assert_ne!(
+        verified["head"], "",
+        "`verify` requests the head from the running process"
+    );
     running.kill();
     source.put("/apps/after", b"1");
     let running = site.start("run", &[]);
@@ -167,13 +216,21 @@ fn a_stream_without_new_images_is_refused() {
     for view in ["KEYS_ONLY", "OLD_IMAGE"] {
         let source = DynamoDb::create("views", &items(30));
         with_stream(&source, view);
-        let site = site("views", &source.yaml(), &DynamoDb::absent("unviewed").yaml());
+        let site = site(
+            "views",
+            &source.yaml(),
+            &DynamoDb::absent("unviewed").yaml(),
+        );
         let refused = site.run("run", &[]);
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
         let said = format!("is of type {view}, which lacks the new state of items");
         assert!(refused.stderr.contains(&said), "{}", refused.stderr);
         let checked = site.run("check", &["-v"]);
-        assert!(checked.code == Some(1) && checked.stdout.contains(&said), "{}", checked.stdout);
+        assert!(
+            checked.code == Some(1) && checked.stdout.contains(&said),
+            "{}",
+            checked.stdout
+        );
     }
 }
 
@@ -214,16 +271,26 @@ fn raw_tables_are_followed_and_repaired_without_global_table_attributes() {
     let items = server().items(&to);
     assert_eq!(items.len(), 2);
     for item in &items {
-        assert_eq!(item["list"], json!({"L": [{"M": {}}, {"M": {"x": {"M": {}}}}, {"L": []}]}));
+        assert_eq!(
+            item["list"],
+            json!({"L": [{"M": {}}, {"M": {"x": {"M": {}}}}, {"L": []}]})
+        );
         assert!(item.get("aws:rep:updateregion").is_none(), "{item}");
     }
     // Simulates the attributes that the destination's own replication writes.
     put(&to, "copied", "us-east-1");
-    server().call("delete_item", &json!({"TableName": to, "Key": {"id": {"S": "followed"}}}));
+    server().call(
+        "delete_item",
+        &json!({"TableName": to, "Key": {"id": {"S": "followed"}}}),
+    );
     put(&to, "extra", "us-east-1");
     let repair = site.start("verify", &["--repair"]);
     assert!(repair.ended(PATIENCE).success(), "{}", site.log());
-    let mut left: Vec<_> = server().items(&to).iter().map(|item| item["id"]["S"].to_string()).collect();
+    let mut left: Vec<_> = server()
+        .items(&to)
+        .iter()
+        .map(|item| item["id"]["S"].to_string())
+        .collect();
     left.sort();
     assert_eq!(left, ["\"copied\"", "\"followed\""]);
 }

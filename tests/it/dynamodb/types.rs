@@ -14,7 +14,10 @@ fn settings(server: &Dynamo, table: &str) -> Value {
     let all = server.call("describe_table", &json!({"TableName": table}))["Table"].clone();
     let units = |of: &Value| json!([of["ReadCapacityUnits"], of["WriteCapacityUnits"]]);
     let index = |index: &Value| {
-        let mut include: Vec<_> = index["Projection"]["NonKeyAttributes"].as_array().cloned().unwrap_or_default();
+        let mut include: Vec<_> = index["Projection"]["NonKeyAttributes"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         include.sort_by_key(Value::to_string);
         json!([
             index["IndexName"],
@@ -42,7 +45,10 @@ fn settings(server: &Dynamo, table: &str) -> Value {
 
 fn raw_site(server: &Dynamo, hint: &str, from: &str, to: &str) -> Site {
     let side = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
-    Site::new(&format!("dynamodb-{hint}"), &format!("src: {}\ndst: {}\nparallel: 3\n", side(from), side(to)))
+    Site::new(
+        &format!("dynamodb-{hint}"),
+        &format!("src: {}\ndst: {}\nparallel: 3\n", side(from), side(to)),
+    )
 }
 
 #[test]
@@ -53,14 +59,20 @@ fn copies_match_for_every_pair_of_key_types() {
         let (mut tables, mut items) = (0, 0);
         // Each type is once a partition key and once a sort key; at full size, all pairs.
         let turns = pick(1..2, 0..KINDS.len());
-        let pairs = turns.flat_map(|turn| (0..KINDS.len()).map(move |n| (KINDS[n], KINDS[(n + turn) % KINDS.len()])));
+        let pairs = turns.flat_map(|turn| {
+            (0..KINDS.len()).map(move |n| (KINDS[n], KINDS[(n + turn) % KINDS.len()]))
+        });
         for (hash, range) in pairs {
             let (from, to) = (name("every"), name("every"));
             table(server, &from, hash, range);
             let ranges = keys(range, 1024);
-            let pairs =
-                keys(hash, 2048).into_iter().flat_map(|h| ranges.clone().into_iter().map(move |r| (h.clone(), r)));
-            let mut all: Vec<Value> = pairs.enumerate().map(|(n, (h, r))| item(&h, &r, n)).collect();
+            let pairs = keys(hash, 2048)
+                .into_iter()
+                .flat_map(|h| ranges.clone().into_iter().map(move |r| (h.clone(), r)));
+            let mut all: Vec<Value> = pairs
+                .enumerate()
+                .map(|(n, (h, r))| item(&h, &r, n))
+                .collect();
             // Adds enough items for several pages and transactions.
             let odd = all.len();
             all.extend((0..pick(90, 2_000)).map(|n| {
@@ -73,15 +85,25 @@ fn copies_match_for_every_pair_of_key_types() {
             }));
             put_at(server, &from, &all);
             let site = raw_site(server, "every", &from, &to);
-            assert_eq!(site.done("clone", &[])["items"].as_u64(), Some(all.len() as u64));
+            assert_eq!(
+                site.done("clone", &[])["items"].as_u64(),
+                Some(all.len() as u64)
+            );
             let mut alike = settings(server, &from);
             // Transactional writes cost twice as many units.
             alike["units"][1] = (2 * alike["units"][1].as_u64().unwrap()).into();
             assert_eq!(alike, settings(server, &to), "{at} {hash} {range}");
-            assert_eq!(sorted_at(server, &from), sorted_at(server, &to), "{at} {hash} {range}");
+            assert_eq!(
+                sorted_at(server, &from),
+                sorted_at(server, &to),
+                "{at} {hash} {range}"
+            );
             let question = json!({"TableName": to, "IndexName": "by-number", "Select": "COUNT"});
             let indexed = server.call("scan", &question)["Count"].as_u64();
-            assert_eq!(indexed, Some(all.iter().filter(|item| item.get("gr").is_some()).count() as u64));
+            assert_eq!(
+                indexed,
+                Some(all.iter().filter(|item| item.get("gr").is_some()).count() as u64)
+            );
             assert_eq!(site.done("verify", &[])["equal"], true);
             (tables, items) = (tables + 1, items + all.len());
         }
@@ -90,6 +112,9 @@ fn copies_match_for_every_pair_of_key_types() {
     figure(
         "6.6",
         "types",
-        format!("copied with every type, index and setting, equal by boto3: {}", figures.join(", ")),
+        format!(
+            "copied with every type, index and setting, equal by boto3: {}",
+            figures.join(", ")
+        ),
     );
 }

@@ -13,16 +13,30 @@ fn count() -> usize {
 
 fn copy(name: &str, server: &'static Etcd, dst: &str, sink: impl Fn() -> Lines, revisions: bool) {
     let source = EtcdDb::create(server, name, &items(count()));
-    let site = Site::new(&format!("etcd-{name}"), &format!("src: {}\ndst: {dst}\nparallel: 4\n", source.yaml()));
+    let site = Site::new(
+        &format!("etcd-{name}"),
+        &format!("src: {}\ndst: {dst}\nparallel: 4\n", source.yaml()),
+    );
     let begun = std::time::Instant::now();
     let done = site.done("clone", &[]);
     let seconds = begun.elapsed().as_secs_f64();
     let expected = source.dump();
-    assert!(expected.values().any(|line| line.1.is_some()), "some items must expire");
+    assert!(
+        expected.values().any(|line| line.1.is_some()),
+        "some items must expire"
+    );
     assert_near(&expected, &sink(), revisions);
-    assert_eq!(done["items"].as_u64(), Some(expected.len() as u64), "{done}");
+    assert_eq!(
+        done["items"].as_u64(),
+        Some(expected.len() as u64),
+        "{done}"
+    );
     assert_eq!(site.done("verify", &[])["equal"], true);
-    figure("5", "etcd-copy", format!("{name}: {} items in {seconds:.1} s", expected.len()));
+    figure(
+        "5",
+        "etcd-copy",
+        format!("{name}: {} items in {seconds:.1} s", expected.len()),
+    );
 
     // The source changes, and the next copy transfers the changes, deletes included.
     source.put("/new/one", b"1");
@@ -42,7 +56,13 @@ fn an_etcd_cluster_is_copied_into_sqlite_with_every_expiry() {
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let yaml = sink.yaml();
-        copy("to_sqlite", server, &yaml, || lines(&sink.dump(now_us())), true);
+        copy(
+            "to_sqlite",
+            server,
+            &yaml,
+            || lines(&sink.dump(now_us())),
+            true,
+        );
     }
 }
 
@@ -50,20 +70,53 @@ fn an_etcd_cluster_is_copied_into_sqlite_with_every_expiry() {
 fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let dst = folder.path().join("dst");
-    let yaml = |src: &str| format!("src: {src}\ndst: {{ type: sqlite, path: {:?} }}\n", dst.display().to_string());
-    let site = Site::new("etcd-wrong", &yaml(&EtcdDb::empty(etcd::source(), "wrong").yaml()));
+    let yaml = |src: &str| {
+        format!(
+            "src: {src}\ndst: {{ type: sqlite, path: {:?} }}\n",
+            dst.display().to_string()
+        )
+    };
+    let site = Site::new(
+        "etcd-wrong",
+        &yaml(&EtcdDb::empty(etcd::source(), "wrong").yaml()),
+    );
     let failed = site.run("clone", &[]);
     assert_eq!(failed.code, Some(2), "{}", failed.stderr);
-    assert!(failed.stderr.contains("there are none"), "{}", failed.stderr);
+    assert!(
+        failed.stderr.contains("there are none"),
+        "{}",
+        failed.stderr
+    );
     let checked = site.run("check", &["-v"]);
-    assert_eq!(checked.code, Some(1), "{}{}", checked.stdout, checked.stderr);
-    assert!(format!("{}{}", checked.stdout, checked.stderr).contains("there is no key under"), "{}", checked.stdout);
-    let empty = EtcdDb::empty(etcd::source(), "wrong").yaml().replace("type: etcd", "type: etcd, layout: raw");
-    site.configure(&format!("src: {empty}\ndst: {}\n", empty.replace("wrong", "copy")));
+    assert_eq!(
+        checked.code,
+        Some(1),
+        "{}{}",
+        checked.stdout,
+        checked.stderr
+    );
+    assert!(
+        format!("{}{}", checked.stdout, checked.stderr).contains("there is no key under"),
+        "{}",
+        checked.stdout
+    );
+    let empty = EtcdDb::empty(etcd::source(), "wrong")
+        .yaml()
+        .replace("type: etcd", "type: etcd, layout: raw");
+    site.configure(&format!(
+        "src: {empty}\ndst: {}\n",
+        empty.replace("wrong", "copy")
+    ));
     let copied = site.run("clone", &[]);
     assert_eq!(copied.code, Some(0), "{}", copied.stderr);
-    assert!(copied.stderr.contains("there is no key under the prefix"), "{}", copied.stderr);
-    site.configure(&yaml("{ type: etcd, peers: ['http://127.0.0.1:1'], prefix: /t/ }"));
+    assert!(
+        copied.stderr.contains("there is no key under the prefix"),
+        "{}",
+        copied.stderr
+    );
+    site.configure(&yaml(
+        "{ type: etcd, peers: ['http://127.0.0.1:1'], prefix: /t/ }",
+    ));
     let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(1), "{}", checked.stderr);
     let said = format!("{}{}", checked.stdout, checked.stderr);

@@ -17,13 +17,19 @@ fn count() -> usize {
 /// A pipeline with a unique name, because all destinations in one cluster store their stream records side by side.
 fn site(sink: &EtcdDb, src: &str, rest: &str) -> Site {
     let name = format!("into-{}", sink.prefix.trim_matches('/').replace('_', "-"));
-    let yaml = format!("name: {name}\nsrc: {src}\ndst: {}\nparallel: 4\nlag_budget: 500ms\n{rest}", sink.yaml());
+    let yaml = format!(
+        "name: {name}\nsrc: {src}\ndst: {}\nparallel: 4\nlag_budget: 500ms\n{rest}",
+        sink.yaml()
+    );
     Site::new(&name, &yaml)
 }
 
 /// The items that Teleport on etcd can read. For Teleport, an item without a value does not exist.
 fn readable(dump: &[String]) -> Lines {
-    lines(dump).into_iter().filter(|(_, line)| !line.0.is_empty()).collect()
+    lines(dump)
+        .into_iter()
+        .filter(|(_, line)| !line.0.is_empty())
+        .collect()
 }
 
 fn item(key: &str, value: &str, expires: Option<i128>) -> Item {
@@ -42,11 +48,18 @@ fn copy(what: &str, src: &str, expected: &dyn Fn() -> Lines, change: &dyn Fn(), 
     let done = site.done("clone", &[]);
     let seconds = begun.elapsed().as_secs_f64();
     let wanted = expected();
-    assert!(wanted.values().any(|line| line.1.is_some()), "some items must expire");
+    assert!(
+        wanted.values().any(|line| line.1.is_some()),
+        "some items must expire"
+    );
     assert_near(&wanted, &sink.dump(), false);
     assert_eq!(done["items"].as_u64(), Some(wanted.len() as u64), "{done}");
     assert_eq!(site.done("verify", &[])["equal"], true);
-    figure("5", "etcd-fill", format!("{what}: {} items in {seconds:.1} s", wanted.len()));
+    figure(
+        "5",
+        "etcd-fill",
+        format!("{what}: {} items in {seconds:.1} s", wanted.len()),
+    );
 
     change();
     let differs = site.run("verify", &[]);
@@ -78,7 +91,13 @@ fn a_sqlite_backend_is_copied_into_etcd_with_every_expiry() {
             source.put(&item("/apps/foo", "changed", None));
             source.delete("/apps/foo-bar");
         };
-        copy(name, &yaml, &|| readable(&source.dump(now_us())), &change, &sink);
+        copy(
+            name,
+            &yaml,
+            &|| readable(&source.dump(now_us())),
+            &change,
+            &sink,
+        );
     }
 }
 
@@ -105,17 +124,40 @@ fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
     let (source, sink) = (etcd::prefix("raw"), etcd::prefix("copy"));
     let odd: Vec<(Vec<u8>, Vec<u8>)> = [&b"plain"[..], b"\0\xff\" ", b"", b"deep/er/key", b"empty"]
         .iter()
-        .map(|key| (key.to_vec(), if *key == b"empty" { vec![] } else { [key, &b"\0value\xff"[..]].concat() }))
+        .map(|key| {
+            (
+                key.to_vec(),
+                if *key == b"empty" {
+                    vec![]
+                } else {
+                    [key, &b"\0value\xff"[..]].concat()
+                },
+            )
+        })
         .collect();
     let stored = |prefix: &str, key: &[u8]| [prefix.as_bytes(), key].concat();
-    from.write(&odd.iter().map(|(key, value)| (stored(&source, key), Some(value.clone()))).collect::<Vec<_>>());
+    from.write(
+        &odd.iter()
+            .map(|(key, value)| (stored(&source, key), Some(value.clone())))
+            .collect::<Vec<_>>(),
+    );
     let lease = from.grant(600);
     from.put_leased(&format!("{source}leased"), "v", &lease);
     let side = |server: &Etcd, prefix: &str| {
-        format!("{{ type: etcd, peers: [{:?}], layout: raw, prefix: {prefix:?} }}", server.url())
+        format!(
+            "{{ type: etcd, peers: [{:?}], layout: raw, prefix: {prefix:?} }}",
+            server.url()
+        )
     };
     let name = sink.trim_matches('/');
-    let site = Site::new(name, &format!("name: {name}\nsrc: {}\ndst: {}\n", side(from, &source), side(to, &sink)));
+    let site = Site::new(
+        name,
+        &format!(
+            "name: {name}\nsrc: {}\ndst: {}\n",
+            side(from, &source),
+            side(to, &sink)
+        ),
+    );
     site.done("clone", &[]);
     assert_eq!(site.done("verify", &[])["equal"], true);
     let found = to.dump(&sink);
@@ -132,7 +174,9 @@ fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     from.write(&[(source.into_bytes(), None)]);
-    until("the key that equals the prefix is deleted", || to.dump(&sink).iter().all(|row| row.key != sink.as_bytes()));
+    until("the key that equals the prefix is deleted", || {
+        to.dump(&sink).iter().all(|row| row.key != sink.as_bytes())
+    });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
 
@@ -151,18 +195,36 @@ fn a_backend_is_followed_into_etcd_and_expired_keys_stay_gone() {
     sqlite.put(&item("/soon", "goes", Some(soon)));
     sqlite.put(&item("/renewed", "stays", Some(soon)));
     site.until_caught_up(PATIENCE);
-    assert!(now_us() > soon || sink.dump().contains_key(&hex("/soon")), "no key must expire early");
+    assert!(
+        now_us() > soon || sink.dump().contains_key(&hex("/soon")),
+        "no key must expire early"
+    );
     sqlite.put(&item("/renewed", "stays", Some(now_us() + 600_000_000)));
     site.until_caught_up(PATIENCE);
-    until("the expired key is gone", || !sink.dump().contains_key(&hex("/soon")));
+    until("the expired key is gone", || {
+        !sink.dump().contains_key(&hex("/soon"))
+    });
     assert!(now_us() > soon, "no key must expire early");
-    assert!(sink.dump().contains_key(&hex("/renewed")), "the older lease must not delete a renewed key");
+    assert!(
+        sink.dump().contains_key(&hex("/renewed")),
+        "the older lease must not delete a renewed key"
+    );
     // A running stream reports a consistent copy.
     let status = site.status();
-    assert_eq!((status["consistent"].as_bool(), status["state"].as_str()), (Some(true), Some("following")), "{status}");
+    assert_eq!(
+        (status["consistent"].as_bool(), status["state"].as_str()),
+        (Some(true), Some("following")),
+        "{status}"
+    );
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let checked = site.run("check", &["-v"]);
-    assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, checked.stderr);
+    assert_eq!(
+        checked.code,
+        Some(0),
+        "{}{}",
+        checked.stdout,
+        checked.stderr
+    );
 }
 
 /// SQLite keeps an expired row until Teleport deletes it. The destination may still have an older row of the same key.
@@ -182,7 +244,11 @@ fn a_row_that_expired_before_it_was_read_deletes_the_older_one() {
     until("the row has expired", || now_us() > soon);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert_eq!(sqlite.query("select count(*) from kv where key = '/k'"), "1", "Teleport has not deleted the row yet");
+    assert_eq!(
+        sqlite.query("select count(*) from kv where key = '/k'"),
+        "1",
+        "Teleport has not deleted the row yet"
+    );
     assert!(!sink.dump().contains_key(&hex("/k")), "{}", site.log());
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
@@ -200,7 +266,12 @@ fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
     server.ctl(&["del", "", "--prefix"]);
     sqlite.put(&item("/next", "1", None));
     assert_eq!(program.ended(PATIENCE).code(), Some(2), "{}", site.log());
-    assert!(site.log().contains("its record is gone from the destination"), "{}", site.log());
+    assert!(
+        site.log()
+            .contains("its record is gone from the destination"),
+        "{}",
+        site.log()
+    );
     assert!(!site.log().contains("another process"), "{}", site.log());
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -221,8 +292,15 @@ fn restore_and_replay_into_etcd_leave_no_stream_records() {
     let (first, last) = (&past.moments[0], &past.moments[2]);
     past.site.done("restore", &["--at", &first.at]);
     assert_near(&readable(&first.lines), &sink.dump(), false);
-    assert_eq!(server.dump("/driftless/"), [], "no stream record must be left");
-    past.site.done("replay", &["--since", &first.at, "--until", &last.at, "--force"]);
+    assert_eq!(
+        server.dump("/driftless/"),
+        [],
+        "no stream record must be left"
+    );
+    past.site.done(
+        "replay",
+        &["--since", &first.at, "--until", &last.at, "--force"],
+    );
     assert_near(&readable(&last.lines), &sink.dump(), false);
     assert_eq!(server.dump("/driftless/"), []);
     // A destination with data is not overwritten without `--force`.
@@ -261,7 +339,8 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
             let mut all = std::collections::BTreeSet::new();
             while !stop.load(Ordering::Relaxed) {
                 let rows = sink.server.dump(&format!("{}/one/", sink.prefix));
-                let values: std::collections::BTreeSet<Vec<u8>> = rows.into_iter().map(|row| row.value).collect();
+                let values: std::collections::BTreeSet<Vec<u8>> =
+                    rows.into_iter().map(|row| row.value).collect();
                 assert_eq!(values.len(), 1, "a reader saw a part of a transaction");
                 all.extend(values);
                 seen.store(all.len(), Ordering::Relaxed);
@@ -277,21 +356,36 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
         stop.store(true, Ordering::Relaxed);
         watch.join().unwrap();
     });
-    assert!(seen.load(Ordering::Relaxed) > 10, "the test looked too rarely to prove anything");
+    assert!(
+        seen.load(Ordering::Relaxed) > 10,
+        "the test looked too rarely to prove anything"
+    );
     let split = || {
         let page = driftless_testkit::program::get(listen, "/metrics").unwrap();
         let line = page
             .lines()
             .find(|line| line.starts_with("driftless_split_transactions_total{pipeline="))
             .map(str::to_owned);
-        line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
+        line.map_or(0, |line| {
+            line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
+        })
     };
     assert_eq!(split(), 0);
     put_at_once(&source, 3_000, "many");
     site.until_caught_up(PATIENCE);
-    assert_eq!(sink.server.dump(&format!("{}/one/", sink.prefix)).len(), 3_000);
+    assert_eq!(
+        sink.server.dump(&format!("{}/one/", sink.prefix)).len(),
+        3_000
+    );
     assert_eq!(split(), 1);
-    assert_eq!(site.log().matches("larger than the destination accepts in one commit").count(), 1, "{}", site.log());
+    assert_eq!(
+        site.log()
+            .matches("larger than the destination accepts in one commit")
+            .count(),
+        1,
+        "{}",
+        site.log()
+    );
     assert!(program.stop(PATIENCE).success());
 }
 
@@ -306,8 +400,12 @@ fn transactions_stay_atomic_between_two_clusters() {
     site.until_caught_up(PATIENCE);
     let at_once = |round: usize| {
         let value = Some(format!("{round:04}").repeat(100).into_bytes());
-        let stored =
-            |n: usize| (source.stored(&format!("/one/{n:03}")), value.as_ref().map(|v| etcd::base64(v).into()));
+        let stored = |n: usize| {
+            (
+                source.stored(&format!("/one/{n:03}")),
+                value.as_ref().map(|v| etcd::base64(v).into()),
+            )
+        };
         from.write(&(0..100).map(stored).collect::<Vec<_>>());
     };
     at_once(0);
@@ -318,7 +416,8 @@ fn transactions_stay_atomic_between_two_clusters() {
             let mut all = std::collections::BTreeSet::new();
             while !stop.load(Ordering::Relaxed) {
                 let rows = to.dump(&format!("{}/one/", sink.prefix));
-                let values: std::collections::BTreeSet<Vec<u8>> = rows.into_iter().map(|row| row.value).collect();
+                let values: std::collections::BTreeSet<Vec<u8>> =
+                    rows.into_iter().map(|row| row.value).collect();
                 assert_eq!(values.len(), 1, "a reader saw a part of a transaction");
                 all.extend(values);
                 seen.store(all.len(), Ordering::Relaxed);
@@ -334,7 +433,10 @@ fn transactions_stay_atomic_between_two_clusters() {
         stop.store(true, Ordering::Relaxed);
         watch.join().unwrap();
     });
-    assert!(seen.load(Ordering::Relaxed) > 10, "the test looked too rarely to prove anything");
+    assert!(
+        seen.load(Ordering::Relaxed) > 10,
+        "the test looked too rarely to prove anything"
+    );
     source.delete("/one/007");
     site.until_caught_up(PATIENCE);
     assert_near(&source.dump(), &sink.dump(), false);
@@ -352,7 +454,10 @@ fn changing_the_lane_count_loses_nothing() {
     let site = site(&sink, &src, "lanes: 3\n");
     for (round, lanes) in [3, 1, 4].into_iter().enumerate() {
         let name = format!("into-{}", sink.prefix.trim_matches('/'));
-        site.configure(&format!("name: {name}\nsrc: {src}\ndst: {}\nlag_budget: 500ms\nlanes: {lanes}\n", sink.yaml()));
+        site.configure(&format!(
+            "name: {name}\nsrc: {src}\ndst: {}\nlag_budget: 500ms\nlanes: {lanes}\n",
+            sink.yaml()
+        ));
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         for n in 0..60 {
@@ -363,8 +468,14 @@ fn changing_the_lane_count_loses_nothing() {
         assert_near(&readable(&sqlite.dump(now_us())), &sink.dump(), false);
         assert!(program.stop(PATIENCE).success(), "{}", site.log());
     }
-    let lanes = sink.server.dump(&format!("/driftless/lane/into-{}/", sink.prefix.trim_matches('/')));
-    let epochs = lanes.iter().filter(|row| row.key.ends_with(b"epoch")).count();
+    let lanes = sink.server.dump(&format!(
+        "/driftless/lane/into-{}/",
+        sink.prefix.trim_matches('/')
+    ));
+    let epochs = lanes
+        .iter()
+        .filter(|row| row.key.ends_with(b"epoch"))
+        .count();
     assert_eq!(epochs, 4, "no record of an earlier lane count must be left");
 }
 
@@ -396,14 +507,41 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
     let revision = || server.ctl(&["--user", &root, "get", "/", "-w", "json"]);
     let before = revision();
     let lacks = said(1);
-    assert!(lacks.contains("driftless' own records") && lacks.contains("/driftless/"), "{lacks}");
+    assert!(
+        lacks.contains("driftless' own records") && lacks.contains("/driftless/"),
+        "{lacks}"
+    );
     assert!(!lacks.contains(etcd::PASSWORD));
-    assert_eq!(site.run("clone", &[]).code, Some(2), "an operator must grant a missing permission");
-    server.ctl(&["--user", &root, "role", "grant-permission", "writer", "--prefix=true", "readwrite", "/driftless/"]);
+    assert_eq!(
+        site.run("clone", &[]).code,
+        Some(2),
+        "an operator must grant a missing permission"
+    );
+    server.ctl(&[
+        "--user",
+        &root,
+        "role",
+        "grant-permission",
+        "writer",
+        "--prefix=true",
+        "readwrite",
+        "/driftless/",
+    ]);
     let fine = said(0);
-    assert!(fine.contains("2048 operations, and is assumed to hold 1536 KiB"), "{fine}");
-    let revision_of = |said: &str| said.split("\"revision\":").nth(1).map(|rest| rest[..3].to_owned());
-    assert_eq!(revision_of(&before), revision_of(&revision()), "`check` must not write");
+    assert!(
+        fine.contains("2048 operations, and is assumed to hold 1536 KiB"),
+        "{fine}"
+    );
+    let revision_of = |said: &str| {
+        said.split("\"revision\":")
+            .nth(1)
+            .map(|rest| rest[..3].to_owned())
+    };
+    assert_eq!(
+        revision_of(&before),
+        revision_of(&revision()),
+        "`check` must not write"
+    );
     site.done("clone", &[]);
 }
 
@@ -412,8 +550,11 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
 fn killing_members_of_the_destination_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));
-    let members: &'static Vec<Etcd> =
-        Box::leak(Box::new(Etcd::cluster("members", Release::usual(), &Setup::default())));
+    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster(
+        "members",
+        Release::usual(),
+        &Setup::default(),
+    )));
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
     let yaml = format!(
         "name: members\nsrc: {{ type: sqlite, path: {:?} }}\ndst: {{ type: etcd, peers: {peers:?}, prefix: /m/ }}\n",
@@ -425,7 +566,11 @@ fn killing_members_of_the_destination_loses_nothing() {
     for round in 0..6usize {
         let member = &members[round % 3];
         for n in 0..20 {
-            sqlite.put(&item(&format!("/hot/{n}"), &format!("{round}-{n}"), Some(now_us() + 600_000_000)));
+            sqlite.put(&item(
+                &format!("/hot/{n}"),
+                &format!("{round}-{n}"),
+                Some(now_us() + 600_000_000),
+            ));
         }
         member.kill();
         sqlite.put(&item("/hot/1", &format!("{round} while one is away"), None));
@@ -433,9 +578,14 @@ fn killing_members_of_the_destination_loses_nothing() {
         member.spawn();
         member.wait_ready();
     }
-    let sink = EtcdDb { server: &members[1], prefix: "/m/".into() };
+    let sink = EtcdDb {
+        server: &members[1],
+        prefix: "/m/".into(),
+    };
     // Each kill caused an election, which extended the leases.
-    until("each key has its own expiry", || are_near(&readable(&sqlite.dump(now_us())), &sink.dump()));
+    until("each key has its own expiry", || {
+        are_near(&readable(&sqlite.dump(now_us())), &sink.dump())
+    });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     members.iter().for_each(Etcd::stop);
 }

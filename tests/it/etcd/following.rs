@@ -30,8 +30,16 @@ impl Case {
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let dst = sink.yaml();
-        let site = Site::watched(&format!("etcd-run-{name}"), &format!("src: {src}\ndst: {dst}\nparallel: 4\n{more}"));
-        Self { source, sink, site, _folder: folder }
+        let site = Site::watched(
+            &format!("etcd-run-{name}"),
+            &format!("src: {src}\ndst: {dst}\nparallel: 4\n{more}"),
+        );
+        Self {
+            source,
+            sink,
+            site,
+            _folder: folder,
+        }
     }
 
     fn lines(&self) -> Lines {
@@ -50,7 +58,10 @@ impl Case {
     }
 
     fn consistent(&self) {
-        self.site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
+        self.site
+            .until("the replica is consistent", PATIENCE, |status| {
+                status["consistent"] == true
+            });
     }
 
     /// The number of gaps in the program's log.
@@ -60,7 +71,12 @@ impl Case {
 }
 
 fn settle(source: &EtcdDb, sink: impl Fn() -> Lines, revisions: bool) {
-    let values = |lines: &Lines| lines.iter().map(|(key, line)| (key.clone(), line.0.clone())).collect::<Vec<_>>();
+    let values = |lines: &Lines| {
+        lines
+            .iter()
+            .map(|(key, line)| (key.clone(), line.0.clone()))
+            .collect::<Vec<_>>()
+    };
     let [mut ours, mut theirs] = Default::default();
     within(PATIENCE, || {
         (ours, theirs) = (source.dump(), sink());
@@ -83,7 +99,13 @@ fn change(db: &EtcdDb, round: usize) {
     db.put("/gone/and/back", format!("again {round}").as_bytes());
     let lease = db.server.grant(1_800);
     let writes: Vec<_> = (0..50)
-        .map(|n| (db.stored(&format!("/txn/{n}")), value(&format!("{round}")), (n % 2 == 0).then_some(lease.as_str())))
+        .map(|n| {
+            (
+                db.stored(&format!("/txn/{n}")),
+                value(&format!("{round}")),
+                (n % 2 == 0).then_some(lease.as_str()),
+            )
+        })
         .chain((0..10).map(|n| (db.stored(&format!("/txn/gone-{n}")), None, None)))
         .collect();
     db.server.write_leased(&writes);
@@ -93,7 +115,10 @@ fn change(db: &EtcdDb, round: usize) {
 #[ignore = "make test-long"]
 fn a_cluster_is_copied_and_followed_into_sqlite() {
     for server in etcd::each_version() {
-        let case = Case::new("follow", EtcdDb::create(server, "follow", &items(pick(500, 20_000))));
+        let case = Case::new(
+            "follow",
+            EtcdDb::create(server, "follow", &items(pick(500, 20_000))),
+        );
         let program = case.site.start("run", &[]);
         change(&case.source, 1);
         case.consistent();
@@ -119,22 +144,33 @@ fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
         let sink = EtcdDb::empty(to, "followed");
         let site = Site::watched(
             "etcd-run-to-etcd",
-            &format!("name: to-etcd\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+            &format!(
+                "name: to-etcd\nsrc: {}\ndst: {}\n",
+                source.yaml(),
+                sink.yaml()
+            ),
         );
         let program = site.start("run", &[]);
         change(&source, 1);
-        site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
+        site.until("the replica is consistent", PATIENCE, |status| {
+            status["consistent"] == true
+        });
         change(&source, 2);
         settle(&source, || sink.dump(), false);
         let begun = Instant::now();
-        let txn: Vec<_> = (0..100).map(|n| (source.stored(&format!("/whole/{n}")), value("v"))).collect();
+        let txn: Vec<_> = (0..100)
+            .map(|n| (source.stored(&format!("/whole/{n}")), value("v")))
+            .collect();
         source.server.write(&txn);
         let prefix = format!("{}/whole/", sink.prefix);
         let mut seen = std::collections::BTreeSet::new();
         while seen.last() != Some(&100) && begun.elapsed() < PATIENCE {
             seen.insert(to.dump(&prefix).len());
         }
-        assert!(seen.iter().all(|count| [0, 100].contains(count)), "a reader saw a part of a transaction: {seen:?}");
+        assert!(
+            seen.iter().all(|count| [0, 100].contains(count)),
+            "a reader saw a part of a transaction: {seen:?}"
+        );
         let verdict = site.done("verify", &[]);
         assert_eq!(verdict["equal"], true, "{verdict}\n{}", site.log());
         assert!(program.stop(PATIENCE).success(), "{}", site.log());
@@ -154,21 +190,33 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
     let site = Site::watched(
         "etcd-run-alive-copy",
-        &format!("name: alive-copy\nsrc: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+        &format!(
+            "name: alive-copy\nsrc: {}\ndst: {}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
     );
     let program = site.start("run", &[]);
-    site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
+    site.until("the replica is consistent", PATIENCE, |status| {
+        status["consistent"] == true
+    });
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(pick(45, 120)) {
         let held = sink.dump();
-        let line =
-            held.get(&hex(b"/alive")).unwrap_or_else(|| panic!("the key expired in the replica\n{}", site.log()));
-        assert!(line.1.is_some_and(|at| at > now_us()), "the copied key must end in the future: {line:?}");
+        let line = held
+            .get(&hex(b"/alive"))
+            .unwrap_or_else(|| panic!("the key expired in the replica\n{}", site.log()));
+        assert!(
+            line.1.is_some_and(|at| at > now_us()),
+            "the copied key must end in the future: {line:?}"
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
     keeper.kill().unwrap();
     keeper.wait().unwrap();
-    until("the key expires in the replica", || !sink.dump().contains_key(&hex(b"/alive")));
+    until("the key expires in the replica", || {
+        !sink.dump().contains_key(&hex(b"/alive"))
+    });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
 }
 
@@ -184,7 +232,10 @@ fn a_cluster_without_any_events_is_copied_and_followed() {
     case.settle();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     let program = case.site.start("run", &[]);
-    case.site.until("the stream follows again", PATIENCE, |status| status["state"] == "following");
+    case.site
+        .until("the stream follows again", PATIENCE, |status| {
+            status["state"] == "following"
+        });
     case.source.put("/second", b"2");
     until("the second key arrives", || case.has("/second"));
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
@@ -228,7 +279,11 @@ fn fragmented_large_transactions_are_committed_whole() {
         let write = |round: usize| {
             let large = format!("{round:03}").repeat(66_000);
             let stored = |n: usize| case.source.stored(&format!("/large/{n}"));
-            server.write(&(0..5).map(|n| (stored(n), value(&large))).collect::<Vec<_>>());
+            server.write(
+                &(0..5)
+                    .map(|n| (stored(n), value(&large)))
+                    .collect::<Vec<_>>(),
+            );
         };
         write(0);
         let program = case.site.start("run", &[]);
@@ -242,7 +297,10 @@ fn fragmented_large_transactions_are_committed_whole() {
             seen.insert(case.sink.query(look));
             seen.contains("011")
         });
-        assert!(seen.iter().all(|round| round.len() == 3), "a reader saw a part of a transaction: {seen:?}");
+        assert!(
+            seen.iter().all(|round| round.len() == 3),
+            "a reader saw a part of a transaction: {seen:?}"
+        );
         case.settle();
         assert_eq!(case.gaps(), 0, "{}", case.site.log());
         assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
@@ -253,7 +311,10 @@ fn fragmented_large_transactions_are_committed_whole() {
 #[test]
 fn a_compacted_history_is_a_gap_and_is_resynced() {
     let server = etcd::own("compacted", Release::usual(), &[]);
-    let case = Case::new("compacted", EtcdDb::create(server, "compacted", &items(300)));
+    let case = Case::new(
+        "compacted",
+        EtcdDb::create(server, "compacted", &items(300)),
+    );
     let program = case.site.start("run", &[]);
     case.consistent();
     change(&case.source, 1);
@@ -264,11 +325,21 @@ fn a_compacted_history_is_a_gap_and_is_resynced() {
     server.compact();
     assert!(case.has("/gone/and/back"));
     let program = case.site.start("run", &[]);
-    case.site.until("the replica is consistent after the gap", PATIENCE, |status| {
-        status["consistent"] == true && case.has("/while/away") && !case.has("/gone/and/back")
-    });
+    case.site.until(
+        "the replica is consistent after the gap",
+        PATIENCE,
+        |status| {
+            status["consistent"] == true && case.has("/while/away") && !case.has("/gone/and/back")
+        },
+    );
     case.settle();
-    assert!(case.site.log().contains("has compacted the changes after revision"), "{}", case.site.log());
+    assert!(
+        case.site
+            .log()
+            .contains("has compacted the changes after revision"),
+        "{}",
+        case.site.log()
+    );
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     server.stop();
 }
@@ -277,7 +348,9 @@ fn a_compacted_history_is_a_gap_and_is_resynced() {
 /// for a client that does not read.
 fn churn(db: &EtcdDb, rounds: usize) {
     let url = db.server.url();
-    let keys: Vec<_> = (0..400).map(|n| db.stored(&format!("/churned/{n}"))).collect();
+    let keys: Vec<_> = (0..400)
+        .map(|n| db.stored(&format!("/churned/{n}")))
+        .collect();
     // Later writes to the same key would hide a missing change, so each round also writes a new key.
     let once = |key: &[u8], round: usize| [key, format!("/once/{round}").as_bytes()].concat();
     let work = async {
@@ -286,17 +359,25 @@ fn churn(db: &EtcdDb, rounds: usize) {
             let mut kv = client.kv_client();
             async move {
                 for round in 0..rounds {
-                    kv.put(key.clone(), value(&format!("{round:02000}")).unwrap(), None).await.unwrap();
+                    kv.put(key.clone(), value(&format!("{round:02000}")).unwrap(), None)
+                        .await
+                        .unwrap();
                     if round % 5 == 3 {
                         kv.delete(key.clone(), None).await.unwrap();
                     }
-                    kv.put(once(&key, round), value("1").unwrap(), None).await.unwrap();
+                    kv.put(once(&key, round), value("1").unwrap(), None)
+                        .await
+                        .unwrap();
                 }
             }
         });
         futures_util::future::join_all(writers).await;
     };
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work);
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work);
 }
 
 #[test]
@@ -308,8 +389,17 @@ fn a_long_backlog_is_read_in_order_by_several_watches() {
         let case = Case::new(name, EtcdDb::create(server, "behind", &items(50)));
         let program = case.site.start("run", &[]);
         case.consistent();
-        let changes_over = || case.site.log().matches("switched to a watch that has read ahead").count();
-        assert_eq!(changes_over(), 0, "a reader that keeps up opens no second watch");
+        let changes_over = || {
+            case.site
+                .log()
+                .matches("switched to a watch that has read ahead")
+                .count()
+        };
+        assert_eq!(
+            changes_over(),
+            0,
+            "a reader that keeps up opens no second watch"
+        );
         // Tests a watch that exists all the time, and then one that starts far behind. The first one falls behind only
         // by what the connection cannot buffer, so the number of changes grows until that happens.
         for rounds in [14, 28, 56] {
@@ -366,7 +456,9 @@ fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
 
 /// The expiry of a key at the sink in microseconds, even if it has passed.
 fn expiry(case: &Case, key: &str) -> Option<i128> {
-    let text = case.sink.query(&format!("select expires from kv where key = '{key}'"));
+    let text = case
+        .sink
+        .query(&format!("select expires from kv where key = '{key}'"));
     (!text.is_empty()).then(|| driftless_testkit::teleport::microseconds(&text))
 }
 
@@ -377,7 +469,11 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
     let case = Case::new("alive", EtcdDb::create(server, "alive", &items(20)));
     let lease = server.grant(6);
     for n in 0..5 {
-        server.write_leased(&[(case.source.stored(&format!("/alive/{n}")), value("v"), Some(&lease))]);
+        server.write_leased(&[(
+            case.source.stored(&format!("/alive/{n}")),
+            value("v"),
+            Some(&lease),
+        )]);
     }
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
@@ -387,19 +483,29 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
     while begun.elapsed() < Duration::from_secs(pick(20, 120)) {
         for n in 0..5 {
             let at = expiry(&case, &format!("/alive/{n}"));
-            assert!(at.is_some_and(|at| at > now_us()), "the key expired at the sink: {at:?}\n{}", case.site.log());
+            assert!(
+                at.is_some_and(|at| at > now_us()),
+                "the key expired at the sink: {at:?}\n{}",
+                case.site.log()
+            );
             told.extend(at);
         }
         std::thread::sleep(Duration::from_millis(100));
     }
     assert!(told.len() > 3, "the sink must get new expiries: {told:?}");
     case.settle();
-    let touched = server.dump(&case.source.prefix).iter().filter(|row| row.lease != 0).count();
+    let touched = server
+        .dump(&case.source.prefix)
+        .iter()
+        .filter(|row| row.lease != 0)
+        .count();
     assert!(touched >= 5, "the source must keep its leases");
     // The keep-alive stops. The keys end on both sides, with a delete.
     keeper.kill().unwrap();
     keeper.wait().unwrap();
-    until("the keys end", || (0..5).all(|n| !case.has(&format!("/alive/{n}"))));
+    until("the keys end", || {
+        (0..5).all(|n| !case.has(&format!("/alive/{n}")))
+    });
     case.settle();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     server.stop();
@@ -417,7 +523,11 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
     let case = Case::with("sweep", source, &src, "");
     let leases: Vec<String> = (0..LEASES).map(|_| server.grant(10)).collect();
     for (n, lease) in leases.iter().enumerate() {
-        server.write_leased(&[(case.source.stored(&format!("/leased/{n}")), value("v"), Some(lease))]);
+        server.write_leased(&[(
+            case.source.stored(&format!("/leased/{n}")),
+            value("v"),
+            Some(lease),
+        )]);
     }
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -429,11 +539,17 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
                 std::thread::sleep(Duration::from_secs(1));
             }
         });
-        let told = || (0..LEASES).map(|n| expiry(&case, &format!("/leased/{n}"))).collect::<Vec<_>>();
+        let told = || {
+            (0..LEASES)
+                .map(|n| expiry(&case, &format!("/leased/{n}")))
+                .collect::<Vec<_>>()
+        };
         let follow = || {
             let program = case.site.start("run", &[]);
             // The status that the previous process left behind also says `consistent`.
-            case.site.until("the stream follows", PATIENCE, |status| status["state"] == "following");
+            case.site.until("the stream follows", PATIENCE, |status| {
+                status["state"] == "following"
+            });
             let (at, now) = (told(), now_us());
             assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
             (at, now)
@@ -444,7 +560,11 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
         });
         let (second, now) = follow();
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        assert!(second.iter().all(|at| at.is_some_and(|at| at > now)), "{second:?} at {now}\n{}", case.site.log());
+        assert!(
+            second.iter().all(|at| at.is_some_and(|at| at > now)),
+            "{second:?} at {now}\n{}",
+            case.site.log()
+        );
     });
     server.stop();
 }
@@ -453,18 +573,25 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
 #[test]
 #[ignore = "make test-long"]
 fn lease_extensions_by_a_new_leader_are_copied() {
-    let members: &'static Vec<Etcd> =
-        Box::leak(Box::new(Etcd::cluster("leaders", Release::usual(), &Setup::default())));
+    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster(
+        "leaders",
+        Release::usual(),
+        &Setup::default(),
+    )));
     let source = EtcdDb::create(&members[0], "leaders", &items(100));
     let peers: Vec<String> = members.iter().map(Etcd::url).collect();
-    let src = format!("{{ type: etcd, peers: {peers:?}, prefix: {:?} }}", source.prefix);
+    let src = format!(
+        "{{ type: etcd, peers: {peers:?}, prefix: {:?} }}",
+        source.prefix
+    );
     let case = Case::with("leaders", source, &src, "");
     // A member does not answer a request that it had passed to the dead leader.
     case.site.timing("watch=10s,request=20s");
     let mut program = case.site.start("run", &[]);
     case.consistent();
     let lease = members[0].grant(60);
-    let put = |key: &str| members[0].write_leased(&[(case.source.stored(key), value("v"), Some(&lease))]);
+    let put =
+        |key: &str| members[0].write_leased(&[(case.source.stored(key), value("v"), Some(&lease))]);
     put("/leased");
     until("the key arrives", || case.has("/leased"));
     let before = expiry(&case, "/leased").unwrap();
@@ -474,9 +601,13 @@ fn lease_extensions_by_a_new_leader_are_copied() {
         let leader = etcd::leader(members);
         members[leader].kill();
         let alive = (leader + 1) % 3;
-        until("the other members accept writes", || members[alive].try_ctl(&["put", "/x", "1"]).is_ok());
+        until("the other members accept writes", || {
+            members[alive].try_ctl(&["put", "/x", "1"]).is_ok()
+        });
         members[alive].write(&[(case.source.stored(&format!("/after/{round}")), value("1"))]);
-        until("the key written after the election arrives", || case.has(&format!("/after/{round}")));
+        until("the key written after the election arrives", || {
+            case.has(&format!("/after/{round}"))
+        });
         members[leader].spawn();
         members[leader].wait_ready();
         change(&case.source, round);
@@ -499,7 +630,10 @@ fn a_silent_peer_is_replaced_by_another_one() {
     let source = EtcdDb::create(server, "silent", &items(50));
     let first = Proxy::to(server.port);
     let peers = [first.url(), server.url()];
-    let src = format!("{{ type: etcd, peers: {peers:?}, prefix: {:?}, dial_timeout: 2s }}", source.prefix);
+    let src = format!(
+        "{{ type: etcd, peers: {peers:?}, prefix: {:?}, dial_timeout: 2s }}",
+        source.prefix
+    );
     let case = Case::with("silent", source, &src, "");
     case.site.timing("watch=3s,request=5s");
     let program = case.site.start("run", &[]);
@@ -508,8 +642,16 @@ fn a_silent_peer_is_replaced_by_another_one() {
     until("the key arrives", || case.has("/before"));
     first.set(Weather::Silent);
     case.source.put("/behind/silence", b"1");
-    case.site.until("the next key arrives through the other peer", PATIENCE, |_| case.has("/behind/silence"));
-    assert!(case.site.log().contains("a watch was lost"), "{}", case.site.log());
+    case.site.until(
+        "the next key arrives through the other peer",
+        PATIENCE,
+        |_| case.has("/behind/silence"),
+    );
+    assert!(
+        case.site.log().contains("a watch was lost"),
+        "{}",
+        case.site.log()
+    );
     case.settle();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     // A clean stop would wait forever for open connections.
@@ -582,7 +724,8 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
     let (begun, stop) = (Instant::now(), std::sync::atomic::AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !stop.load(std::sync::atomic::Ordering::Relaxed) && begun.elapsed() < 2 * PATIENCE {
+            while !stop.load(std::sync::atomic::Ordering::Relaxed) && begun.elapsed() < 2 * PATIENCE
+            {
                 server.put("/another/client", "1");
                 server.compact();
             }
@@ -606,13 +749,19 @@ fn a_replaced_member_is_followed_at_its_old_address() {
     let first = members.remove(0);
     let members: &'static Vec<Etcd> = Box::leak(Box::new(members));
     let source = EtcdDb::create(&members[0], "renewed", &items(30));
-    let src = format!("{{ type: etcd, peers: [{:?}], prefix: {:?} }}", first.url(), source.prefix);
+    let src = format!(
+        "{{ type: etcd, peers: [{:?}], prefix: {:?} }}",
+        first.url(),
+        source.prefix
+    );
     let case = Case::with("renewed", source, &src, "");
     let program = case.site.start("run", &[]);
     case.consistent();
     let first = first.replaced(&members[0]);
     case.source.put("/by/the/new/one", b"1");
-    until("the key written through the new member arrives", || case.has("/by/the/new/one"));
+    until("the key written through the new member arrives", || {
+        case.has("/by/the/new/one")
+    });
     case.settle();
     assert_eq!(case.gaps(), 0, "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
@@ -644,7 +793,12 @@ fn keys_that_ended_while_no_replicator_ran_never_appear() {
     server.ctl(&["lease", "revoke", &lease]);
     let program = case.site.start("run", &[]);
     case.settle();
-    assert_eq!(case.sink.query("select count(*) from seen"), "0", "{}", case.site.log());
+    assert_eq!(
+        case.sink.query("select count(*) from seen"),
+        "0",
+        "{}",
+        case.site.log()
+    );
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     server.stop();
 }
@@ -667,39 +821,73 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
         password.display().to_string()
     );
     let case = Case::with("shared", source, &src, "");
-    let keys = |n: i64| [case.source.stored(&format!("/leased/{n}")), format!("/others/{n}").into_bytes()];
+    let keys = |n: i64| {
+        [
+            case.source.stored(&format!("/leased/{n}")),
+            format!("/others/{n}").into_bytes(),
+        ]
+    };
     let (begun, there) = (Instant::now(), std::sync::Barrier::new(2));
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let keep = async {
             let root = etcd_client::ConnectOptions::new().with_user("root", etcd::PASSWORD);
-            let mut client = etcd_client::Client::connect([server.url()], Some(root)).await.unwrap();
+            let mut client = etcd_client::Client::connect([server.url()], Some(root))
+                .await
+                .unwrap();
             for lease in 1..=LEASES {
-                client.lease_grant(4, Some(etcd_client::LeaseGrantOptions::new().with_id(lease))).await.unwrap();
+                client
+                    .lease_grant(
+                        4,
+                        Some(etcd_client::LeaseGrantOptions::new().with_id(lease)),
+                    )
+                    .await
+                    .unwrap();
                 for key in keys(lease) {
                     let under = etcd_client::PutOptions::new().with_lease(lease);
-                    client.put(key, value("v").unwrap(), Some(under)).await.unwrap();
+                    client
+                        .put(key, value("v").unwrap(), Some(under))
+                        .await
+                        .unwrap();
                 }
             }
             there.wait();
-            while !stop.load(std::sync::atomic::Ordering::Relaxed) && begun.elapsed() < 2 * PATIENCE {
+            while !stop.load(std::sync::atomic::Ordering::Relaxed) && begun.elapsed() < 2 * PATIENCE
+            {
                 for lease in 1..=LEASES {
-                    client.lease_keep_alive(lease).await.unwrap().0.keep_alive().await.unwrap();
+                    client
+                        .lease_keep_alive(lease)
+                        .await
+                        .unwrap()
+                        .0
+                        .keep_alive()
+                        .await
+                        .unwrap();
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
         scope.spawn(|| {
-            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(keep);
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap()
+                .block_on(keep);
         });
         there.wait();
         let mut program = case.site.start("run", &[]);
         case.consistent();
-        let told = || (1..=LEASES).map(|n| expiry(&case, &format!("/leased/{n}"))).collect::<Vec<_>>();
+        let told = || {
+            (1..=LEASES)
+                .map(|n| expiry(&case, &format!("/leased/{n}")))
+                .collect::<Vec<_>>()
+        };
         let first = told();
         assert!(first.iter().all(Option::is_some), "{first:?}");
         let anew = || first.iter().zip(told()).all(|(first, now)| now > *first);
-        until("each key has a later expiry", || anew() || !program.is_running());
+        until("each key has a later expiry", || {
+            anew() || !program.is_running()
+        });
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         assert!(program.is_running(), "{}", case.site.log());
         assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
@@ -711,14 +899,22 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 #[test]
 #[ignore = "make test-long"]
 fn another_cluster_at_the_same_address_is_held_while_running() {
-    let (first, second) =
-        (etcd::own("replaced-1", Release::usual(), &[]), etcd::own("replaced-2", Release::usual(), &[]));
+    let (first, second) = (
+        etcd::own("replaced-1", Release::usual(), &[]),
+        etcd::own("replaced-2", Release::usual(), &[]),
+    );
     let source = EtcdDb::create(first, "replaced", &items(30));
     source.put("/only/first", b"1");
-    let other = EtcdDb { server: second, prefix: source.prefix.clone() };
+    let other = EtcdDb {
+        server: second,
+        prefix: source.prefix.clone(),
+    };
     other.put("/only/second", b"1");
     let (way, prefix) = (Proxy::to(first.port), source.prefix.clone());
-    let src = format!("{{ type: etcd, peers: [{:?}], prefix: {prefix:?} }}", way.url());
+    let src = format!(
+        "{{ type: etcd, peers: [{:?}], prefix: {prefix:?} }}",
+        way.url()
+    );
     let case = Case::with("replaced", source, &src, "");
     let program = case.site.start("run", &[]);
     case.consistent();
@@ -734,11 +930,16 @@ fn another_cluster_at_the_same_address_is_held_while_running() {
 /// A cluster that was restored from a backup is behind the stream, or is another cluster.
 #[test]
 fn another_cluster_is_resynced_only_on_request() {
-    let (first, second) =
-        (etcd::own("lineage-1", Release::usual(), &[]), etcd::own("lineage-2", Release::usual(), &[]));
+    let (first, second) = (
+        etcd::own("lineage-1", Release::usual(), &[]),
+        etcd::own("lineage-2", Release::usual(), &[]),
+    );
     let source = EtcdDb::create(first, "lineage", &items(30));
     source.put("/only/first", b"1");
-    let other = EtcdDb { server: second, prefix: source.prefix.clone() };
+    let other = EtcdDb {
+        server: second,
+        prefix: source.prefix.clone(),
+    };
     other.put("/only/second", b"1");
     let case = Case::new("lineage", source);
     let program = case.site.start("run", &[]);
@@ -746,14 +947,21 @@ fn another_cluster_is_resynced_only_on_request() {
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     let dst = case.sink.yaml();
     // The stream keeps its name, as if its address now led to another cluster.
-    case.site.configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
+    case.site
+        .configure(&format!("src: {}\ndst: {dst}\n", other.yaml()));
     let program = case.site.start("run", &[]);
     crate::brake::held(&case.site);
     program.kill();
     assert!(case.has("/only/first") && !case.has("/only/second"));
     let program = case.site.start("run", &["--replace-copy"]);
-    until("the replica is resynced", || case.has("/only/second") && !case.has("/only/first"));
-    assert!(case.site.log().contains("not the cluster that was copied"), "{}", case.site.log());
+    until("the replica is resynced", || {
+        case.has("/only/second") && !case.has("/only/first")
+    });
+    assert!(
+        case.site.log().contains("not the cluster that was copied"),
+        "{}",
+        case.site.log()
+    );
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     first.stop();
     second.stop();

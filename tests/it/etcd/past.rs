@@ -11,10 +11,15 @@ use crate::restore::{rfc3339, shown, snapshots};
 
 /// Makes seven changes. The last one deletes a key of the previous round.
 fn change(db: &EtcdDb, round: usize, lease: &str) -> u64 {
-    db.put(&format!("/apps/new-{round}"), format!("planted-{round}").as_bytes());
+    db.put(
+        &format!("/apps/new-{round}"),
+        format!("planted-{round}").as_bytes(),
+    );
     db.put("/hot/key", format!("planted-{round}").as_bytes());
     let value = || Some(etcd::base64(format!("planted-{round}").as_bytes()).into_bytes());
-    let leased: Vec<_> = (0..4).map(|n| (db.stored(&format!("/leased/{n}")), value(), Some(lease))).collect();
+    let leased: Vec<_> = (0..4)
+        .map(|n| (db.stored(&format!("/leased/{n}")), value(), Some(lease)))
+        .collect();
     db.server.write_leased(&leased);
     db.delete(&format!("/apps/new-{}", round.saturating_sub(1)));
     7
@@ -29,16 +34,23 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let dst = sink.yaml();
-    let site = Site::new("etcd-capture", &format!("name: away\nsrc: {}\ndst: {dst}\n", source.yaml()));
+    let site = Site::new(
+        "etcd-capture",
+        &format!("name: away\nsrc: {}\ndst: {dst}\n", source.yaml()),
+    );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     let before = shown(&site);
     let capture = site.capture();
-    site.wait("the capture has begun", PATIENCE, || site.log().contains("capturing into the journal"));
+    site.wait("the capture has begun", PATIENCE, || {
+        site.log().contains("capturing into the journal")
+    });
     let lease = server.grant(3_600);
     let changes: u64 = (1..20).map(|round| change(&source, round, &lease)).sum();
-    site.wait("the journal has all changes", PATIENCE, || shown(&site) >= before + changes);
+    site.wait("the journal has all changes", PATIENCE, || {
+        shown(&site) >= before + changes
+    });
     assert!(capture.stop(PATIENCE).success());
     server.compact();
     let program = site.start("run", &[]);
@@ -65,14 +77,18 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
     let site = Site::new("etcd-restore", &yaml(&source.yaml(), "live"));
     let program = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
-    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || {
+        journal.is_dir() && !snapshots(&site).is_empty()
+    });
     site.until_caught_up(PATIENCE);
     let lease = server.grant(3_600);
     let mut changes = shown(&site);
     let mut moments: Vec<(String, Lines)> = Vec::new();
     for round in 1..6 {
         changes += change(&source, round, &lease);
-        site.wait("the changes are captured", PATIENCE, || shown(&site) >= changes);
+        site.wait("the changes are captured", PATIENCE, || {
+            shown(&site) >= changes
+        });
         moments.push((rfc3339(now_us()), source.dump()));
     }
     change(&source, 6, &lease);
@@ -94,7 +110,10 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
 fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(100));
-    let (replica, other) = (EtcdDb::empty(etcd::sink(), "replica"), EtcdDb::empty(etcd::sink(), "other"));
+    let (replica, other) = (
+        EtcdDb::empty(etcd::sink(), "replica"),
+        EtcdDb::empty(etcd::sink(), "other"),
+    );
     let name = replica.prefix.trim_matches('/').replace('_', "-");
     let into = |sink: &EtcdDb| {
         format!(
@@ -106,15 +125,27 @@ fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     let site = Site::new("etcd-prefixes", &into(&replica));
     let program = site.start("run", &[]);
     let journal = site.folder().join(format!("state/{name}/journal"));
-    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || {
+        journal.is_dir() && !snapshots(&site).is_empty()
+    });
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
 
     site.configure(&into(&other));
     for (command, code) in [("check", 1), ("run", 2), ("clone", 2)] {
         let said = site.run(command, &[]);
-        assert_eq!(said.code, Some(code), "{command}: {}{}", said.stdout, said.stderr);
-        assert!(format!("{}{}", said.stdout, said.stderr).contains("began with prefix"), "{command}: {}", said.stderr);
+        assert_eq!(
+            said.code,
+            Some(code),
+            "{command}: {}{}",
+            said.stdout,
+            said.stderr
+        );
+        assert!(
+            format!("{}{}", said.stdout, said.stderr).contains("began with prefix"),
+            "{command}: {}",
+            said.stderr
+        );
     }
     assert!(other.dump().is_empty());
     site.done("restore", &["--at", &rfc3339(now_us())]);
@@ -123,6 +154,11 @@ fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     site.configure(&into(&replica));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert_eq!(site.status()["gaps"], 0, "the stream continues without a gap: {}", site.log());
+    assert_eq!(
+        site.status()["gaps"],
+        0,
+        "the stream continues without a gap: {}",
+        site.log()
+    );
     assert!(program.stop(PATIENCE).success());
 }

@@ -7,12 +7,20 @@ use driftless_testkit::until::PATIENCE;
 #[test]
 #[ignore = "make test-long"]
 fn no_watch_waits_for_a_revision_of_the_old_cluster() {
-    let [source, sink] = ["revisions-from", "revisions-to"].map(|name| etcd::own(name, Release::New, &[]));
+    let [source, sink] =
+        ["revisions-from", "revisions-to"].map(|name| etcd::own(name, Release::New, &[]));
     source.put("/registry/a", "1");
     source.restore(&["--bump-revision", "1000000000", "--mark-compacted"]);
-    let side =
-        |server: &Etcd| format!("{{ type: etcd, peers: ['{}'], prefix: /registry/, layout: raw }}", server.url());
-    let site = Site::new("revisions", &format!("src: {}\ndst: {}\n", side(source), side(sink)));
+    let side = |server: &Etcd| {
+        format!(
+            "{{ type: etcd, peers: ['{}'], prefix: /registry/, layout: raw }}",
+            server.url()
+        )
+    };
+    let site = Site::new(
+        "revisions",
+        &format!("src: {}\ndst: {}\n", side(source), side(sink)),
+    );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
@@ -23,8 +31,17 @@ fn no_watch_waits_for_a_revision_of_the_old_cluster() {
     let refused = site.run("promote", &["--source-lost"]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     let words = refused.stderr.split_whitespace();
-    sink.restore(&words.skip_while(|word| *word != "--bump-revision").take(3).collect::<Vec<_>>());
+    sink.restore(
+        &words
+            .skip_while(|word| *word != "--bump-revision")
+            .take(3)
+            .collect::<Vec<_>>(),
+    );
     assert_eq!(site.done("promote", &["--source-lost"])["promoted"], true);
     assert_eq!(sink.dump("/registry/").len(), 1);
-    assert!(sink.try_ctl(&["watch", "--rev", &next, "--prefix", "/registry/"]).unwrap_err().contains("compacted"));
+    assert!(
+        sink.try_ctl(&["watch", "--rev", &next, "--prefix", "/registry/"])
+            .unwrap_err()
+            .contains("compacted")
+    );
 }

@@ -21,44 +21,86 @@ use crate::prove::observer::Observer;
 use crate::prove::sides::{Side, Writer};
 
 fn db(side: &Side) -> &Arc<FirestoreDb> {
-    let Side::Firestore(db, _) = side else { unreachable!() };
+    let Side::Firestore(db, _) = side else {
+        unreachable!()
+    };
     db
 }
 
 fn site(name: &str, source: &Side, sink: &Side) -> Site {
-    Site::new(name, &format!("src: {}\ndst: {}\nmemory: 16MiB\n", source.yaml(), sink.yaml()))
+    Site::new(
+        name,
+        &format!(
+            "src: {}\ndst: {}\nmemory: 16MiB\n",
+            source.yaml(),
+            sink.yaml()
+        ),
+    )
 }
 
 fn route(name: &str, middle: &Side) {
-    let kills = Histogram { snapshot: 1, tail: pick(2, 37), commit_in_flight: pick(1, 12), healing: 0 };
-    let there = killed(&format!("firestore→{name}"), &Side::firestore(&items(60)), middle, kills, |_| {});
+    let kills = Histogram {
+        snapshot: 1,
+        tail: pick(2, 37),
+        commit_in_flight: pick(1, 12),
+        healing: 0,
+    };
+    let there = killed(
+        &format!("firestore→{name}"),
+        &Side::firestore(&items(60)),
+        middle,
+        kills,
+        |_| {},
+    );
     middle.turns_source();
-    let back = killed(&format!("{name}→firestore back"), middle, &Side::firestore(&[]), kills, |_| {});
-    figure("13.1", "firestore-routes", format!("firestore→{name}: {there}; back: {back}"));
+    let back = killed(
+        &format!("{name}→firestore back"),
+        middle,
+        &Side::firestore(&[]),
+        kills,
+        |_| {},
+    );
+    figure(
+        "13.1",
+        "firestore-routes",
+        format!("firestore→{name}: {there}; back: {back}"),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_sqlite() {
-    route("sqlite", &Side::sqlite(&tempfile::tempdir().unwrap().path().join("middle"), None));
+    route(
+        "sqlite",
+        &Side::sqlite(&tempfile::tempdir().unwrap().path().join("middle"), None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_postgresql() {
-    route("postgresql", &Side::pg(pg::primary(), "firestore_middle", None));
+    route(
+        "postgresql",
+        &Side::pg(pg::primary(), "firestore_middle", None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_etcd() {
-    route("etcd", &Side::own_etcd("firestore-middle", Release::Old, &[]));
+    route(
+        "etcd",
+        &Side::own_etcd("firestore-middle", Release::Old, &[]),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_dynamodb() {
-    route("dynamodb", &Side::dynamo(boto::simulated(&json!({})), "middle", None));
+    route(
+        "dynamodb",
+        &Side::dynamo(boto::simulated(&json!({})), "middle", None),
+    );
 }
 
 #[test]
@@ -70,13 +112,23 @@ fn route_through_firestore() {
 #[test]
 #[ignore = "make test-long"]
 fn route_through_kafka() {
-    let (source, sink, name) = (Side::firestore(&items(60)), Side::firestore(&[]), kafka::name("firestore"));
+    let (source, sink, name) = (
+        Side::firestore(&items(60)),
+        Side::firestore(&[]),
+        kafka::name("firestore"),
+    );
     let topic = kafka::shared().yaml(&name, ", partitions: 2");
-    let (capture, applier) =
-        (kafka::site(&name, &source.yaml(), &topic, ""), kafka::site("apply", &topic, &sink.yaml(), ""));
+    let (capture, applier) = (
+        kafka::site(&name, &source.yaml(), &topic, ""),
+        kafka::site("apply", &topic, &sink.yaml(), ""),
+    );
     let writer = Writer::start(&source, Duration::from_millis(80));
     let _running = [&capture, &applier].map(|site| {
-        for failpoint in ["commit-landed", "commit-built"].into_iter().cycle().take(pick(2, 50)) {
+        for failpoint in ["commit-landed", "commit-built"]
+            .into_iter()
+            .cycle()
+            .take(pick(2, 50))
+        {
             site.start_until(failpoint, 2).kill();
         }
         site.start("run", &[])
@@ -92,24 +144,45 @@ fn route_through_kafka() {
 #[ignore = "make test-long"]
 fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (Side::firestore(&items(pick(60, 300))), Side::sqlite(&folder.path().join("dst"), None));
-    let yaml = format!("src: {}\ndst: {}\nbrake: {{ percent: 100 }}\n", source.yaml(), sink.yaml());
+    let (source, sink) = (
+        Side::firestore(&items(pick(60, 300))),
+        Side::sqlite(&folder.path().join("dst"), None),
+    );
+    let yaml = format!(
+        "src: {}\ndst: {}\nbrake: {{ percent: 100 }}\n",
+        source.yaml(),
+        sink.yaml()
+    );
     let site = Site::new("firestore-reconnects", &yaml);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (observer, writer) = (Observer::start(&sink), Writer::start(&source, Duration::from_millis(pick(80, 20))));
+    let (observer, writer) = (
+        Observer::start(&sink),
+        Writer::start(&source, Duration::from_millis(pick(80, 20))),
+    );
     let cuts = pick(3, 60);
     for _ in 0..cuts {
         source.way().set(Weather::Cut);
         source.way().set(Weather::Fair);
         let position = observer.position();
-        site.wait("changes arrive again", PATIENCE, || observer.position() > position + 1);
+        site.wait("changes arrive again", PATIENCE, || {
+            observer.position() > position + 1
+        });
     }
     writer.finish();
     site.until_caught_up(PATIENCE);
-    assert_eq!(observer.finish().went_back, Vec::<String>::new(), "{}", site.log());
+    assert_eq!(
+        observer.finish().went_back,
+        Vec::<String>::new(),
+        "{}",
+        site.log()
+    );
     source.assert_in(&sink);
-    figure("13.2", "firestore-reconnects", format!("{cuts} lost connections, sink equals source, no key went back"));
+    figure(
+        "13.2",
+        "firestore-reconnects",
+        format!("{cuts} lost connections, sink equals source, no key went back"),
+    );
 }
 
 #[test]
@@ -122,16 +195,29 @@ fn old_forms_are_rewritten_and_strangers_are_counted() {
         (id("/c"), Some(json!({"key": bytes("/a"), "value": bytes("forged")}))),
     ]);
     let site = site("firestore-forms", &source, &sink);
-    assert!(site.run("check", &["-v"]).stdout.contains("gcloud firestore indexes composite create"));
+    assert!(
+        site.run("check", &["-v"])
+            .stdout
+            .contains("gcloud firestore indexes composite create")
+    );
     site.done("clone", &[]);
     let copied = db(&sink).read("");
     assert_eq!(
         copied[&id("/a")],
         json!({"key": bytes("/a"), "value": bytes("old"), "id": 7, "timestamp": 5, "revision": "f2:r"})
     );
-    assert!(copied[&id("/b")]["revision"].as_str().unwrap().starts_with("f2:1") && !copied.contains_key(&id("/c")));
+    assert!(
+        copied[&id("/b")]["revision"]
+            .as_str()
+            .unwrap()
+            .starts_with("f2:1")
+            && !copied.contains_key(&id("/c"))
+    );
     let verified = site.run("verify", &[]).stdout;
-    assert!(verified.contains("1 documents are not copied"), "{verified}");
+    assert!(
+        verified.contains("1 documents are not copied"),
+        "{verified}"
+    );
 }
 
 #[test]
@@ -144,7 +230,9 @@ fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
     site.until_caught_up(PATIENCE);
     db(&source).write([(id("/apps/keyless"), Some(json!({"value": bytes("{}")})))]);
     source.set("/apps/next", "{}");
-    site.wait("only the next item is there", PATIENCE, || db(&sink).read("/apps/").into_keys().eq([id("/apps/next")]));
+    site.wait("only the next item is there", PATIENCE, || {
+        db(&sink).read("/apps/").into_keys().eq([id("/apps/next")])
+    });
 }
 
 #[test]
@@ -154,13 +242,19 @@ fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
     let site = site("firestore-wipe", &source, &sink);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let large =
-        |n| Item { key: format!("/large/{n}"), value: Some(vec![n; 100_000]), expires: None, revision: uuid(1) };
+    let large = |n| Item {
+        key: format!("/large/{n}"),
+        value: Some(vec![n; 100_000]),
+        expires: None,
+        revision: uuid(1),
+    };
     db(&source).write((0..12).map(|n| document(&large(n))));
     site.until_caught_up(PATIENCE);
     let before = db(&source).dump();
     db(&source).write(db(&source).read("").into_keys().map(|id| (id, None)));
-    site.until("the brake holds", PATIENCE, |status| status["state"] == "held");
+    site.until("the brake holds", PATIENCE, |status| {
+        status["state"] == "held"
+    });
     assert_eq!(site.done("promote", &["--source-lost"])["promoted"], true);
     assert!(db(&sink).dump() == before);
 }
@@ -174,7 +268,9 @@ fn a_silent_source_is_failed_over_and_back() {
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.way().set(Weather::Silent);
-    site.until("the source is silent", PATIENCE, |status| status["state"] == "source_silent");
+    site.until("the source is silent", PATIENCE, |status| {
+        status["state"] == "source_silent"
+    });
     assert_eq!(site.done("promote", &["--source-lost"])["promoted"], true);
     assert_eq!(site.run("gate", &[]).code, Some(0));
     source.way().set(Weather::Fair);
@@ -182,7 +278,10 @@ fn a_silent_source_is_failed_over_and_back() {
     sink.set("/roles/early", "{}");
     site.done("failback", &[]);
     sink.set("/roles/late", "{}");
-    assert_eq!(site.done("promote", &["--servers-stopped"])["source"], "healthy");
+    assert_eq!(
+        site.done("promote", &["--servers-stopped"])["source"],
+        "healthy"
+    );
     sink.assert_in(&source);
 }
 
@@ -200,11 +299,19 @@ fn emit(db: &FirestoreDb, events: &[Value]) {
 }
 
 fn assert_holds(db: &FirestoreDb, events: &[Value]) {
-    let stored =
-        db.read("").into_values().filter_map(|fields| serde_json::from_str::<Value>(fields["fields"].as_str()?).ok());
+    let stored = db
+        .read("")
+        .into_values()
+        .filter_map(|fields| serde_json::from_str::<Value>(fields["fields"].as_str()?).ok());
     let mut both = [stored.collect(), events.to_vec()];
-    both.iter_mut().for_each(|all| all.sort_by_key(|event| event["uid"].to_string()));
-    assert!(both[0] == both[1], "{} events, not {}", both[0].len(), events.len());
+    both.iter_mut()
+        .for_each(|all| all.sort_by_key(|event| event["uid"].to_string()));
+    assert!(
+        both[0] == both[1],
+        "{} events, not {}",
+        both[0].len(),
+        events.len()
+    );
 }
 
 fn audit(side: &Side) -> String {
@@ -215,9 +322,16 @@ fn audit(side: &Side) -> String {
 #[ignore = "make test-long"]
 fn events_keep_their_ids_through_each_other_store() {
     for kind in [Kind::Dynamodb, Kind::Postgresql, Kind::Files] {
-        let (first, middle, last) = (Side::firestore(&items(30)), Log::absent(kind), Side::firestore(&[]));
+        let (first, middle, last) = (
+            Side::firestore(&items(30)),
+            Log::absent(kind),
+            Side::firestore(&[]),
+        );
         emit(db(&first), &events(0..40));
-        for (src, dst) in [(audit(&first), middle.yaml()), (middle.yaml(), audit(&last))] {
+        for (src, dst) in [
+            (audit(&first), middle.yaml()),
+            (middle.yaml(), audit(&last)),
+        ] {
             let site = Site::new("firestore-events", &format!("src: {src}\ndst: {dst}\n"));
             site.done("clone", &[]);
             assert_eq!(site.done("verify", &[])["equal"], true);
@@ -225,7 +339,12 @@ fn events_keep_their_ids_through_each_other_store() {
         middle.assert_holds(&events(0..40));
         assert_holds(db(&last), &events(0..40));
         let originals = db(&first).read("");
-        assert!(db(&last).read("").keys().all(|id| originals.contains_key(id)));
+        assert!(
+            db(&last)
+                .read("")
+                .keys()
+                .all(|id| originals.contains_key(id))
+        );
     }
 }
 
@@ -235,9 +354,14 @@ fn events_share_a_collection_with_state_and_resume_with_the_late_ones() {
     let (source, sink) = (Side::firestore(&items(30)), Side::firestore(&[]));
     // All but these are days old.
     let mut all = events(0..30);
-    all[10..20].iter_mut().for_each(|event| event["time"] = json!(Timestamp::now()));
+    all[10..20]
+        .iter_mut()
+        .for_each(|event| event["time"] = json!(Timestamp::now()));
     emit(db(&source), &all[..10]);
-    let log = Site::new("firestore-shared", &format!("src: {}\ndst: {}\n", audit(&source), audit(&sink)));
+    let log = Site::new(
+        "firestore-shared",
+        &format!("src: {}\ndst: {}\n", audit(&source), audit(&sink)),
+    );
     let running = log.start("run", &[]);
     log.until_caught_up(PATIENCE);
     site("firestore-shared-state", &source, &sink).done("clone", &[]);

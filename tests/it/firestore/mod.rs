@@ -8,14 +8,20 @@ use driftless_testkit::program::Site;
 fn unusable_credentials_are_named_and_not_quoted() {
     let site = Site::new("firestore-credentials", "");
     let (file, dst) = (site.folder().join("key.json"), site.folder().join("dst"));
-    std::fs::write(&file, r#"{"type": "service_account", "private_key": ["planted-key"]}"#).unwrap();
+    std::fs::write(
+        &file,
+        r#"{"type": "service_account", "private_key": ["planted-key"]}"#,
+    )
+    .unwrap();
     site.configure(&format!(
         "src: {{type: firestore, project_id: p, collection_name: c, credentials_path: {file:?}}}\n\
          dst: {{type: sqlite, path: {dst:?}}}\n"
     ));
     let done = site.run("clone", &[]);
     assert!(
-        done.code == Some(2) && done.stderr.contains("key.json") && !done.stderr.contains("planted"),
+        done.code == Some(2)
+            && done.stderr.contains("key.json")
+            && !done.stderr.contains("planted"),
         "{}",
         done.stderr
     );

@@ -11,21 +11,39 @@ use crate::promote::{assert_says, cluster_items};
 
 /// Captures a cluster into a topic of `broker`. Returns both backends, the capture, and three appliers with one file.
 fn chain(broker: &Kafka, folder: &Path) -> (SqliteDb, SqliteDb, Vec<Site>, Vec<Running>) {
-    let (old, new) = (SqliteDb::create(folder.join("old"), &cluster_items()), SqliteDb::at(folder.join("new")));
+    let (old, new) = (
+        SqliteDb::create(folder.join("old"), &cluster_items()),
+        SqliteDb::at(folder.join("new")),
+    );
     let topic = broker.yaml(&name("failover"), ", partitions: 3");
     let yaml = format!(
         "pipelines:\n- {{name: apply, src: {topic}, dst: {}}}\n- {{name: capture, src: {}, dst: {topic}}}",
         new.yaml(),
         old.yaml()
     );
-    let sites: Vec<_> = (0..4).map(|n| Site::new(&format!("failover-{n}"), &yaml)).collect();
+    let sites: Vec<_> = (0..4)
+        .map(|n| Site::new(&format!("failover-{n}"), &yaml))
+        .collect();
     let start = |site: &Site, name| site.start("run", &["-p", name]);
-    let is_consistent =
-        |site: &Site, name| site.run("status", &["--json", "-p", name]).json()["pipelines"][0]["consistent"] == true;
+    let is_consistent = |site: &Site, name| {
+        site.run("status", &["--json", "-p", name]).json()["pipelines"][0]["consistent"] == true
+    };
     let capture = start(&sites[3], "capture");
-    sites[3].wait("the topic is complete", PATIENCE, || is_consistent(&sites[3], "capture"));
-    let running = sites[..3].iter().map(|site| start(site, "apply")).chain([capture]).collect();
-    let applies_one = |site: &Site| streams(site).iter().filter(|one| one["heads"].as_u64() > Some(2)).count() == 1;
+    sites[3].wait("the topic is complete", PATIENCE, || {
+        is_consistent(&sites[3], "capture")
+    });
+    let running = sites[..3]
+        .iter()
+        .map(|site| start(site, "apply"))
+        .chain([capture])
+        .collect();
+    let applies_one = |site: &Site| {
+        streams(site)
+            .iter()
+            .filter(|one| one["heads"].as_u64() > Some(2))
+            .count()
+            == 1
+    };
     sites[0].wait("each applier has a partition", PATIENCE, || {
         sites[..3].iter().all(applies_one) && is_consistent(&sites[0], "apply")
     });
@@ -55,9 +73,15 @@ fn a_cluster_fails_over_and_back_without_its_broker() {
     broker.kill();
     site.timing("answer=3s,broker=2s");
     let total = site.done("status", &["-p", "apply"])["pipelines"][0].take();
-    assert!(total["state"] == "source_silent" && total["lag_seconds"].is_number(), "{total}");
+    assert!(
+        total["state"] == "source_silent" && total["lag_seconds"].is_number(),
+        "{total}"
+    );
     let receipt = site.done("promote", &["--source-lost"]);
-    assert!(receipt["pipeline"] == "apply" && receipt["data_at_risk_seconds"].is_number(), "{receipt}");
+    assert!(
+        receipt["pipeline"] == "apply" && receipt["data_at_risk_seconds"].is_number(),
+        "{receipt}"
+    );
     assert_eq!(sites[1].run("gate", &[]).code, Some(0));
     site.timing("answer=60s");
     add(&new, "new");
@@ -72,13 +96,20 @@ fn promote_applies_what_only_the_topic_has() {
     for is_planned in [true, false] {
         let folder = tempfile::tempdir().unwrap();
         let (old, new, sites, mut running) = chain(shared(), folder.path());
-        running.drain(..if is_planned { 0 } else { 3 }).for_each(|applier| assert!(applier.stop(PATIENCE).success()));
+        running
+            .drain(..if is_planned { 0 } else { 3 })
+            .for_each(|applier| assert!(applier.stop(PATIENCE).success()));
         add(&old, "last");
-        sites[3]
-            .wait("the topic has the changes", PATIENCE, || sites[3].run("verify", &["-p", "capture"]).code == Some(0));
+        sites[3].wait("the topic has the changes", PATIENCE, || {
+            sites[3].run("verify", &["-p", "capture"]).code == Some(0)
+        });
         if !is_planned {
             running.clear();
-            assert_says(&sites[0].run("promote", &[]), 2, &["no news from the capture"]);
+            assert_says(
+                &sites[0].run("promote", &[]),
+                2,
+                &["no news from the capture"],
+            );
         }
         assert_eq!(
             sites[0].done("promote", if is_planned { &[] } else { &["--source-lost"] })["source_used"],
@@ -86,7 +117,9 @@ fn promote_applies_what_only_the_topic_has() {
         );
         assert_same(&old.dump(now_us()), &new.dump(now_us()));
         running.pop();
-        running.into_iter().for_each(|applier| assert!(!applier.ended(PATIENCE).success()));
+        running
+            .into_iter()
+            .for_each(|applier| assert!(!applier.ended(PATIENCE).success()));
     }
 }
 

@@ -15,23 +15,58 @@ fn every_login_works_and_a_wrong_one_is_named() {
             "{{ type: kafka, brokers: ['localhost:{port}'], topic: {topic}, partitions: 1, tls_ca_file: {ca}, {login} }}"
         )
     };
-    let sasl = |mechanism, password| format!("sasl_mechanism: {mechanism}, username: copier, password: {password}");
+    let sasl = |mechanism, password| {
+        format!("sasl_mechanism: {mechanism}, username: copier, password: {password}")
+    };
     let logins = [
         (broker.sasl_port, sasl("PLAIN", PASSWORD)),
         (broker.sasl_port, sasl("SCRAM-SHA-512", PASSWORD)),
-        (broker.sasl_port, format!("{}, token_url: '{}'", sasl("OAUTHBEARER", PASSWORD), kafka::identity_provider())),
-        (broker.mutual_port, format!("tls_cert_file: {}, tls_key_file: {}", file("root.crt"), file("root.key"))),
+        (
+            broker.sasl_port,
+            format!(
+                "{}, token_url: '{}'",
+                sasl("OAUTHBEARER", PASSWORD),
+                kafka::identity_provider()
+            ),
+        ),
+        (
+            broker.mutual_port,
+            format!(
+                "tls_cert_file: {}, tls_key_file: {}",
+                file("root.crt"),
+                file("root.key")
+            ),
+        ),
     ];
     let wrong = [
-        (side("any", broker.sasl_port, "ca.crt", &sasl("SCRAM-SHA-512", "planted-wrong")), "check `sasl_mechanism`"),
-        (side("any", broker.sasl_port, "other.crt", &sasl("PLAIN", PASSWORD)), "check `tls_ca_file`"),
+        (
+            side(
+                "any",
+                broker.sasl_port,
+                "ca.crt",
+                &sasl("SCRAM-SHA-512", "planted-wrong"),
+            ),
+            "check `sasl_mechanism`",
+        ),
+        (
+            side(
+                "any",
+                broker.sasl_port,
+                "other.crt",
+                &sasl("PLAIN", PASSWORD),
+            ),
+            "check `tls_ca_file`",
+        ),
     ];
     let (source, folder, side) = (&source, folder.path(), &side);
     std::thread::scope(|scope| {
         for (port, login) in logins {
             scope.spawn(move || {
                 let topic = name("login");
-                let (side, sink) = (side(&topic, port, "ca.crt", &login), SqliteDb::at(folder.join(&topic)));
+                let (side, sink) = (
+                    side(&topic, port, "ca.crt", &login),
+                    SqliteDb::at(folder.join(&topic)),
+                );
                 site("into", &source.yaml(), &side, "").done("clone", &[]);
                 site("from", &side, &sink.yaml(), "").done("clone", &[]);
                 assert_same(&source.dump(now_us()), &sink.dump(now_us()));
@@ -43,7 +78,11 @@ fn every_login_works_and_a_wrong_one_is_named() {
                 let site = site("wrong", &source.yaml(), &dst, "");
                 site.timing("broker=3s");
                 let refused = site.run("run", &["-vvv"]);
-                assert!(refused.code == Some(2) && refused.stderr.contains(advice), "{}", refused.stderr);
+                assert!(
+                    refused.code == Some(2) && refused.stderr.contains(advice),
+                    "{}",
+                    refused.stderr
+                );
                 assert!(!refused.stderr.contains("planted"), "{}", refused.stderr);
             });
         }
@@ -53,20 +92,69 @@ fn every_login_works_and_a_wrong_one_is_named() {
 #[test]
 fn a_mistake_in_the_keys_of_a_topic_gets_one_sentence() {
     let cases = [
-        ("brokers: ['kafka-1'], topic: t", "", "must be a list of addresses"),
-        ("brokers: ['k:1'], topic: t, key: planted-short", "", "must be 32 bytes"),
-        ("brokers: ['k:1'], topic: t, key: ''", "", "must be 32 bytes"),
-        ("brokers: ['k:1'], topic: t.driftless", "", "not end in `.driftless`"),
-        ("brokers: ['k:1'], topic: t, format: binary", "", "belongs in `dst`"),
-        ("brokers: ['k:1'], topic: t, password: planted", "", "needs `sasl_mechanism`"),
-        ("brokers: ['k:1'], topic: t, insecure: true, tls_ca_file: /ca", "", "turns TLS off"),
-        ("brokers: ['k:1'], topic: t, tls_ca_file: /missing", "", "ssl.ca.location"),
-        ("brokers: ['k:1'], topic: t", "rename: [{ from: /a/, to: /b/ }]", "rename them in the capture"),
+        (
+            "brokers: ['kafka-1'], topic: t",
+            "",
+            "must be a list of addresses",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, key: planted-short",
+            "",
+            "must be 32 bytes",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, key: ''",
+            "",
+            "must be 32 bytes",
+        ),
+        (
+            "brokers: ['k:1'], topic: t.driftless",
+            "",
+            "not end in `.driftless`",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, format: binary",
+            "",
+            "belongs in `dst`",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, password: planted",
+            "",
+            "needs `sasl_mechanism`",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, insecure: true, tls_ca_file: /ca",
+            "",
+            "turns TLS off",
+        ),
+        (
+            "brokers: ['k:1'], topic: t, tls_ca_file: /missing",
+            "",
+            "ssl.ca.location",
+        ),
+        (
+            "brokers: ['k:1'], topic: t",
+            "rename: [{ from: /a/, to: /b/ }]",
+            "rename them in the capture",
+        ),
     ];
     for (keys, more, sentence) in cases {
-        let refused = site("mistake", &format!("{{ type: kafka, {keys} }}"), "{ type: sqlite, path: copy }", more)
-            .run("run", &[]);
-        assert!(refused.code == Some(2) && refused.stderr.contains(sentence), "{keys}: {}", refused.stderr);
-        assert!(refused.stderr.lines().count() == 1 && !refused.stderr.contains("planted"), "{}", refused.stderr);
+        let refused = site(
+            "mistake",
+            &format!("{{ type: kafka, {keys} }}"),
+            "{ type: sqlite, path: copy }",
+            more,
+        )
+        .run("run", &[]);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains(sentence),
+            "{keys}: {}",
+            refused.stderr
+        );
+        assert!(
+            refused.stderr.lines().count() == 1 && !refused.stderr.contains("planted"),
+            "{}",
+            refused.stderr
+        );
     }
 }

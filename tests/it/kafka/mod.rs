@@ -18,7 +18,12 @@ use driftless_testkit::{etcd, pg};
 use serde_json::json;
 
 fn item(key: &str, value: &[u8]) -> Item {
-    Item { key: key.into(), value: Some(value.to_vec()), expires: None, revision: REVISION.into() }
+    Item {
+        key: key.into(),
+        value: Some(value.to_vec()),
+        expires: None,
+        revision: REVISION.into(),
+    }
 }
 
 /// A cluster in PostgreSQL, its topic with three partitions, and a copy in SQLite.
@@ -44,16 +49,29 @@ impl Chain {
     fn with(broker: &kafka::Kafka, hint: &str, more: &str) -> Self {
         let (source, topic) = (PgDb::create(pg::primary(), hint, &items(60)), name(hint));
         let folder = tempfile::tempdir().unwrap();
-        let (sink, side) = (SqliteDb::at(folder.path()), broker.yaml(&topic, &format!(", partitions: 3{more}")));
+        let (sink, side) = (
+            SqliteDb::at(folder.path()),
+            broker.yaml(&topic, &format!(", partitions: 3{more}")),
+        );
         let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
         let applier = site("apply", &side, &sink.yaml(), "");
-        Self { source, topic, capture, sink, applier, _folder: folder }
+        Self {
+            source,
+            topic,
+            capture,
+            sink,
+            applier,
+            _folder: folder,
+        }
     }
 
     /// Starts the capture and the applier, and waits until the copy is equal.
     fn start(&self) -> (Running, Running) {
         let capture = self.capture.start("run", &[]);
-        self.capture.until("the topic is complete", PATIENCE, |status| status["consistent"] == true);
+        self.capture
+            .until("the topic is complete", PATIENCE, |status| {
+                status["consistent"] == true
+            });
         let applier = self.applier.start("run", &[]);
         self.until_equal();
         (capture, applier)
@@ -61,7 +79,12 @@ impl Chain {
 
     /// Creates the site of another process that applies the topic to the same copy.
     fn another_applier(&self) -> Site {
-        site("apply", &kafka::shared().yaml(&self.topic, ", partitions: 3"), &self.sink.yaml(), "")
+        site(
+            "apply",
+            &kafka::shared().yaml(&self.topic, ", partitions: 3"),
+            &self.sink.yaml(),
+            "",
+        )
     }
 
     /// Adds twelve items, which is enough for all partitions, and deletes two.
@@ -85,7 +108,11 @@ impl Chain {
 fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     let chain = Chain::new("envelope");
     let checked = chain.capture.run("check", &["-v"]);
-    assert!(checked.code == Some(0) && checked.stdout.contains("creates topic"), "{}", checked.stdout);
+    assert!(
+        checked.code == Some(0) && checked.stdout.contains("creates topic"),
+        "{}",
+        checked.stdout
+    );
     let (capture, applier) = chain.start();
     let changes: [&dyn Fn(); 3] = [
         &|| chain.source.put(&item("/roles/new", b"first")),
@@ -105,26 +132,63 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     }
 
     let records = kafka::shared().records(&chain.topic);
-    let of = |key: &str| records.iter().filter(|record| record.key == json!({ "key": key })).collect::<Vec<_>>();
+    let of = |key: &str| {
+        records
+            .iter()
+            .filter(|record| record.key == json!({ "key": key }))
+            .collect::<Vec<_>>()
+    };
     let after = |value: &[u8]| json!({"key": "/roles/new", "value": BASE64_STANDARD.encode(value), "expires": null, "revision": REVISION});
-    let [created, updated, deleted, tombstone] = of("/roles/new")[..] else { panic!("{records:?}") };
-    assert_eq!((&created.value["op"], &created.value["after"]), (&json!("c"), &after(b"first")));
-    assert_eq!((&updated.value["op"], &updated.value["after"]), (&json!("u"), &after(b"second")));
-    assert_eq!((&deleted.value["op"], &deleted.value["before"]["key"]), (&json!("d"), &json!("/roles/new")));
-    assert!(deleted.value["after"].is_null() && tombstone.value.is_null() && tombstone.partition == created.partition);
+    let [created, updated, deleted, tombstone] = of("/roles/new")[..] else {
+        panic!("{records:?}")
+    };
+    assert_eq!(
+        (&created.value["op"], &created.value["after"]),
+        (&json!("c"), &after(b"first"))
+    );
+    assert_eq!(
+        (&updated.value["op"], &updated.value["after"]),
+        (&json!("u"), &after(b"second"))
+    );
+    assert_eq!(
+        (&deleted.value["op"], &deleted.value["before"]["key"]),
+        (&json!("d"), &json!("/roles/new"))
+    );
+    assert!(
+        deleted.value["after"].is_null()
+            && tombstone.value.is_null()
+            && tombstone.partition == created.partition
+    );
     let copied = &of("/nodes/default/fraction-6")[0].value;
-    assert_eq!((&copied["op"], &copied["source"]["snapshot"]), (&json!("r"), &json!("true")));
+    assert_eq!(
+        (&copied["op"], &copied["source"]["snapshot"]),
+        (&json!("r"), &json!("true"))
+    );
     assert_eq!(copied["after"]["expires"], "2096-04-01T12:10:30.123456Z");
     assert!(of(".locks/athena_lock").is_empty());
-    assert_eq!(records.iter().map(|record| record.partition).collect::<BTreeSet<_>>().len(), 3);
+    assert_eq!(
+        records
+            .iter()
+            .map(|record| record.partition)
+            .collect::<BTreeSet<_>>()
+            .len(),
+        3
+    );
 
     let refused = chain.capture.run("promote", &[]);
     assert!(
-        refused.code == Some(2) && refused.stderr.contains("the pipeline that applies the topic"),
+        refused.code == Some(2)
+            && refused
+                .stderr
+                .contains("the pipeline that applies the topic"),
         "{}",
         refused.stderr
     );
-    assert!(applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success(), "{}", chain.applier.log());
+    assert!(
+        applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success(),
+        "{}",
+        chain.applier.log()
+    );
     assert!(!(chain.capture.log() + &chain.applier.log()).contains("planted"));
 
     // `verify` finds a row that is missing in one partition's share, and one that is extra.
@@ -132,7 +196,12 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
     chain.sink.put(&item("/extra", b"x"));
     let verified = chain.applier.run("verify", &["--json"]);
     let count = |what: &str| verified.stdout.matches(&format!("\"{what}\":1,")).count();
-    assert_eq!((verified.code, count("missing"), count("extra")), (Some(4), 1, 1), "{}", verified.stdout);
+    assert_eq!(
+        (verified.code, count("missing"), count("extra")),
+        (Some(4), 1, 1),
+        "{}",
+        verified.stdout
+    );
 }
 
 #[test]
@@ -140,11 +209,23 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
 fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     let chain = Chain::new("kinds");
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3");
-    let (postgres, etcd) = (PgDb::empty(pg::secondary(), "kinds"), EtcdDb::empty(etcd::sink(), "kinds"));
+    let (postgres, etcd) = (
+        PgDb::empty(pg::secondary(), "kinds"),
+        EtcdDb::empty(etcd::sink(), "kinds"),
+    );
     let dynamodb = DynamoDb::absent_at(boto::simulated(&json!({})), "kinds");
-    let sinks = [("pg", postgres.yaml_by(pg::secondary().port)), ("etcd", etcd.yaml()), ("ddb", dynamodb.yaml())];
-    let one = |(hint, dst): &(&str, String)| format!("- {{ name: {}, src: {side}, dst: {dst} }}\n", name(hint));
-    let appliers = Site::new("kinds", &format!("pipelines:\n{}", sinks.iter().map(one).collect::<String>()));
+    let sinks = [
+        ("pg", postgres.yaml_by(pg::secondary().port)),
+        ("etcd", etcd.yaml()),
+        ("ddb", dynamodb.yaml()),
+    ];
+    let one = |(hint, dst): &(&str, String)| {
+        format!("- {{ name: {}, src: {side}, dst: {dst} }}\n", name(hint))
+    };
+    let appliers = Site::new(
+        "kinds",
+        &format!("pipelines:\n{}", sinks.iter().map(one).collect::<String>()),
+    );
     let _capture = chain.capture.start("run", &[]);
     for round in 0..2 {
         let running = appliers.start("run", &[]);
@@ -159,14 +240,22 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     assert_same(&wanted, &postgres.dump(now));
     boto::assert_exact(&boto::lines(&wanted), &dynamodb.dump(now));
     // etcd cannot hold an empty value for Teleport.
-    let held: Vec<_> = wanted.iter().filter(|line| !line.contains("  ")).cloned().collect();
+    let held: Vec<_> = wanted
+        .iter()
+        .filter(|line| !line.contains("  "))
+        .cloned()
+        .collect();
     etcddb::assert_near(&etcddb::lines(&held), &etcd.dump(), false);
     assert_eq!(streams(&appliers).len(), 9);
 
     // The siblings keep other streams out.
     for (_, dst) in &sinks {
         let other = site(&name("other"), &side, dst, "snapshot: diff\n").run("run", &[]);
-        assert!(other.code == Some(2) && other.stderr.contains("belongs to pipeline"), "{}", other.stderr);
+        assert!(
+            other.code == Some(2) && other.stderr.contains("belongs to pipeline"),
+            "{}",
+            other.stderr
+        );
     }
 }
 
@@ -175,18 +264,39 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
 fn clone_works_in_every_format_and_compression() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(200));
-    for (format, compression) in [("binary", "zstd"), ("json_with_schema", "gzip"), ("json", "snappy")] {
-        let (broker, topic, sink) = (kafka::shared(), name(format), SqliteDb::at(folder.path().join(format)));
-        let dst = broker.yaml(&topic, &format!(", partitions: 2, format: {format}, compression: {compression}"));
+    for (format, compression) in [
+        ("binary", "zstd"),
+        ("json_with_schema", "gzip"),
+        ("json", "snappy"),
+    ] {
+        let (broker, topic, sink) = (
+            kafka::shared(),
+            name(format),
+            SqliteDb::at(folder.path().join(format)),
+        );
+        let dst = broker.yaml(
+            &topic,
+            &format!(", partitions: 2, format: {format}, compression: {compression}"),
+        );
         site("into", &source.yaml(), &dst, "").done("clone", &[]);
-        site("from", &broker.yaml(&topic, ", partitions: 2"), &sink.yaml(), "").done("clone", &[]);
+        site(
+            "from",
+            &broker.yaml(&topic, ", partitions: 2"),
+            &sink.yaml(),
+            "",
+        )
+        .done("clone", &[]);
         let now = now_us();
         assert_same(&source.dump(now), &sink.dump(now));
         if format == "json" {
             // SQLite knows when each row was written, but a copied row is still no update.
-            let puts = broker.records(&topic).into_iter().filter(|record| !record.value["after"].is_null());
+            let puts = broker
+                .records(&topic)
+                .into_iter()
+                .filter(|record| !record.value["after"].is_null());
             assert_eq!(
-                puts.map(|record| record.value["op"].to_string()).collect::<BTreeSet<_>>(),
+                puts.map(|record| record.value["op"].to_string())
+                    .collect::<BTreeSet<_>>(),
                 ["\"r\"".into()].into()
             );
         }
@@ -199,7 +309,9 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     let chain = Chain::new("past");
     let (broker, source) = (kafka::shared(), chain.source.yaml_by(pg::primary().port));
     let aim = |site: &Site, name: &str, src: &str, dst: &str| {
-        site.configure(&format!("name: {name}\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n"));
+        site.configure(&format!(
+            "name: {name}\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n"
+        ));
     };
     let side = broker.yaml(&chain.topic, ", partitions: 3");
     aim(&chain.capture, &chain.topic, &source, &side);
@@ -209,27 +321,59 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
         &chain.applier,
         "apply",
         &side,
-        &format!("{{ type: sqlite, path: {:?} }}", chain.applier.folder().join("other")),
+        &format!(
+            "{{ type: sqlite, path: {:?} }}",
+            chain.applier.folder().join("other")
+        ),
     );
     let recorder = chain.applier.start("run", &[]);
-    let has =
-        |verb: &str, text: &str, count| chain.applier.run(verb, &["--json"]).stdout.matches(text).count() >= count;
-    chain.applier.wait("each partition has a snapshot", PATIENCE, || has("journal ls", "\"ended\"", 3));
+    let has = |verb: &str, text: &str, count| {
+        chain
+            .applier
+            .run(verb, &["--json"])
+            .stdout
+            .matches(text)
+            .count()
+            >= count
+    };
+    chain
+        .applier
+        .wait("each partition has a snapshot", PATIENCE, || {
+            has("journal ls", "\"ended\"", 3)
+        });
     let from = jiff::Timestamp::now().to_string();
     chain.change(1);
-    chain.applier.wait("the journals have the changes", PATIENCE, || has("history /", "\"deleted\"", 2));
+    chain
+        .applier
+        .wait("the journals have the changes", PATIENCE, || {
+            has("history /", "\"deleted\"", 2)
+        });
     chain.capture.until_caught_up(PATIENCE);
     assert!(recorder.stop(PATIENCE).success(), "{}", chain.applier.log());
 
     aim(&chain.applier, "apply", &side, &chain.sink.yaml());
-    let restored = chain.applier.run("restore", &["--at", &jiff::Timestamp::now().to_string()]);
+    let restored = chain
+        .applier
+        .run("restore", &["--at", &jiff::Timestamp::now().to_string()]);
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
     assert_same(&chain.source.dump(now_us()), &chain.sink.dump(now_us()));
 
     let replayed = name("replayed");
-    aim(&chain.capture, &chain.topic, &source, &broker.yaml(&replayed, ""));
+    aim(
+        &chain.capture,
+        &chain.topic,
+        &source,
+        &broker.yaml(&replayed, ""),
+    );
     chain.capture.done("replay", &["--since", &from]);
-    let ops: Vec<_> =
-        broker.records(&replayed).iter().filter_map(|one| Some(one.value["op"].as_str()?.to_owned())).collect();
-    assert_eq!((ops.iter().filter(|op| *op == "c").count(), ops.len()), (12, 14), "{ops:?}");
+    let ops: Vec<_> = broker
+        .records(&replayed)
+        .iter()
+        .filter_map(|one| Some(one.value["op"].as_str()?.to_owned()))
+        .collect();
+    assert_eq!(
+        (ops.iter().filter(|op| *op == "c").count(), ops.len()),
+        (12, 14),
+        "{ops:?}"
+    );
 }

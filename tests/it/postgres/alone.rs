@@ -18,18 +18,27 @@ pub(super) const ROWS: &str = "select to_jsonb(t) from t order by 1";
 /// Waits until the status says that a table is stopped, and has `statement` as the remedy.
 pub(super) fn until_stopped(site: &Site, statement: &str) {
     let status = site.until(statement, PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.") && why.contains(statement))
+        status["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains("stopped public.") && why.contains(statement))
     });
     assert_eq!(status["consistent"], false);
 }
 
 /// Runs the statements of those findings of `check` that have one of these `words`.
 pub(super) fn paste((source, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
-    for finding in
-        site.run("check", &["--json"]).stdout.lines().filter(|line| words.iter().any(|one| line.contains(one)))
+    for finding in site
+        .run("check", &["--json"])
+        .stdout
+        .lines()
+        .filter(|line| words.iter().any(|one| line.contains(one)))
     {
         let finding: serde_json::Value = serde_json::from_str(finding).unwrap();
-        let side = if finding["side"] == "src" { source } else { sink };
+        let side = if finding["side"] == "src" {
+            source
+        } else {
+            sink
+        };
         side.run(finding["fix"].as_str().unwrap());
     }
 }
@@ -42,7 +51,14 @@ pub(super) fn others_continue(route: &(PgDb, PgDb, Site)) {
 /// Returns a route with `more` lines of configuration.
 pub(super) fn route_with(name: &str, more: &str) -> (PgDb, PgDb, Site) {
     let (source, sink, site) = route(name);
-    writeln!(std::fs::File::options().append(true).open(site.config()).unwrap(), "{more}").unwrap();
+    writeln!(
+        std::fs::File::options()
+            .append(true)
+            .open(site.config())
+            .unwrap(),
+        "{more}"
+    )
+    .unwrap();
     (source, sink, site)
 }
 
@@ -51,7 +67,11 @@ pub(super) const BRAKE: &str = "brake: { enabled: true }";
 
 #[test]
 fn a_new_table_has_no_other_table_compared() {
-    for (name, more) in [("alone_new", ""), ("alone_new_journal", JOURNAL), ("alone_new_brake", BRAKE)] {
+    for (name, more) in [
+        ("alone_new", ""),
+        ("alone_new_journal", JOURNAL),
+        ("alone_new_brake", BRAKE),
+    ] {
         add_a_table(&route_with(name, more));
     }
 }
@@ -84,9 +104,18 @@ fn a_migration_stops_only_its_table_until_its_statement_is_run() {
         let mut program = Some(site.start("run", &[]));
         for (migration, remedy) in [
             ("rename v to w", r#"rename "v" to "w";"#),
-            ("alter n type int8 using n * 2 + 100", r#"alter "n" type bigint using "n"::text::bigint;"#),
-            ("drop constraint t_n_check; update t set n = 999 where id = 1", r#"drop constraint "t_n_check""#),
-            ("drop constraint t_n_key; update t set n = 5", r#"drop constraint if exists "t_n_key";"#),
+            (
+                "alter n type int8 using n * 2 + 100",
+                r#"alter "n" type bigint using "n"::text::bigint;"#,
+            ),
+            (
+                "drop constraint t_n_check; update t set n = 999 where id = 1",
+                r#"drop constraint "t_n_check""#,
+            ),
+            (
+                "drop constraint t_n_key; update t set n = 5",
+                r#"drop constraint if exists "t_n_key";"#,
+            ),
             ("drop w", r#"drop "w" cascade;"#),
             (
                 "drop constraint t_pkey, add primary key (id, n); insert into t values (1, 6)",
@@ -94,7 +123,10 @@ fn a_migration_stops_only_its_table_until_its_statement_is_run() {
             ),
         ] {
             site.until_caught_up(PATIENCE);
-            program.take_if(|_| !is_running).into_iter().for_each(|program| program.kill());
+            program
+                .take_if(|_| !is_running)
+                .into_iter()
+                .for_each(|program| program.kill());
             let delete = "delete from t where id = (select max(id) from t)";
             source.run(&format!("{delete}; alter table t {migration}; {delete}"));
             program.get_or_insert_with(|| site.start("run", &[]));
@@ -122,20 +154,46 @@ fn a_stale_table_outlasts_a_crash_and_is_not_promoted() {
     until_stopped(site, "rename");
     others_continue(route);
     let refused = site.run("promote", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("stopped public.t"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("stopped public.t"),
+        "{}",
+        refused.stderr
+    );
     program.kill();
     source.run("alter table t rename w to v");
     assert_eq!(site.status()["consistent"], false);
     let refused = site.run("promote", &["--source-lost"]);
-    assert!(refused.code != Some(0) && refused.stderr.contains("the others have: public.t"), "{}", refused.stderr);
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("the others have: public.t"),
+        "{}",
+        refused.stderr
+    );
 
-    let mut holder = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    writeln!(holder.stdin.as_ref().unwrap(), "begin; lock table t in share mode;").unwrap();
-    let has_lock =
-        |kind| !sink.run(&format!("select 1 from pg_locks where relation = 't'::regclass and {kind}")).is_empty();
-    site.wait("the table is locked", PATIENCE, || has_lock("mode = 'ShareLock'"));
+    let mut holder = sink
+        .psql()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    writeln!(
+        holder.stdin.as_ref().unwrap(),
+        "begin; lock table t in share mode;"
+    )
+    .unwrap();
+    let has_lock = |kind| {
+        !sink
+            .run(&format!(
+                "select 1 from pg_locks where relation = 't'::regclass and {kind}"
+            ))
+            .is_empty()
+    };
+    site.wait("the table is locked", PATIENCE, || {
+        has_lock("mode = 'ShareLock'")
+    });
     let program = site.start("run", &[]);
-    site.wait("the resync waits for the table", PATIENCE, || has_lock("not granted"));
+    site.wait("the resync waits for the table", PATIENCE, || {
+        has_lock("not granted")
+    });
     program.kill();
     holder.wait().unwrap();
     site.done("promote", &[]);
@@ -160,12 +218,16 @@ fn statements_remove_what_is_in_their_way_and_it_comes_back() {
         "drop view a, b; drop function f; drop table beside; alter table t alter n type int8; {}",
         objects("int8")
     ));
-    let remedy = r#"drop view if exists public.a cascade; alter table "public"."t" alter "n" type bigint"#;
+    let remedy =
+        r#"drop view if exists public.a cascade; alter table "public"."t" alter "n" type bigint"#;
     until_stopped(site, remedy);
     sink.run(remedy);
     until_alike(route, "select count(*) from b");
     paste(route, &["the destination differs", "only the"]);
-    until_alike(route, "select distinct pg_typeof(n), pg_typeof(f), to_regclass('beside') from b");
+    until_alike(
+        route,
+        "select distinct pg_typeof(n), pg_typeof(f), to_regclass('beside') from b",
+    );
 }
 
 /// Runs `migration` beside a pipeline that has caught up, and then `then`.
@@ -182,9 +244,13 @@ fn after(name: &str, setup: &str, migration: &str, then: impl Fn(&(PgDb, PgDb, S
 #[test]
 #[ignore = "make test-long"]
 fn a_new_column_that_is_replaced_at_once_does_not_drift() {
-    for (name, how) in [("alone_replaced", "drop z"), ("alone_displaced", "rename z to old")] {
-        let migration =
-            format!("alter table t add z int; update t set z = 1; alter table t {how}; alter table t add z int");
+    for (name, how) in [
+        ("alone_replaced", "drop z"),
+        ("alone_displaced", "rename z to old"),
+    ] {
+        let migration = format!(
+            "alter table t add z int; update t set z = 1; alter table t {how}; alter table t add z int"
+        );
         after(name, "", &migration, |route| {
             others_continue(route);
             until_alike(route, ROWS);
@@ -204,7 +270,12 @@ fn a_table_that_the_source_does_not_stream_is_stopped() {
             "alter table t replica identity nothing",
             r#"alter table "public"."t" replica identity default"#,
         ),
-        ("alone_unlogged", parted, "create unlogged table p partition of t default", "alter table public.p set logged"),
+        (
+            "alone_unlogged",
+            parted,
+            "create unlogged table p partition of t default",
+            "alter table public.p set logged",
+        ),
         (
             "alone_index",
             &indexed,
@@ -212,15 +283,24 @@ fn a_table_that_the_source_does_not_stream_is_stopped() {
             "alter table public.p replica identity using index p_pkey",
         ),
     ] {
-        after(name, setup, &format!("{migration}; insert into t values (99, 'new')"), |route @ (source, _, site)| {
-            until_stopped(site, remedy);
-            others_continue(route);
-            let refused = site.run("promote", &["--source-lost"]);
-            assert!(refused.stderr.contains("the others have: public.t"), "{}", refused.stderr);
-            source.run(remedy);
-            until_alike(route, ROWS);
-            site.until_caught_up(PATIENCE);
-        });
+        after(
+            name,
+            setup,
+            &format!("{migration}; insert into t values (99, 'new')"),
+            |route @ (source, _, site)| {
+                until_stopped(site, remedy);
+                others_continue(route);
+                let refused = site.run("promote", &["--source-lost"]);
+                assert!(
+                    refused.stderr.contains("the others have: public.t"),
+                    "{}",
+                    refused.stderr
+                );
+                source.run(remedy);
+                until_alike(route, ROWS);
+                site.until_caught_up(PATIENCE);
+            },
+        );
     }
 }
 
@@ -231,9 +311,17 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
     let parted = "alter table t rename to p; create table t (like p, primary key (id)) partition by list (id);
         alter table t attach partition p default";
     for (name, migration, remedy) in [
-        ("alone_uuid", "alter table t alter id type uuid using gen_random_uuid()", replace),
+        (
+            "alone_uuid",
+            "alter table t alter id type uuid using gen_random_uuid()",
+            replace,
+        ),
         ("alone_parted", parted, replace),
-        ("alone_new_key", "alter table t drop id, add k bigserial primary key", replace),
+        (
+            "alone_new_key",
+            "alter table t drop id, add k bigserial primary key",
+            replace,
+        ),
         (
             "alone_null_key",
             "alter table t add k int; alter table t alter k type int using id, drop constraint t_pkey, add primary key (k)",
@@ -249,8 +337,14 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
             until_stopped(site, remedy);
             others_continue(route);
             let found = site.run("check", &[]).stdout;
-            assert!(!found.contains("::uuid") && !found.contains("ATTACH"), "these statements would fail: {found}");
-            assert!(remedy != replace || found.matches(replace).count() == 1, "{found}");
+            assert!(
+                !found.contains("::uuid") && !found.contains("ATTACH"),
+                "these statements would fail: {found}"
+            );
+            assert!(
+                remedy != replace || found.matches(replace).count() == 1,
+                "{found}"
+            );
             sink.run(remedy);
             until_alike(route, ROWS);
         });
@@ -262,7 +356,9 @@ fn a_table_that_refuses_the_rows_of_its_resync_comes_with_a_statement() {
 fn the_tables_of_a_wiped_source_are_not_stale() {
     let wipe = "drop table t, beside; create table t (id int primary key, v text, n int)";
     after("alone_wiped", "", wipe, |(_, sink, site)| {
-        site.wait("the source is refused", PATIENCE, || site.log().contains("the source holds nothing"));
+        site.wait("the source is refused", PATIENCE, || {
+            site.log().contains("the source holds nothing")
+        });
         site.done("promote", &["--source-lost"]);
         assert_eq!(sink.run("select count(*) from t"), "50");
     });
@@ -277,7 +373,10 @@ fn an_enum_loses_a_label_by_statements() {
     after("alone_label", setup, migration, |route @ (source, _, _)| {
         until_alike(route, ROWS);
         paste(route, &["differs in TYPE"]);
-        until_alike(route, "select enum_range(null::e), enum_range(null::unused)");
+        until_alike(
+            route,
+            "select enum_range(null::e), enum_range(null::unused)",
+        );
         paste(route, &["has column"]);
         source.run("insert into t values (99, 'new', 99, 'a')");
         until_alike(route, "select count(*), pg_typeof(e) from t group by 2");
@@ -287,24 +386,40 @@ fn an_enum_loses_a_label_by_statements() {
 #[test]
 #[ignore = "make test-long"]
 fn a_type_loses_an_attribute_by_a_statement() {
-    let setup = "create type pair as (a int, b int); alter table t add p pair; update t set p = (id, 7)";
-    after("alone_attribute", setup, "alter type pair drop attribute a", |route @ (_, sink, site)| {
-        let remedy = r#"alter type "public"."pair" drop attribute "a""#;
-        until_stopped(site, remedy);
-        others_continue(route);
-        sink.run(remedy);
-        until_alike(route, ROWS);
-    });
+    let setup =
+        "create type pair as (a int, b int); alter table t add p pair; update t set p = (id, 7)";
+    after(
+        "alone_attribute",
+        setup,
+        "alter type pair drop attribute a",
+        |route @ (_, sink, site)| {
+            let remedy = r#"alter type "public"."pair" drop attribute "a""#;
+            until_stopped(site, remedy);
+            others_continue(route);
+            sink.run(remedy);
+            until_alike(route, ROWS);
+        },
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_column_that_the_operator_adds_or_drops_gets_the_values_of_the_source() {
     let route @ (source, sink, site) = &route("alone_by_hand");
-    source.run(&format!("{TABLES}; alter table t add note text; update t set note = v"));
-    let (migration, drop) = ("alter table t add at timestamptz not null default now()", "alter table t drop note");
-    for step in [&[][..], &[(source, migration), (sink, migration)], &[(sink, drop)]] {
-        step.iter().for_each(|(side, sql)| std::mem::drop(side.run(sql)));
+    source.run(&format!(
+        "{TABLES}; alter table t add note text; update t set note = v"
+    ));
+    let (migration, drop) = (
+        "alter table t add at timestamptz not null default now()",
+        "alter table t drop note",
+    );
+    for step in [
+        &[][..],
+        &[(source, migration), (sink, migration)],
+        &[(sink, drop)],
+    ] {
+        step.iter()
+            .for_each(|(side, sql)| std::mem::drop(side.run(sql)));
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         assert_eq!(sink.run(ROWS), source.run(ROWS));
@@ -328,16 +443,29 @@ fn a_table_with_another_partition_key_keeps_its_rows_until_it_is_replaced() {
     };
     let replace = r#"drop table "public"."t" cascade"#;
     for (name, migration, remedy) in [
-        ("alone_hash", table("hash (id)", "with (modulus 1, remainder 0)"), replace),
+        (
+            "alone_hash",
+            table("hash (id)", "with (modulus 1, remainder 0)"),
+            replace,
+        ),
         ("alone_column", table("list (n)", "in (1, 2)"), replace),
-        ("alone_key_name", "alter table t rename id to k".to_owned(), r#"alter table "public"."t" rename "id" to "k""#),
+        (
+            "alone_key_name",
+            "alter table t rename id to k".to_owned(),
+            r#"alter table "public"."t" rename "id" to "k""#,
+        ),
     ] {
-        after(name, &table("list (id)", "in (1)"), &migration, |route @ (_, sink, site)| {
-            until_stopped(site, remedy);
-            assert_eq!(sink.run("select count(*) from t"), "1");
-            sink.run(remedy);
-            until_alike(route, "select *, pg_get_partkeydef('t'::regclass) from t");
-        });
+        after(
+            name,
+            &table("list (id)", "in (1)"),
+            &migration,
+            |route @ (_, sink, site)| {
+                until_stopped(site, remedy);
+                assert_eq!(sink.run("select count(*) from t"), "1");
+                sink.run(remedy);
+                until_alike(route, "select *, pg_get_partkeydef('t'::regclass) from t");
+            },
+        );
     }
 }
 
@@ -345,18 +473,28 @@ fn a_table_with_another_partition_key_keeps_its_rows_until_it_is_replaced() {
 #[ignore = "make test-long"]
 fn a_pattern_without_a_table_stops_no_other() {
     let route @ (source, sink, site) = &route("alone_pattern");
-    source.run(&format!("{TABLES}; create schema b; create sequence b.s; select setval('b.s', 7)"));
+    source.run(&format!(
+        "{TABLES}; create schema b; create sequence b.s; select setval('b.s', 7)"
+    ));
     let config = std::fs::read_to_string(site.config()).unwrap();
-    let select = |tables: &str| std::fs::write(site.config(), config.replace("\"public.*\"", tables)).unwrap();
+    let select = |tables: &str| {
+        std::fs::write(site.config(), config.replace("\"public.*\"", tables)).unwrap()
+    };
     select("public.beside, typo.*");
     let refused = site.run("run", &[]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("matches no table"), "{}", refused.stderr);
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("matches no table"),
+        "{}",
+        refused.stderr
+    );
     select("public.beside, public.t, b.*");
     site.timing("tables=300ms,slot=300ms");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.run("drop table t");
-    site.until("the pattern is named", PATIENCE, |status| status["reason"].to_string().contains("matches no table"));
+    site.until("the pattern is named", PATIENCE, |status| {
+        status["reason"].to_string().contains("matches no table")
+    });
     others_continue(route);
     program.kill();
     let program = site.start("run", &[]);
@@ -376,13 +514,18 @@ fn partitions_that_move_to_a_new_table_come_with_a_statement() {
     let setup = "create table old (id int primary key) partition by list (id);
         create table p partition of old for values in (1, 2); insert into old values (1)";
     let migration = "alter table old rename to new; alter index old_pkey rename to new_pkey";
-    after("alone_moved", setup, migration, |route @ (source, sink, site)| {
-        let remedy = r#"alter table public.old detach partition "public"."p""#;
-        until_stopped(site, remedy);
-        others_continue(route);
-        assert_eq!(sink.run("select id from old"), "1");
-        sink.run(remedy);
-        source.run("insert into new values (2)");
-        until_alike(route, "select id from new order by 1");
-    });
+    after(
+        "alone_moved",
+        setup,
+        migration,
+        |route @ (source, sink, site)| {
+            let remedy = r#"alter table public.old detach partition "public"."p""#;
+            until_stopped(site, remedy);
+            others_continue(route);
+            assert_eq!(sink.run("select id from old"), "1");
+            sink.run(remedy);
+            source.run("insert into new values (2)");
+            until_alike(route, "select id from new order by 1");
+        },
+    );
 }

@@ -20,11 +20,19 @@ fn a_remote_server_is_verified_with_the_systems_roots() {
     std::fs::write(&config, yaml).unwrap();
     // This variable names another file of roots for OpenSSL and similar libraries.
     for (roots, code, said) in [
-        ("ca.crt", 0, "there is no replication slot driftless_system_roots"),
+        (
+            "ca.crt",
+            0,
+            "there is no replication slot driftless_system_roots",
+        ),
         ("other.crt", 2, "the server's certificate is not trusted"),
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
-        command.arg("drop-slot").arg("-c").arg(&config).env("SSL_CERT_FILE", secure().certs.join(roots));
+        command
+            .arg("drop-slot")
+            .arg("-c")
+            .arg(&config)
+            .env("SSL_CERT_FILE", secure().certs.join(roots));
         let output = command.env_remove("SSL_CERT_DIR").output().unwrap();
         let all = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{roots}: {all}");
@@ -37,14 +45,27 @@ async fn a_rotated_password_is_read_from_its_file() {
     let (server, folder) = (pg::primary(), tempfile::tempdir().unwrap());
     let file = folder.path().join("password");
     std::fs::write(&file, "planted-old").unwrap();
-    let url = server.url("postgres").replace(pg::PASSWORD, &format!("${{file:{}}}", file.display()));
-    let yaml = format!("src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}");
-    let config = driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
-    let options: &Options = (&*config.pipelines[0].dst as &dyn Any).downcast_ref().unwrap();
+    let url = server
+        .url("postgres")
+        .replace(pg::PASSWORD, &format!("${{file:{}}}", file.display()));
+    let yaml = format!(
+        "src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}"
+    );
+    let config =
+        driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
+    let options: &Options = (&*config.pipelines[0].dst as &dyn Any)
+        .downcast_ref()
+        .unwrap();
     let endpoint = Endpoint::new(options).unwrap();
-    assert_eq!(endpoint.replication().await.err().unwrap().fault(), Fault::Refused);
+    assert_eq!(
+        endpoint.replication().await.err().unwrap().fault(),
+        Fault::Refused
+    );
     let error = endpoint.session(&Session::ADMIN).await.unwrap_err();
-    assert!(error.fault() == Fault::Refused && !error.to_string().contains("planted"), "{error}");
+    assert!(
+        error.fault() == Fault::Refused && !error.to_string().contains("planted"),
+        "{error}"
+    );
     std::fs::write(&file, pg::PASSWORD).unwrap();
     for endpoint in [endpoint.to_database("postgres"), endpoint] {
         endpoint.replication().await.unwrap();
@@ -57,13 +78,27 @@ async fn a_rotated_password_is_read_from_its_file() {
 fn the_schema_is_copied_over_verified_tls() {
     let (server, roots) = (&secure().pg, secure().certs.join("ca.crt"));
     let [from, to] = ["tls_from", "tls_to"].map(|hint| server.database(hint));
-    server.psql(&from, "create table t (id int primary key); insert into t values (1); create view v as table t");
+    server.psql(
+        &from,
+        "create table t (id int primary key); insert into t values (1); create view v as table t",
+    );
     let side = |database: &str| {
-        let tls = format!("sslmode=verify-full sslrootcert={} channel_binding=require", roots.display());
-        let login = format!("port={} user=postgres password={} dbname={database}", server.port, pg::PASSWORD);
+        let tls = format!(
+            "sslmode=verify-full sslrootcert={} channel_binding=require",
+            roots.display()
+        );
+        let login = format!(
+            "port={} user=postgres password={} dbname={database}",
+            server.port,
+            pg::PASSWORD
+        );
         format!("type: postgresql, layout: raw, conn_string: 'host=localhost {login} {tls}'")
     };
-    let yaml = format!("name: tls\nsrc: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}", side(&from), side(&to));
+    let yaml = format!(
+        "name: tls\nsrc: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}",
+        side(&from),
+        side(&to)
+    );
     Site::new("tls", &yaml).done("clone", &[]);
     assert_eq!(server.psql(&to, "table v"), "1");
 }

@@ -6,12 +6,19 @@ use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items};
 use driftless_testkit::until::{PATIENCE, until};
 
 fn item(key: &str) -> Item {
-    Item { key: key.into(), value: Some(b"planted-item".to_vec()), ..items(1).remove(0) }
+    Item {
+        key: key.into(),
+        value: Some(b"planted-item".to_vec()),
+        ..items(1).remove(0)
+    }
 }
 
 /// How many items a PostgreSQL backend has under this key.
 fn count(server: &Pg, database: &str, key: &str) -> String {
-    server.psql(database, &format!("select count(*) from kv where key = convert_to('{key}', 'UTF8')"))
+    server.psql(
+        database,
+        &format!("select count(*) from kv where key = convert_to('{key}', 'UTF8')"),
+    )
 }
 
 /// A connection string with both servers, which works before and after a failover.
@@ -25,7 +32,13 @@ fn either(servers: [&Pg; 2], database: &str) -> String {
 }
 
 fn follow(name: &str, src: &str, dst: &str) -> (Site, Running) {
-    let site = Site::new(name, &format!("name: {name}-{}\nsrc: {src}\ndst: {dst}\n", std::process::id()));
+    let site = Site::new(
+        name,
+        &format!(
+            "name: {name}-{}\nsrc: {src}\ndst: {dst}\n",
+            std::process::id()
+        ),
+    );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     (site, running)
@@ -41,17 +54,41 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     let standby = primary.standby("standby");
     let copy = SqliteDb::at(folder.path().join("copy"));
     let source = SqliteDb::create(folder.path().join("source"), &items(5));
-    let (reader, mut reads) = follow("fo-reads", &either([primary, &standby], &read.name), &copy.yaml());
-    let (writer, mut writes) = follow("fo-writes", &source.yaml(), &either([primary, &standby], &written.name));
+    let (reader, mut reads) = follow(
+        "fo-reads",
+        &either([primary, &standby], &read.name),
+        &copy.yaml(),
+    );
+    let (writer, mut writes) = follow(
+        "fo-writes",
+        &source.yaml(),
+        &either([primary, &standby], &written.name),
+    );
 
-    let src = format!("{{ type: postgresql, conn_string: {:?} }}", standby.url(&read.name));
-    let found =
-        Site::new("fo-away", &format!("name: fo-away\nsrc: {src}\ndst: {}\n", copy.yaml())).run("check", &["-v"]);
-    assert!(found.code == Some(1) && found.stdout.contains("is a standby"), "{}{}", found.stdout, found.stderr);
+    let src = format!(
+        "{{ type: postgresql, conn_string: {:?} }}",
+        standby.url(&read.name)
+    );
+    let found = Site::new(
+        "fo-away",
+        &format!("name: fo-away\nsrc: {src}\ndst: {}\n", copy.yaml()),
+    )
+    .run("check", &["-v"]);
+    assert!(
+        found.code == Some(1) && found.stdout.contains("is a standby"),
+        "{}{}",
+        found.stdout,
+        found.stderr
+    );
 
     // The standby has the state of both streams, but receives nothing after that.
-    let reached = format!("select pg_last_wal_replay_lsn() >= '{}'", read.run("select pg_current_wal_lsn()"));
-    until("the standby has replayed everything", || standby.psql("postgres", &reached) == "t");
+    let reached = format!(
+        "select pg_last_wal_replay_lsn() >= '{}'",
+        read.run("select pg_current_wal_lsn()")
+    );
+    until("the standby has replayed everything", || {
+        standby.psql("postgres", &reached) == "t"
+    });
     standby.psql("postgres", "alter system set primary_conninfo = ''");
     standby.psql("postgres", "select pg_reload_conf()");
     until("the standby receives nothing more", || {
@@ -62,33 +99,58 @@ fn streams_from_and_to_a_server_survive_its_failover() {
     reader.wait("the SQLite replica has the item", PATIENCE, || {
         copy.query("select count(*) from kv where key = '/lost'") == "1"
     });
-    writer.wait("the primary has the item", PATIENCE, || count(primary, &written.name, "/kept") == "1");
+    writer.wait("the primary has the item", PATIENCE, || {
+        count(primary, &written.name, "/kept") == "1"
+    });
 
     primary.kill();
     for site in [&reader, &writer] {
-        site.until("the status says what it is waiting for", PATIENCE, |status| {
-            status["reason"]
-                .as_str()
-                .is_some_and(|reason| ["promote it", "127.0.0.1"].iter().any(|said| reason.contains(said)))
-        });
+        site.until(
+            "the status says what it is waiting for",
+            PATIENCE,
+            |status| {
+                status["reason"].as_str().is_some_and(|reason| {
+                    ["promote it", "127.0.0.1"]
+                        .iter()
+                        .any(|said| reason.contains(said))
+                })
+            },
+        );
     }
-    assert!(reads.is_running() && writes.is_running(), "{}\n{}", reader.log(), writer.log());
+    assert!(
+        reads.is_running() && writes.is_running(),
+        "{}\n{}",
+        reader.log(),
+        writer.log()
+    );
     standby.psql("postgres", "select pg_promote()");
-    writer.wait("the promoted server has the item that it had lost", PATIENCE, || {
-        count(&standby, &written.name, "/kept") == "1"
-    });
+    writer.wait(
+        "the promoted server has the item that it had lost",
+        PATIENCE,
+        || count(&standby, &written.name, "/kept") == "1",
+    );
     writer.until_caught_up(PATIENCE);
     // The source has lost a transaction that the replica has, so the operator decides.
     crate::brake::held(&reader);
-    assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "1");
+    assert_eq!(
+        copy.query("select count(*) from kv where key = '/lost'"),
+        "1"
+    );
     // The new timeline is still a sign when its WAL has passed the replica's position.
     standby.psql("postgres", "select pg_switch_wal()");
     standby.psql("postgres", "create table later ()");
     crate::promote::assert_says(&reader.run("check", &["-v"]), 1, &["it left timeline 1"]);
     reader.done("resume", &[]);
-    reader.until("the missing slot is a gap", PATIENCE, |status| status["gaps"].as_u64() > Some(0));
+    reader.until("the missing slot is a gap", PATIENCE, |status| {
+        status["gaps"].as_u64() > Some(0)
+    });
     reader.until_caught_up(PATIENCE);
-    assert_eq!(copy.query("select count(*) from kv where key = '/lost'"), "0", "{}", reader.log());
+    assert_eq!(
+        copy.query("select count(*) from kv where key = '/lost'"),
+        "0",
+        "{}",
+        reader.log()
+    );
     assert!(reads.stop(PATIENCE).success() && writes.stop(PATIENCE).success());
     standby.stop();
 }
@@ -100,7 +162,9 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
     let server = pg::secondary();
     let db = PgDb::empty(server, "rotated");
     let role = &db.name;
-    db.run(&format!("create role {role} login password 'planted-first'; alter database {role} owner to {role}"));
+    db.run(&format!(
+        "create role {role} login password 'planted-first'; alter database {role} owner to {role}"
+    ));
     db.run(&format!("grant all on schema public to {role}"));
     let secret = folder.path().join("password");
     let write = |password: &str| std::fs::write(&secret, password).unwrap();
@@ -114,10 +178,20 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
     let (site, mut running) = follow("rotated", &source.yaml(), &dst);
 
     db.run(&format!("alter role {role} password 'planted-second'"));
-    db.run(&format!("select pg_terminate_backend(pid) from pg_stat_activity where usename = '{role}'"));
+    db.run(&format!(
+        "select pg_terminate_backend(pid) from pg_stat_activity where usename = '{role}'"
+    ));
     source.put(&item("/while-refused"));
-    let refused = |status: &serde_json::Value| status["reason"].as_str().is_some_and(|why| why.contains("28P01"));
-    site.until("the status says that the server refuses the login", PATIENCE, refused);
+    let refused = |status: &serde_json::Value| {
+        status["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains("28P01"))
+    };
+    site.until(
+        "the status says that the server refuses the login",
+        PATIENCE,
+        refused,
+    );
     assert!(running.is_running(), "{}", site.log());
     write("planted-second");
     site.until_caught_up(PATIENCE);
@@ -127,7 +201,9 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
     running.kill();
     db.run(&format!("alter role {role} password 'planted-third'"));
     let running = site.start("run", &[]);
-    site.wait("the process waits for a valid password", PATIENCE, || site.log().contains("or refuses driftless"));
+    site.wait("the process waits for a valid password", PATIENCE, || {
+        site.log().contains("or refuses driftless")
+    });
     write("planted-third");
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
@@ -136,44 +212,83 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
 #[test]
 #[ignore = "make test-long"]
 fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "taken"), PgDb::empty(pg::secondary(), "taken"));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "taken"),
+        PgDb::empty(pg::secondary(), "taken"),
+    );
     source.run("create table t (id int primary key)");
     // Without a takeover, the first process would keep the slot for longer than the test waits.
-    source.run(&format!("alter database {} set wal_sender_timeout = '1h'", source.name));
+    source.run(&format!(
+        "alter database {} set wal_sender_timeout = '1h'",
+        source.name
+    ));
     let yaml = format!(
         "name: taken-slot\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [public.t] }}\n\
          dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
         source.url(),
         sink.url()
     );
-    let (first, second) = (Site::new("taken-first", &yaml), Site::new("taken-second", &yaml));
+    let (first, second) = (
+        Site::new("taken-first", &yaml),
+        Site::new("taken-second", &yaml),
+    );
     let frozen = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     frozen.freeze();
     second.timing("takeover=2s");
     let program = second.start("run", &[]);
     source.run("insert into t values (1)");
-    second.wait("the second process follows before the server times out", PATIENCE, || {
-        sink.run("select count(*) from t") == "1"
-    });
+    second.wait(
+        "the second process follows before the server times out",
+        PATIENCE,
+        || sink.run("select count(*) from t") == "1",
+    );
     frozen.kill();
 
     program.kill();
-    let slot = source.run("select slot_name from pg_replication_slots where database = current_database()");
+    let slot = source
+        .run("select slot_name from pg_replication_slots where database = current_database()");
     let mut stranger = std::process::Command::new(source.server.bin.join("pg_recvlogical"));
-    stranger.arg("-h").arg(source.server.data.parent().unwrap()).args(["-p", &source.server.port.to_string()]);
-    stranger.args(["-U", "postgres", "-d", &source.name, "--start", "-f", "/dev/null", "-o", "proto_version=1"]);
+    stranger
+        .arg("-h")
+        .arg(source.server.data.parent().unwrap())
+        .args(["-p", &source.server.port.to_string()]);
+    stranger.args([
+        "-U",
+        "postgres",
+        "-d",
+        &source.name,
+        "--start",
+        "-f",
+        "/dev/null",
+        "-o",
+        "proto_version=1",
+    ]);
     stranger.args(["--slot", &slot, "-o", &format!("publication_names={slot}")]);
-    let active = || source.run(&format!("select active from pg_replication_slots where slot_name = '{slot}'"));
+    let active = || {
+        source.run(&format!(
+            "select active from pg_replication_slots where slot_name = '{slot}'"
+        ))
+    };
     until("the slot is free", || active() == "f");
     let mut stranger = stranger.spawn().unwrap();
     until("another program reads the slot", || active() == "t");
     let program = second.start("run", &[]);
-    second.until("the status names the program that reads the slot", PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|reason| reason.contains("\"pg_recvlogical\" reads the slot now"))
-    });
+    second.until(
+        "the status names the program that reads the slot",
+        PATIENCE,
+        |status| {
+            status["reason"]
+                .as_str()
+                .is_some_and(|reason| reason.contains("\"pg_recvlogical\" reads the slot now"))
+        },
+    );
     let found = second.run("check", &["-v"]);
-    assert!(found.stdout.contains("pg_terminate_backend") && !found.stdout.contains("drop"), "{}", found.stdout);
+    assert!(
+        found.stdout.contains("pg_terminate_backend") && !found.stdout.contains("drop"),
+        "{}",
+        found.stdout
+    );
     stranger.kill().unwrap();
     stranger.wait().unwrap();
     second.until_caught_up(PATIENCE);

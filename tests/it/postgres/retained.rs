@@ -31,7 +31,12 @@ impl Setting {
             source.url(),
             sink.folder
         ));
-        Self { source, sink, site, written: 0.into() }
+        Self {
+            source,
+            sink,
+            site,
+            written: 0.into(),
+        }
     }
 
     /// Writes about this many MiB of log, in ten transactions.
@@ -51,7 +56,8 @@ impl Setting {
     /// the log record of a checkpoint.
     fn retained(&self) -> Option<u64> {
         self.source.run("checkpoint");
-        let sql = "select (pg_current_wal_flush_lsn() - restart_lsn)::int8 from pg_replication_slots";
+        let sql =
+            "select (pg_current_wal_flush_lsn() - restart_lsn)::int8 from pg_replication_slots";
         self.source.run(sql).parse().ok()
     }
 
@@ -70,7 +76,9 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
 
     let locked = Locked::by_another_process(&sink.file(), "begin immediate");
     setting.write(40);
-    setting.until("the source is released", || setting.retained().is_some_and(|bytes| bytes < LIMIT / 4));
+    setting.until("the source is released", || {
+        setting.retained().is_some_and(|bytes| bytes < LIMIT / 4)
+    });
     let mut most = 0;
     for _ in 0..5 {
         setting.write(20);
@@ -80,18 +88,41 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
             retained < LIMIT / 2
         });
     }
-    figure("P8", "retained", format!("140 MiB of log while the sink is away, at most {} MiB kept", most >> 20));
+    figure(
+        "P8",
+        "retained",
+        format!(
+            "140 MiB of log while the sink is away, at most {} MiB kept",
+            most >> 20
+        ),
+    );
     program.kill();
     let gone = Instant::now();
     drop(locked);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    figure("P8", "retained-back", format!("caught up {:.1} s after a kill", gone.elapsed().as_secs_f64()));
+    figure(
+        "P8",
+        "retained-back",
+        format!(
+            "caught up {:.1} s after a kill",
+            gone.elapsed().as_secs_f64()
+        ),
+    );
     assert_eq!(site.status()["gaps"], 0, "{}", site.log());
     let now = now_us();
     assert_same(&source.dump(now), &sink.dump(now));
     assert_eq!(site.done("journal verify", &[])["sound"], true);
     assert!(program.stop(PATIENCE).success());
-    assert!(!site.log().contains("dropping it"), "the slot was dropped: {}", site.log());
-    assert!(site.done("drop-slot", &[])["what"].as_str().unwrap().contains("is removed"));
+    assert!(
+        !site.log().contains("dropping it"),
+        "the slot was dropped: {}",
+        site.log()
+    );
+    assert!(
+        site.done("drop-slot", &[])["what"]
+            .as_str()
+            .unwrap()
+            .contains("is removed")
+    );
 }

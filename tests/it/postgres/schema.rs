@@ -15,34 +15,61 @@ fn shop(name: &str) -> (PgDb, PgDb, Site) {
     let (source, sink, site) = route(name);
     source.run(&format!("create role {name}_owner; create role {name}_app"));
     source.run(
-        &include_str!("shop.sql").replace("OWNER", &format!("{name}_owner")).replace("APP", &format!("{name}_app")),
+        &include_str!("shop.sql")
+            .replace("OWNER", &format!("{name}_owner"))
+            .replace("APP", &format!("{name}_app")),
     );
     let found = site.run("check", &[]);
     assert_eq!(found.code, Some(1), "{}", found.stdout);
-    found.stdout.lines().filter(|line| line.trim().starts_with("create role")).for_each(|sql| drop(sink.run(sql)));
+    found
+        .stdout
+        .lines()
+        .filter(|line| line.trim().starts_with("create role"))
+        .for_each(|sql| drop(sink.run(sql)));
     site.timing("tables=500ms");
     (source, sink, site)
 }
 
 fn leave_the_schema_to_the_operator(site: &Site) {
     let config = std::fs::read_to_string(site.config()).unwrap();
-    std::fs::write(site.config(), config.replace("raw }", "raw, schema: manual }")).unwrap();
+    std::fs::write(
+        site.config(),
+        config.replace("raw }", "raw, schema: manual }"),
+    )
+    .unwrap();
 }
 
 fn dump(db: &PgDb) -> String {
-    let options = ["--schema-only", "--no-publications", "--exclude-schema=driftless", &db.url()];
-    let dumped = Command::new(pg::bin_dir().join("pg_dump")).args(options).output().unwrap();
+    let options = [
+        "--schema-only",
+        "--no-publications",
+        "--exclude-schema=driftless",
+        &db.url(),
+    ];
+    let dumped = Command::new(pg::bin_dir().join("pg_dump"))
+        .args(options)
+        .output()
+        .unwrap();
     assert!(dumped.status.success());
     // A server prints the constraint of `kind` in another way once it has read its own words.
-    let is_stable = |line: &&str| !line.starts_with('\\') && !line.contains("CONSTRAINT customer_kind_check");
-    str::from_utf8(&dumped.stdout).unwrap().lines().filter(is_stable).collect::<Vec<_>>().join("\n")
+    let is_stable =
+        |line: &&str| !line.starts_with('\\') && !line.contains("CONSTRAINT customer_kind_check");
+    str::from_utf8(&dumped.stdout)
+        .unwrap()
+        .lines()
+        .filter(is_stable)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn the_application_can_write_at_once_after_a_cutover() {
     // Without `session_replication_role`, all triggers and foreign keys wait for the promotion.
-    for (name, rights) in [("cutover", "superuser"), ("cutover_plain", "in role cutover_plain_owner")] {
+    for (name, rights) in [
+        ("cutover", "superuser"),
+        ("cutover_plain", "in role cutover_plain_owner"),
+    ] {
         let (source, sink, site) = shop(name);
         sink.run(&format!(
             "create role {name} login password '{}' {rights}; alter database {} owner to {name}_owner",
@@ -52,31 +79,44 @@ fn the_application_can_write_at_once_after_a_cutover() {
         let config = std::fs::read_to_string(site.config()).unwrap();
         std::fs::write(
             site.config(),
-            config.replace(&sink.url(), &sink.url().replace("//postgres", &format!("//{name}"))),
+            config.replace(
+                &sink.url(),
+                &sink.url().replace("//postgres", &format!("//{name}")),
+            ),
         )
         .unwrap();
         let _program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
-        site.wait("the policy arrives", PATIENCE, || sink.run("select count(*) from pg_policy") == "1");
+        site.wait("the policy arrives", PATIENCE, || {
+            sink.run("select count(*) from pg_policy") == "1"
+        });
         let write = format!(
             "set role {name}_app; insert into customer (mail) values (nextval('ticket')::text);
              insert into sale (day, customer, price) values (2, 1, 7)"
         );
         source.run(&write);
-        source.run(&format!("set role {name}_owner; create sequence late; select nextval('late')"));
+        source.run(&format!(
+            "set role {name}_owner; create sequence late; select nextval('late')"
+        ));
         site.until_caught_up(PATIENCE);
         site.done("promote", &["--dry-run"]);
         let promoted = site.run("promote", &[]);
         assert!(
-            promoted.stdout.contains("Point the application at postgresql"),
+            promoted
+                .stdout
+                .contains("Point the application at postgresql"),
             "{}{}",
             promoted.stdout,
             promoted.stderr
         );
         assert_eq!(dump(&sink), dump(&source));
-        let rows = "select * from customer c left join sale s on s.customer = c.id order by c.id, s.id";
+        let rows =
+            "select * from customer c left join sale s on s.customer = c.id order by c.id, s.id";
         assert_eq!(sink.run(rows), source.run(rows));
-        assert_eq!(sink.run("select sum, nextval('late') > 1 from a_total"), "12|t");
+        assert_eq!(
+            sink.run("select sum, nextval('late') > 1 from a_total"),
+            "12|t"
+        );
         sink.run(&write);
     }
 }
@@ -142,11 +182,18 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
     });
     for options in [&["--dry-run"][..], &[]] {
         let refused = site.run("promote", options);
-        assert!(refused.code == Some(2) && refused.stderr.contains("schemas differ"), "{}", refused.stderr);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains("schemas differ"),
+            "{}",
+            refused.stderr
+        );
     }
     for line in site.run("check", &["--json"]).stdout.lines() {
         let finding: serde_json::Value = serde_json::from_str(line).unwrap();
-        if finding["what"].as_str().is_some_and(|what| what.contains(" in schema ")) {
+        if finding["what"]
+            .as_str()
+            .is_some_and(|what| what.contains(" in schema "))
+        {
             sink.run(finding["fix"].as_str().unwrap());
         }
     }
@@ -158,10 +205,19 @@ fn additions_are_followed_and_other_migrations_come_with_their_statements() {
 #[ignore = "make test-long"]
 fn a_chosen_table_comes_with_what_it_needs_and_no_more() {
     let (_source, sink, site) = shop("chosen");
-    std::fs::write(site.config(), std::fs::read_to_string(site.config()).unwrap().replace("public.*", "public.sale"))
-        .unwrap();
+    std::fs::write(
+        site.config(),
+        std::fs::read_to_string(site.config())
+            .unwrap()
+            .replace("public.*", "public.sale"),
+    )
+    .unwrap();
     let cloned = site.run("clone", &[]);
-    assert!(cloned.code == Some(0) && !cloned.stderr.contains("the destination refused"), "{}", cloned.stderr);
+    assert!(
+        cloned.code == Some(0) && !cloned.stderr.contains("the destination refused"),
+        "{}",
+        cloned.stderr
+    );
     let objects = "select to_regclass('sale_1'), to_regproc('visit'), to_regclass('customer'), to_regtype('span'), to_regclass('shown')";
     assert_eq!(sink.run(objects), "sale_1|visit|||");
 }
@@ -174,7 +230,11 @@ fn without_the_programs_the_operator_loads_the_schema() {
     site.start_within(["env", "PATH=/nowhere"].map(str::to_owned).into());
     let refuses = |words: &str| {
         let refused = site.run("clone", &[]);
-        assert!(refused.code == Some(2) && refused.stderr.contains(words), "{}", refused.stderr);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains(words),
+            "{}",
+            refused.stderr
+        );
     };
     refuses("set `schema: manual`");
     leave_the_schema_to_the_operator(&site);
@@ -187,11 +247,18 @@ fn without_the_programs_the_operator_loads_the_schema() {
 #[test]
 #[ignore = "make test-long"]
 fn a_sequence_that_a_role_may_not_use_is_not_promoted() {
-    const SCHEMA: &str = "create table t (id int primary key); alter table t owner to weak; create sequence s";
+    const SCHEMA: &str =
+        "create table t (id int primary key); alter table t owner to weak; create sequence s";
     let route @ (source, sink, site) = &route("weak");
     for db in [source, sink] {
-        let role = format!("create role weak login replication password '{}'", pg::PASSWORD);
-        db.run(&format!("{role}; grant create on database {} to weak; {SCHEMA}", db.name));
+        let role = format!(
+            "create role weak login replication password '{}'",
+            pg::PASSWORD
+        );
+        db.run(&format!(
+            "{role}; grant create on database {} to weak; {SCHEMA}",
+            db.name
+        ));
     }
     source.run("insert into t values (setval('s', 70)); create sequence absent; grant select on absent to weak");
     let config = std::fs::read_to_string(site.config()).unwrap();
@@ -199,14 +266,23 @@ fn a_sequence_that_a_role_may_not_use_is_not_promoted() {
     leave_the_schema_to_the_operator(site);
     let _program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    for (why, finding) in
-        [("may lack a part", "the role may not read it"), ("may not set sequence", "may not set sequence")]
-    {
+    for (why, finding) in [
+        ("may lack a part", "the role may not read it"),
+        ("may not set sequence", "may not set sequence"),
+    ] {
         let refused = site.run("promote", &[]);
-        assert!(refused.code == Some(2) && refused.stderr.contains(why), "{}", refused.stderr);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains(why),
+            "{}",
+            refused.stderr
+        );
         paste(route, &[finding]);
     }
-    assert!(site.done("promote", &[])["warnings"].to_string().contains("lacks sequence public.absent"));
+    assert!(
+        site.done("promote", &[])["warnings"]
+            .to_string()
+            .contains("lacks sequence public.absent")
+    );
     assert_eq!(sink.run("select nextval('s')"), "71");
 }
 
@@ -220,5 +296,9 @@ fn an_index_on_a_function_in_the_search_path_is_not_missed() {
     );
     site.done("clone", &[]);
     let found = site.run("check", &[]);
-    assert!(found.code == Some(0) && !found.stdout.contains("t_f_idx"), "{}", found.stdout);
+    assert!(
+        found.code == Some(0) && !found.stdout.contains("t_f_idx"),
+        "{}",
+        found.stdout
+    );
 }

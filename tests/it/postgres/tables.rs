@@ -6,7 +6,10 @@ use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 pub(super) fn route(name: &str) -> (PgDb, PgDb, Site) {
-    let (source, sink) = (PgDb::empty(pg::primary(), name), PgDb::empty(pg::secondary(), name));
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), name),
+        PgDb::empty(pg::secondary(), name),
+    );
     let yaml = format!(
         "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
          dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",
@@ -43,8 +46,9 @@ fn tables_with_user_defined_types_are_compared_repaired_and_resynced() {
     sink.run("delete from k where n = 400; update t set s = 'b' where id = 200");
     ends("verify", &["--repair"]);
     for table in ["t", "k"] {
-        let rows =
-            format!("select count(*), md5(string_agg(r::text, ',' order by r::text collate \"C\")) from {table} r");
+        let rows = format!(
+            "select count(*), md5(string_agg(r::text, ',' order by r::text collate \"C\")) from {table} r"
+        );
         assert_eq!(sink.run(&rows), source.run(&rows));
     }
 }
@@ -67,9 +71,11 @@ fn changes_of_a_parent_table_do_not_affect_its_children() {
     let program = site.start("run", &[]);
     let alike = |what: &str| {
         site.until_caught_up(PATIENCE);
-        for rows in
-            ["select * from only p order by id", "select * from c order by id", "select * from always order by k"]
-        {
+        for rows in [
+            "select * from only p order by id",
+            "select * from c order by id",
+            "select * from always order by k",
+        ] {
             assert_eq!(sink.run(rows), source.run(rows), "{what}");
         }
     };
@@ -85,14 +91,18 @@ fn changes_of_a_parent_table_do_not_affect_its_children() {
 
 /// Waits until `sql` gives the same result on both sides.
 pub(super) fn until_alike((source, sink, site): &(PgDb, PgDb, Site), sql: &str) {
-    site.wait(sql, PATIENCE, || sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql)));
+    site.wait(sql, PATIENCE, || {
+        sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql))
+    });
 }
 
 #[test]
 fn other_tables_continue_when_one_is_dropped() {
     let route @ (source, _, site) = &route("dropped");
     for table in ["t", "seen", "unseen"] {
-        source.run(&format!("create table {table} (id int primary key); insert into {table} values (1)"));
+        source.run(&format!(
+            "create table {table} (id int primary key); insert into {table} values (1)"
+        ));
     }
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -102,7 +112,11 @@ fn other_tables_continue_when_one_is_dropped() {
     source.run("delete from unseen; drop table unseen; insert into t values (3)");
     let _program = site.start("run", &[]);
     until_alike(route, "select count(*) from t");
-    assert!(site.status()["gaps"] == 0 && !site.log().contains("resyncing"), "{}", site.log());
+    assert!(
+        site.status()["gaps"] == 0 && !site.log().contains("resyncing"),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
@@ -140,7 +154,11 @@ fn enums_are_known_by_their_ids() {
     );
     let _program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    assert!(site.status()["gaps"] == 0 && !site.log().contains("resyncing"), "{}", site.log());
+    assert!(
+        site.status()["gaps"] == 0 && !site.log().contains("resyncing"),
+        "{}",
+        site.log()
+    );
 }
 
 #[test]
@@ -190,9 +208,17 @@ fn a_superuser_is_warned_of_and_the_log_of_raw_tables_stays_on() {
     source.run(
         "create table t (id int primary key check (current_setting('log_min_messages') <> 'fatal')); insert into t values (1)",
     );
-    assert!(site.run("check", &[]).stdout.contains("the role is a superuser"));
+    assert!(
+        site.run("check", &[])
+            .stdout
+            .contains("the role is a superuser")
+    );
     let cloned = site.run("clone", &[]);
-    assert!(cloned.code == Some(0) && cloned.stderr.contains("the role is a superuser"), "{}", cloned.stderr);
+    assert!(
+        cloned.code == Some(0) && cloned.stderr.contains("the role is a superuser"),
+        "{}",
+        cloned.stderr
+    );
 }
 
 #[test]
@@ -204,5 +230,8 @@ fn an_unlogged_partition_is_logged_in_the_replica() {
          insert into t values (1)",
     );
     site.done("clone", &[]);
-    assert_eq!(sink.run("select id, relpersistence from t, pg_class c where c.oid = t.tableoid"), "1|p");
+    assert_eq!(
+        sink.run("select id, relpersistence from t, pg_class c where c.oid = t.tableoid"),
+        "1|p"
+    );
 }

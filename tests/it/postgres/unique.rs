@@ -11,8 +11,15 @@ use driftless_testkit::until::PATIENCE;
 #[test]
 #[ignore = "make test-long"]
 fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "unique"), PgDb::empty(pg::secondary(), "unique"));
-    let each = |sql: &str| ["u", "lowered", "partial", "excluded"].map(|table| sql.replace("$t", table)).join(";");
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "unique"),
+        PgDb::empty(pg::secondary(), "unique"),
+    );
+    let each = |sql: &str| {
+        ["u", "lowered", "partial", "excluded"]
+            .map(|table| sql.replace("$t", table))
+            .join(";")
+    };
     let tables = format!(
         "{}; create table many (id int primary key); create unique index on u (mail); \
          create unique index on lowered (lower(mail)); create unique index on partial (mail) where id > 0; \
@@ -21,7 +28,10 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
             "create table $t (id int primary key, mail text, big text); alter table $t alter big set storage external"
         )
     );
-    source.run(&format!("{tables};{}", each("insert into $t values (1, 'a', null), (2, 'b', repeat('b', 9000))")));
+    source.run(&format!(
+        "{tables};{}",
+        each("insert into $t values (1, 'a', null), (2, 'b', repeat('b', 9000))")
+    ));
     sink.run(&tables);
     let site = Site::new(
         "unique",
@@ -33,19 +43,37 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
         ),
     );
     // The process dies after the first copy has begun, but before it has written a row of these tables.
-    let mut holder = sink.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut holder = sink
+        .psql()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
     let mut input = holder.stdin.take().unwrap();
-    writeln!(input, "begin; lock table u, lowered, partial, excluded in share mode;").unwrap();
+    writeln!(
+        input,
+        "begin; lock table u, lowered, partial, excluded in share mode;"
+    )
+    .unwrap();
     let held = "relation in ('u'::regclass, 'lowered'::regclass, 'partial'::regclass, 'excluded'::regclass)";
-    let locks =
-        |granted: &str| sink.run(&format!("select count(*) > 0 from pg_locks where {held} and {granted}")) == "t";
-    site.wait("the table is locked", PATIENCE, || locks("mode = 'ShareLock' and granted"));
+    let locks = |granted: &str| {
+        sink.run(&format!(
+            "select count(*) > 0 from pg_locks where {held} and {granted}"
+        )) == "t"
+    };
+    site.wait("the table is locked", PATIENCE, || {
+        locks("mode = 'ShareLock' and granted")
+    });
     let program = site.start("run", &[]);
-    site.wait("the replica waits for the table", PATIENCE, || locks("not granted"));
+    site.wait("the replica waits for the table", PATIENCE, || {
+        locks("not granted")
+    });
     program.kill();
     let waiting = format!("pid in (select pid from pg_locks where {held} and not granted)");
     site.wait("no session waits for the lock any more", PATIENCE, || {
-        sink.run(&format!("select pg_terminate_backend(pid) from pg_stat_activity where {waiting}"));
+        sink.run(&format!(
+            "select pg_terminate_backend(pid) from pg_stat_activity where {waiting}"
+        ));
         !locks("not granted")
     });
     writeln!(input, "rollback;").unwrap();
@@ -77,9 +105,18 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
 #[test]
 #[ignore = "make test-long"]
 fn an_index_whose_build_failed_is_not_enforced() {
-    let (source, sink) = (PgDb::empty(pg::primary(), "invalid"), PgDb::empty(pg::secondary(), "invalid"));
-    source.run("create table u (id int primary key, mail text); insert into u values (1, 'a'), (2, 'a')");
-    let failed = source.psql().args(["-c", "create unique index concurrently u_mail on u (mail)"]).output().unwrap();
+    let (source, sink) = (
+        PgDb::empty(pg::primary(), "invalid"),
+        PgDb::empty(pg::secondary(), "invalid"),
+    );
+    source.run(
+        "create table u (id int primary key, mail text); insert into u values (1, 'a'), (2, 'a')",
+    );
+    let failed = source
+        .psql()
+        .args(["-c", "create unique index concurrently u_mail on u (mail)"])
+        .output()
+        .unwrap();
     assert!(!failed.status.success());
     let site = Site::new(
         "invalid",
@@ -92,7 +129,13 @@ fn an_index_whose_build_failed_is_not_enforced() {
     );
     assert!(site.run("check", &["-v"]).stdout.contains("u_mail"));
     let cloned = site.run("clone", &[]);
-    assert_eq!((cloned.code, sink.run("select * from u order by id").as_str()), (Some(0), "1|a\n2|a"));
+    assert_eq!(
+        (
+            cloned.code,
+            sink.run("select * from u order by id").as_str()
+        ),
+        (Some(0), "1|a\n2|a")
+    );
     assert!(cloned.stderr.contains("u_mail"), "{}", cloned.stderr);
     assert_eq!(site.run("verify", &[]).code, Some(0));
 }

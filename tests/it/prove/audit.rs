@@ -55,11 +55,16 @@ fn route(from: Kind, to: Kind) {
         std::thread::scope(|scope| {
             scope.spawn(|| source.emit(part));
             // In the first rounds, kill the program at its first write. Later, let it finish the first copy.
-            let running = if round < kills / 2 { site.start_until("commit-landed", 1) } else { site.start("run", &[]) };
+            let running = if round < kills / 2 {
+                site.start_until("commit-landed", 1)
+            } else {
+                site.start("run", &[])
+            };
             if round >= kills / 2 {
                 site.wait("the program writes", PATIENCE, || {
                     let status = site.run("status", &["--json"]).stdout;
-                    let seen = &serde_json::from_str::<serde_json::Value>(&status).unwrap_or_default()["pipelines"][0];
+                    let seen = &serde_json::from_str::<serde_json::Value>(&status)
+                        .unwrap_or_default()["pipelines"][0];
                     seen["changes"].as_u64() > Some(0) && seen["state"] != "snapshot"
                 });
             }
@@ -91,5 +96,10 @@ fn route(from: Kind, to: Kind) {
          MiB; verify {:.1} s; searches, indexes and expiry are equal",
         verified["seconds"].as_f64().unwrap()
     );
-    figure("9.4", "audit-events", text.replace("Dynamodb", "dynamodb").replace("Postgresql", "postgresql"));
+    figure(
+        "9.4",
+        "audit-events",
+        text.replace("Dynamodb", "dynamodb")
+            .replace("Postgresql", "postgresql"),
+    );
 }

@@ -79,7 +79,13 @@ fn damage_sqlite_to_sqlite() {
 fn damage_sqlite_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
-    route("sqlite→sqlite, encrypted", folder.path(), source, &format!("key: {KEY:?}"), 2);
+    route(
+        "sqlite→sqlite, encrypted",
+        folder.path(),
+        source,
+        &format!("key: {KEY:?}"),
+        2,
+    );
 }
 
 #[test]
@@ -96,16 +102,31 @@ fn damage_postgresql_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "damage_journal", Some(&items(500)));
     let journal = format!("key: \"{KEY}\"");
-    route("postgresql→sqlite, encrypted", folder.path(), source, &journal, 4);
+    route(
+        "postgresql→sqlite, encrypted",
+        folder.path(),
+        source,
+        &journal,
+        4,
+    );
 }
 
 fn seed(route: u64) -> u64 {
-    let chosen = std::env::var("DRIFTLESS_SEED").ok().and_then(|seed| seed.parse().ok());
+    let chosen = std::env::var("DRIFTLESS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok());
     chosen.unwrap_or(4711u64) * 10 + route
 }
 
 fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
-    let mut case = Case::new(name, folder, source, &["front", "held"], journal, seed(number));
+    let mut case = Case::new(
+        name,
+        folder,
+        source,
+        &["front", "held"],
+        journal,
+        seed(number),
+    );
     let writer = Writer::start(&case.source, Duration::from_millis(pick(20, 10)));
     let program = case.start();
     case.until_consistent(0);
@@ -121,7 +142,13 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
     let written = writer.finish() - before;
     until_same(&case.source, &case.sinks, PATIENCE);
     let verified = case.site.run("verify", &["--json"]);
-    assert_eq!(verified.code, Some(0), "{}{}", verified.stdout, verified.stderr);
+    assert_eq!(
+        verified.code,
+        Some(0),
+        "{}{}",
+        verified.stdout,
+        verified.stderr
+    );
     assert!(program.unwrap().stop(PATIENCE).success());
     let mut caught = Vec::new();
     let mut halves = 0;
@@ -130,13 +157,34 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         caught.push(seen.commits);
         // A resync repairs page by page, so transactions may be visible in part until the stream is consistent again.
         let gaps = case.gaps(name);
-        let is_healing = |half: &Half| gaps.iter().any(|(begin, end)| (*begin..=*end).contains(&half.at.unwrap()));
-        let (within, outside): (Vec<_>, Vec<_>) = seen.halves.unwrap().into_iter().partition(is_healing);
+        let is_healing = |half: &Half| {
+            gaps.iter()
+                .any(|(begin, end)| (*begin..=*end).contains(&half.at.unwrap()))
+        };
+        let (within, outside): (Vec<_>, Vec<_>) =
+            seen.halves.unwrap().into_iter().partition(is_healing);
         halves += within.len();
-        assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back; {}", case.tail());
-        assert!(outside.is_empty(), "half of a transaction was visible: {outside:?}; {}", case.tail());
+        assert_eq!(
+            seen.went_back,
+            Vec::<String>::new(),
+            "keys went back; {}",
+            case.tail()
+        );
+        assert!(
+            outside.is_empty(),
+            "half of a transaction was visible: {outside:?}; {}",
+            case.tail()
+        );
     }
-    let Tally { kills, harms, losses, read_again, resynced, needless, unready } = &case.tally;
+    let Tally {
+        kills,
+        harms,
+        losses,
+        read_again,
+        resynced,
+        needless,
+        unready,
+    } = &case.tally;
     let count: u32 = harms.values().sum();
     figure(
         "4.3",
@@ -154,23 +202,54 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
 }
 
 impl Case {
-    fn new(name: &str, folder: &Path, source: Side, names: &[&str], journal: &str, seed: u64) -> Self {
+    fn new(
+        name: &str,
+        folder: &Path,
+        source: Side,
+        names: &[&str],
+        journal: &str,
+        seed: u64,
+    ) -> Self {
         let listen = port::address();
-        let word: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
+        let word: String = name
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
+            .collect();
         // Slots on one server are named after their streams.
         let names: Vec<String> = names.iter().map(|name| format!("{word}-{name}")).collect();
-        let sinks: Vec<Side> = names.iter().map(|name| Side::sqlite(&folder.join(name), None)).collect();
+        let sinks: Vec<Side> = names
+            .iter()
+            .map(|name| Side::sqlite(&folder.join(name), None))
+            .collect();
         let mut yaml = format!(
             "memory: 32MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
             names[0]
         );
         for (name, sink) in names.iter().zip(&sinks) {
-            yaml += &format!("  - {{ name: {name}, src: {}, dst: {} }}\n", source.yaml(), sink.yaml());
+            yaml += &format!(
+                "  - {{ name: {name}, src: {}, dst: {} }}\n",
+                source.yaml(),
+                sink.yaml()
+            );
         }
         let site = Site::new(&format!("damage-{word}"), &yaml);
         let journal: PathBuf = site.folder().join("state").join(&names[0]).join("journal");
-        let (vandal, dice, tally) = (Vandal::new(&journal, seed), Dice::new(seed + 1_000_000), Tally::default());
-        Self { name: name.to_owned(), site, names, listen, source, sinks, vandal, dice, tally }
+        let (vandal, dice, tally) = (
+            Vandal::new(&journal, seed),
+            Dice::new(seed + 1_000_000),
+            Tally::default(),
+        );
+        Self {
+            name: name.to_owned(),
+            site,
+            names,
+            listen,
+            source,
+            sinks,
+            vandal,
+            dice,
+            tally,
+        }
     }
 
     fn start(&self) -> Running {
@@ -180,7 +259,11 @@ impl Case {
     fn tail(&self) -> String {
         let log = self.site.log();
         let lines: Vec<&str> = log.lines().collect();
-        format!("{}:\n{}", self.name, lines[lines.len().saturating_sub(60)..].join("\n"))
+        format!(
+            "{}:\n{}",
+            self.name,
+            lines[lines.len().saturating_sub(60)..].join("\n")
+        )
     }
 
     /// The periods in which a stream had a gap, from its log, in milliseconds since 1970.
@@ -188,7 +271,14 @@ impl Case {
         let (log, named) = (self.site.log(), format!("pipeline=\"{stream}\""));
         let (mut found, mut open) = (Vec::new(), None);
         for line in log.lines().filter(|line| line.contains(&named)) {
-            let at = || line.split(' ').next().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
+            let at = || {
+                line.split(' ')
+                    .next()
+                    .unwrap()
+                    .parse::<jiff::Timestamp>()
+                    .unwrap()
+                    .as_millisecond()
+            };
             if line.contains(GAP) {
                 open = open.or_else(|| Some(at()));
             } else if line.contains("INFO the replica is consistent ") {
@@ -213,10 +303,12 @@ impl Case {
             let ready = get(self.listen, "/readyz");
             let after = self.pipelines();
             if let (Some(before), Some(ready), Some(after)) = (before, ready, after) {
-                let in_gap =
-                    |all: &[Value], index: usize| (all[index]["state"] == "gap").then(|| all[index]["gaps"].clone());
-                let gap = (0..before.len())
-                    .any(|index| in_gap(&before, index).is_some_and(|n| in_gap(&after, index) == Some(n)));
+                let in_gap = |all: &[Value], index: usize| {
+                    (all[index]["state"] == "gap").then(|| all[index]["gaps"].clone())
+                };
+                let gap = (0..before.len()).any(|index| {
+                    in_gap(&before, index).is_some_and(|n| in_gap(&after, index) == Some(n))
+                });
                 if gap {
                     assert!(
                         ready.starts_with("HTTP/1.1 503"),
@@ -226,10 +318,18 @@ impl Case {
                     self.tally.unready += 1;
                 }
                 if after.iter().all(|status| status["consistent"] == true) {
-                    return after.iter().filter_map(|status| status["gaps"].as_u64()).sum();
+                    return after
+                        .iter()
+                        .filter_map(|status| status["gaps"].as_u64())
+                        .sum();
                 }
             }
-            assert!(Instant::now() < deadline, "not consistent: {:?}\n{}", self.pipelines(), &self.site.log()[from..]);
+            assert!(
+                Instant::now() < deadline,
+                "not consistent: {:?}\n{}",
+                self.pipelines(),
+                &self.site.log()[from..]
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -260,7 +360,11 @@ impl Case {
         let log = self.site.log().split_off(from);
         let said = |what: &str| log.contains(what);
         let loud = said(CUT) || said(BROKEN_OFF) || said(MET) || gaps > 0;
-        assert_eq!(gaps > 0, said(GAP), "the status and the log must agree about a gap: {gaps}\n{log}");
+        assert_eq!(
+            gaps > 0,
+            said(GAP),
+            "the status and the log must agree about a gap: {gaps}\n{log}"
+        );
         let Some(harm) = harm else {
             return program;
         };
@@ -284,10 +388,20 @@ impl Case {
     fn verify(&self) -> Vec<String> {
         let finished = self.site.run("journal verify", &["--json"]);
         let checked = finished.json();
-        let damage: Vec<String> =
-            checked["damage"].as_array().unwrap().iter().map(|text| text.as_str().unwrap().to_owned()).collect();
+        let damage: Vec<String> = checked["damage"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|text| text.as_str().unwrap().to_owned())
+            .collect();
         let expected = if damage.is_empty() { 0 } else { 4 };
-        assert_eq!(finished.code, Some(expected), "{}{}", finished.stdout, finished.stderr);
+        assert_eq!(
+            finished.code,
+            Some(expected),
+            "{}{}",
+            finished.stdout,
+            finished.stderr
+        );
         damage
     }
 
@@ -296,7 +410,11 @@ impl Case {
         let found = self.verify();
         let new = found.iter().any(|what| !known.contains(what));
         let expected = matches!(harm.loss, Loss::Newest | Loss::Older);
-        assert!(new || !expected, "{harm:?} was not found; known: {known:?}, found: {found:?}\n{}", self.tail());
+        assert!(
+            new || !expected,
+            "{harm:?} was not found; known: {known:?}, found: {found:?}\n{}",
+            self.tail()
+        );
     }
 }
 
@@ -305,10 +423,14 @@ pub(super) fn hold(sink: &Side) -> Child {
     use std::io::{BufRead as _, BufReader, Write as _};
     let mut client = sink.client();
     let input = client.stdin.as_mut().unwrap();
-    input.write_all(b"begin immediate;\nselect 'held';\n").unwrap();
+    input
+        .write_all(b"begin immediate;\nselect 'held';\n")
+        .unwrap();
     input.flush().unwrap();
     let mut answer = String::new();
-    BufReader::new(client.stdout.as_mut().unwrap()).read_line(&mut answer).unwrap();
+    BufReader::new(client.stdout.as_mut().unwrap())
+        .read_line(&mut answer)
+        .unwrap();
     assert_eq!(answer.trim(), "held");
     client
 }
@@ -322,7 +444,12 @@ pub(super) fn let_go(held: Option<Child>) {
 
 /// Locks the sink of one stream while the source is written to, and then kills the program. So the journal has exactly
 /// what the sink lacks. Returns the case, the number of gaps after `harm`, and the log since then.
-fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -> (Case, u64, String) {
+fn held_then(
+    name: &str,
+    source: Side,
+    ack: Ack,
+    harm: impl FnOnce(&mut Case),
+) -> (Case, u64, String) {
     let folder = tempfile::tempdir().unwrap();
     let mut case = Case::new(name, folder.path(), source, &["held"], "", 7);
     // A log that begins with an event shows when it was trimmed.
@@ -341,7 +468,11 @@ fn held_then(name: &str, source: Side, ack: Ack, harm: impl FnOnce(&mut Case)) -
     }
     program.kill();
     let_go(Some(held));
-    assert_ne!(case.source.dump(now_us()), case.sinks[0].dump(now_us()), "the sink must be behind");
+    assert_ne!(
+        case.source.dump(now_us()),
+        case.sinks[0].dump(now_us()),
+        "the sink must be behind"
+    );
     harm(&mut case);
     let from = case.site.log().len();
     let program = case.start();
@@ -357,17 +488,26 @@ impl Case {
     fn write(&self, sql: &str) {
         use std::io::Write as _;
         let mut client = self.source.client();
-        client.stdin.take().unwrap().write_all(format!("begin; {sql} commit;").as_bytes()).unwrap();
+        client
+            .stdin
+            .take()
+            .unwrap()
+            .write_all(format!("begin; {sql} commit;").as_bytes())
+            .unwrap();
         assert!(client.wait().unwrap().success());
     }
 
     /// Waits until the journal has `count` keys under `/held/`. With [`Ack::Journal`], PostgreSQL must know that.
     fn until_captured(&self, count: usize, ack: Ack) {
         let site = &self.site;
-        site.wait("the journal has the change", PATIENCE, || crate::history::count(site, "/held/") >= count);
+        site.wait("the journal has the change", PATIENCE, || {
+            crate::history::count(site, "/held/") >= count
+        });
         if let (Side::Pg(db), Ack::Journal) = (&self.source, ack) {
             let end = db.run("select pg_current_wal_lsn()");
-            site.wait("the slot is confirmed", PATIENCE, || crate::capture::may_forget(db, &end));
+            site.wait("the slot is confirmed", PATIENCE, || {
+                crate::capture::may_forget(db, &end)
+            });
         }
     }
 }
@@ -385,11 +525,20 @@ fn cut_without_trace(case: &mut Case) {
 fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
     let folder = tempfile::tempdir().unwrap();
     for (name, source) in [
-        ("border-sqlite", Side::sqlite(&folder.path().join("src"), Some(&items(50)))),
-        ("border-postgresql", Side::pg(pg::primary(), "damage_border", Some(&items(50)))),
+        (
+            "border-sqlite",
+            Side::sqlite(&folder.path().join("src"), Some(&items(50))),
+        ),
+        (
+            "border-postgresql",
+            Side::pg(pg::primary(), "damage_border", Some(&items(50))),
+        ),
     ] {
         let (_, gaps, log) = held_then(name, source, Ack::Sink, cut_without_trace);
-        assert_eq!(gaps, 0, "{name}: the source still has the removed changes:\n{log}");
+        assert_eq!(
+            gaps, 0,
+            "{name}: the source still has the removed changes:\n{log}"
+        );
         assert!(!log.contains(BROKEN_OFF), "{name}:\n{log}");
     }
 }
@@ -399,7 +548,10 @@ fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
     let source = Side::pg(pg::primary(), "damage_confirmed", Some(&items(50)));
     let (_, gaps, log) = held_then("border-confirmed", source, Ack::Journal, cut_without_trace);
     assert_eq!(gaps, 1, "only the journal had the removed changes:\n{log}");
-    assert!(log.contains(BROKEN_OFF) && log.contains("the slot was confirmed up to"), "{log}");
+    assert!(
+        log.contains(BROKEN_OFF) && log.contains("the slot was confirmed up to"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -409,7 +561,9 @@ fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
     let (_, gaps, log) = held_then("border-trimmed", source, Ack::Journal, |case| {
         cut_without_trace(case);
-        let Side::Sqlite(db) = &case.source else { unreachable!("the source is SQLite") };
+        let Side::Sqlite(db) = &case.source else {
+            unreachable!("the source is SQLite")
+        };
         db.run("delete from events;");
     });
     assert_eq!(gaps, 1, "only the journal had the removed changes:\n{log}");
@@ -425,5 +579,8 @@ fn damage_of_auxiliary_files_costs_nothing() {
         assert_eq!(case.verify(), Vec::<String>::new());
     });
     assert_eq!(gaps, 0, "{log}");
-    assert!(!log.contains(BROKEN_OFF) && !log.contains(CUT) && !log.contains(TORN), "{log}");
+    assert!(
+        !log.contains(BROKEN_OFF) && !log.contains(CUT) && !log.contains(TORN),
+        "{log}"
+    );
 }

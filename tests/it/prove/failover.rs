@@ -42,12 +42,25 @@ struct Store {
 
 impl Store {
     /// Creates a store of this backend: with `items`, or empty.
-    fn new(backend: &str, hint: &str, folder: PathBuf, items: Option<&[Item]>, etcd: Release) -> Self {
+    fn new(
+        backend: &str,
+        hint: &str,
+        folder: PathBuf,
+        items: Option<&[Item]>,
+        etcd: Release,
+    ) -> Self {
         let side = match backend {
             "sqlite" => Side::sqlite(&folder, items),
             "postgresql" => Side::pg(pg::own(hint, &[]), hint, items),
             "etcd" => {
-                let server = Etcd::start(hint, etcd, &Setup { durable: true, ..Setup::default() });
+                let server = Etcd::start(
+                    hint,
+                    etcd,
+                    &Setup {
+                        durable: true,
+                        ..Setup::default()
+                    },
+                );
                 Side::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())
             }
             _ => Side::dynamo(simulated(&json!({})), hint, items),
@@ -58,7 +71,9 @@ impl Store {
     /// Kills the server. SQLite has none, so its folder disappears. DynamoDB becomes unreachable.
     fn lose(&self) {
         match &self.side {
-            Side::Sqlite(_) => std::fs::rename(&self.folder, self.folder.with_extension("lost")).unwrap(),
+            Side::Sqlite(_) => {
+                std::fs::rename(&self.folder, self.folder.with_extension("lost")).unwrap()
+            }
             Side::Pg(db) => db.server.kill(),
             Side::Etcd(db, _) => db.server.kill(),
             Side::Dynamo(_, way) | Side::Firestore(_, way) => way.set(Weather::Cut),
@@ -67,7 +82,9 @@ impl Store {
 
     fn bring_back(&self) {
         match &self.side {
-            Side::Sqlite(_) => std::fs::rename(self.folder.with_extension("lost"), &self.folder).unwrap(),
+            Side::Sqlite(_) => {
+                std::fs::rename(self.folder.with_extension("lost"), &self.folder).unwrap()
+            }
             Side::Pg(db) => {
                 db.server.spawn(&[]);
                 db.server.wait_ready();
@@ -101,10 +118,24 @@ struct Control {
 /// Writes until told to stop, or until a call fails. Writes each key once, and deletes half of them later.
 fn write(side: &Side, round: usize, control: &Control) -> Calls {
     let mut calls = Calls::new();
-    let all = (0..).flat_map(|n: usize| [Some((n, true)), (n >= 4 && n.is_multiple_of(2)).then(|| (n - 4, false))]);
-    for (n, exists) in all.flatten().take_while(|_| !control.stop.load(Ordering::Relaxed)) {
+    let all = (0..).flat_map(|n: usize| {
+        [
+            Some((n, true)),
+            (n >= 4 && n.is_multiple_of(2)).then(|| (n - 4, false)),
+        ]
+    });
+    for (n, exists) in all
+        .flatten()
+        .take_while(|_| !control.stop.load(Ordering::Relaxed))
+    {
         let key = format!("{ONCE}{round}/{n}");
-        let call = || if exists { side.set(&key, "planted-once") } else { side.unset(&key) };
+        let call = || {
+            if exists {
+                side.set(&key, "planted-once")
+            } else {
+                side.unset(&key)
+            }
+        };
         if catch_unwind(AssertUnwindSafe(call)).is_err() {
             // The source was killed during this call, which may have arrived or not.
             calls.remove(&key);
@@ -143,7 +174,12 @@ struct Round {
 
 impl<'a> Direction<'a> {
     fn new(name: &str, live: &'a Store, copy: &'a Store, yaml: String) -> Self {
-        Self { live, copy, site: Site::new(name, &yaml), yaml }
+        Self {
+            live,
+            copy,
+            site: Site::new(name, &yaml),
+            yaml,
+        }
     }
 
     /// Starts the pipeline, and waits until the copy has the same keys as the live store.
@@ -156,7 +192,8 @@ impl<'a> Direction<'a> {
 
     /// Promotes the copy of a lost source. Returns the receipt and the seconds.
     fn promote(&self, trouble: Trouble) -> (Value, f64) {
-        let elsewhere = (trouble == Trouble::Asleep).then(|| Site::new("failover-elsewhere", &self.yaml));
+        let elsewhere =
+            (trouble == Trouble::Asleep).then(|| Site::new("failover-elsewhere", &self.yaml));
         let (site, begun) = (elsewhere.as_ref().unwrap_or(&self.site), Instant::now());
         let promote = || site.run("promote", &["--source-lost", "--json"]);
         let finished = std::thread::scope(|scope| {
@@ -175,17 +212,24 @@ impl<'a> Direction<'a> {
         let writing = Duration::from_secs(pick(1, 3));
         for half in 1..=2 {
             let begun = Instant::now();
-            let has_written = || begun.elapsed() > writing / 2 && control.calls.load(Ordering::Relaxed) > 4 * half;
-            self.site.wait("the writers have written", PATIENCE, has_written);
+            let has_written = || {
+                begun.elapsed() > writing / 2 && control.calls.load(Ordering::Relaxed) > 4 * half
+            };
+            self.site
+                .wait("the writers have written", PATIENCE, has_written);
             if half == 1 && trouble == Trouble::Asleep {
                 // Another machine learns the age of the copy from this heartbeat.
-                live.set(HEARTBEAT, &String::from_utf8(heartbeat("auth").value.unwrap()).unwrap());
+                live.set(
+                    HEARTBEAT,
+                    &String::from_utf8(heartbeat("auth").value.unwrap()).unwrap(),
+                );
             }
         }
         if is_file {
             // This writer is the server.
             control.stop.store(true, Ordering::Relaxed);
-            self.site.wait("the writer has ended", PATIENCE, || writer.is_finished());
+            self.site
+                .wait("the writer has ended", PATIENCE, || writer.is_finished());
         }
         self.live.lose();
         control.stop.store(true, Ordering::Relaxed);
@@ -206,30 +250,49 @@ impl<'a> Direction<'a> {
             running.freeze_between_transactions();
         }
         let (receipt, seconds) = self.promote(trouble);
-        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("silent")));
+        assert_eq!(
+            (&receipt["promoted"], &receipt["source"]),
+            (&json!(true), &json!("silent"))
+        );
         let held = self.copy.side.keys(ONCE);
         self.live.bring_back();
         // etcdctl waits for its server to return.
         let mut calls = writer.join().unwrap();
         calls.insert(early, (acknowledged, true));
-        let complete = receipt["last_change"].as_str().map(|time| time.parse::<jiff::Timestamp>().unwrap());
+        let complete = receipt["last_change"]
+            .as_str()
+            .map(|time| time.parse::<jiff::Timestamp>().unwrap());
         assert!(
-            complete.is_some() || (trouble == Trouble::Asleep && self.copy.side.keys(HEARTBEAT).is_empty()),
+            complete.is_some()
+                || (trouble == Trouble::Asleep && self.copy.side.keys(HEARTBEAT).is_empty()),
             "{receipt}"
         );
         // A call that ended later may have arrived, too.
-        let is_due = |at: i128| complete.is_some_and(|complete| at < i128::from(complete.as_microsecond()));
+        let is_due =
+            |at: i128| complete.is_some_and(|complete| at < i128::from(complete.as_microsecond()));
         let due: Vec<_> = calls.iter().filter(|(_, (at, _))| is_due(*at)).collect();
         for (key, (_, exists)) in &due {
-            assert_eq!(held.contains(*key), *exists, "round {round}: {key}; {receipt}");
+            assert_eq!(
+                held.contains(*key),
+                *exists,
+                "round {round}: {key}; {receipt}"
+            );
         }
-        self.live.side.set(&format!("{ONCE}{round}/stray"), "planted-stray");
+        self.live
+            .side
+            .set(&format!("{ONCE}{round}/stray"), "planted-stray");
         self.assert_fenced(running, trouble);
         self.copy.assert_has(&held, &self.site);
         // The way back must bring this delete, and must remove the stray key.
         self.copy.side.unset(&format!("{ONCE}{round}/1"));
-        [self.live, self.copy].iter().for_each(|store| store.side.unset(HEARTBEAT));
-        Round { seconds, at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0), checked: due.len() }
+        [self.live, self.copy]
+            .iter()
+            .for_each(|store| store.side.unset(HEARTBEAT));
+        Round {
+            seconds,
+            at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0),
+            checked: due.len(),
+        }
     }
 
     /// Fails unless the old process ends, and the old configuration is refused.
@@ -239,9 +302,20 @@ impl<'a> Direction<'a> {
             running.thaw();
             codes = &[2, 3];
         }
-        assert!(running.ended(PATIENCE).code().is_some_and(|code| codes.contains(&code)), "{}", self.site.log());
+        assert!(
+            running
+                .ended(PATIENCE)
+                .code()
+                .is_some_and(|code| codes.contains(&code)),
+            "{}",
+            self.site.log()
+        );
         let refused = self.site.run("run", &[]);
-        assert!(refused.code == Some(2) && refused.stderr.contains("it was promoted at"), "{}", refused.stderr);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
+            "{}",
+            refused.stderr
+        );
     }
 
     /// Promotes the copy of a source that answers, which includes a comparison of both. Returns the seconds.
@@ -249,7 +323,10 @@ impl<'a> Direction<'a> {
         let _running = self.follow();
         let begun = Instant::now();
         let receipt = receipt(&self.site.run("promote", &["--json"]));
-        assert_eq!((&receipt["promoted"], &receipt["source"]), (&json!(true), &json!("healthy")));
+        assert_eq!(
+            (&receipt["promoted"], &receipt["source"]),
+            (&json!(true), &json!("healthy"))
+        );
         begun.elapsed().as_secs_f64()
     }
 }
@@ -263,22 +340,57 @@ fn median_and_worst(seconds: impl Iterator<Item = f64>) -> (f64, f64) {
 
 /// Fails over `rounds` times between two stores that hold a cluster with `count` items. Then moves the cluster there
 /// and back as planned.
-fn failover(from: &str, to: &str, Size { items: count, rounds, etcd }: Size) {
+fn failover(
+    from: &str,
+    to: &str,
+    Size {
+        items: count,
+        rounds,
+        etcd,
+    }: Size,
+) {
     let name = format!("failover-{from}-{to}-{count}");
     let (folder, hint) = (tempfile::tempdir().unwrap(), name.replace('-', "_"));
     let is_other = |item: &Item| item.expires.is_none() && !item.key.starts_with("/authorities/");
-    let all: Vec<Item> = items(count * 3 / 2).into_iter().filter(is_other).take(count).chain(cluster_items()).collect();
-    let home = Store::new(from, &format!("{hint}_a"), folder.path().join("a"), Some(&all), etcd);
-    let away = Store::new(to, &format!("{hint}_b"), folder.path().join("b"), None, etcd);
+    let all: Vec<Item> = items(count * 3 / 2)
+        .into_iter()
+        .filter(is_other)
+        .take(count)
+        .chain(cluster_items())
+        .collect();
+    let home = Store::new(
+        from,
+        &format!("{hint}_a"),
+        folder.path().join("a"),
+        Some(&all),
+        etcd,
+    );
+    let away = Store::new(
+        to,
+        &format!("{hint}_b"),
+        folder.path().join("b"),
+        None,
+        etcd,
+    );
     drop(all);
-    let yaml = format!("name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n", home.side.yaml(), away.side.yaml());
+    let yaml = format!(
+        "name: {name}\nsrc: {}\ndst: {}\nsnapshot: diff\n",
+        home.side.yaml(),
+        away.side.yaml()
+    );
     let there = Direction::new(&name, &home, &away, yaml);
     let mut done = vec![there.fail_over(0, Trouble::None)];
     away.side.turns_source();
     let reversed = there.site.run("reverse", &[]);
     assert_eq!(reversed.code, Some(0), "{}", reversed.stderr);
-    let yaml = reversed.stdout.replace("state_dir", "# state_dir").replace("listen", "# listen");
-    let both = [there, Direction::new(&format!("{name}-back"), &away, &home, yaml)];
+    let yaml = reversed
+        .stdout
+        .replace("state_dir", "# state_dir")
+        .replace("listen", "# listen");
+    let both = [
+        there,
+        Direction::new(&format!("{name}-back"), &away, &home, yaml),
+    ];
     let troubles = [Trouble::None, Trouble::Asleep, Trouble::TwoOperators];
     done.extend((1..rounds).map(|round| both[round % 2].fail_over(round, troubles[round % 3])));
     let [out, back] = both.each_ref().map(Direction::promote_as_planned);
@@ -289,14 +401,21 @@ fn failover(from: &str, to: &str, Size { items: count, rounds, etcd }: Size) {
         "{from} and {to}, {count} items: {rounds} promotions, median {median:.1} s, worst {worst:.1} s; at most \
          {at_risk:.1} s at risk; {checked} keys checked; if the source answers, {out:.1} s there and {back:.1} s back"
     );
-    assert!(checked > 0, "no write was acknowledged before the time in the receipt: {text}");
+    assert!(
+        checked > 0,
+        "no write was acknowledged before the time in the receipt: {text}"
+    );
     figure("7.1", "failover", text);
     assert!(!full() || worst.max(out).max(back) < 30.0);
     home.lose();
     away.lose();
 }
 
-const FULL: Size = Size { items: 10_000, rounds: 20, etcd: Release::New };
+const FULL: Size = Size {
+    items: 10_000,
+    rounds: 20,
+    etcd: Release::New,
+};
 
 macro_rules! pairs {
     ($size:expr; $($(#[$tier:meta])* $name:ident: $from:literal, $to:literal;)*) => {

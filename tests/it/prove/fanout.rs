@@ -48,7 +48,10 @@ impl Clock {
             drop(input);
             assert!(client.wait().unwrap().success());
         });
-        Self { stop, thread: Some(thread) }
+        Self {
+            stop,
+            thread: Some(thread),
+        }
     }
 
     pub(super) fn stop(mut self) {
@@ -59,9 +62,12 @@ impl Clock {
 
 /// Waits until a sink, which is SQLite, has a value of the clock.
 fn until_it_has_the_clock(site: &Site, sink: &Side) {
-    let Side::Sqlite(db) = sink else { unreachable!("the sink is SQLite") };
+    let Side::Sqlite(db) = sink else {
+        unreachable!("the sink is SQLite")
+    };
     site.wait("the clock arrives", PATIENCE, || {
-        db.query(&format!("select key from kv where key = '{CLOCK}'")).contains(CLOCK)
+        db.query(&format!("select key from kv where key = '{CLOCK}'"))
+            .contains(CLOCK)
     });
 }
 
@@ -73,7 +79,9 @@ pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
     let mut answers = BufReader::new(client.stdout.take().unwrap()).lines();
     let query = match sink {
         Side::Sqlite(_) => format!("select cast(value as text) from kv where key = '{CLOCK}';\n"),
-        Side::Pg(_) => format!("select convert_from(value, 'UTF8') from kv where key = '{CLOCK}'::bytea;\n"),
+        Side::Pg(_) => {
+            format!("select convert_from(value, 'UTF8') from kv where key = '{CLOCK}'::bytea;\n")
+        }
         _ => panic!("this test does not use that backend"),
     };
     let mut read = || -> i128 {
@@ -85,7 +93,11 @@ pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
     let (begun, mut last, mut delays) = (Instant::now(), read(), Vec::new());
     while begun.elapsed() < span || delays.len() <= 50 {
         let is_late = begun.elapsed() >= span + pick(PATIENCE, Duration::ZERO);
-        assert!(!is_late || delays.len() > 50, "only {} changes of the clock were seen", delays.len());
+        assert!(
+            !is_late || delays.len() > 50,
+            "only {} changes of the clock were seen",
+            delays.len()
+        );
         let shown = read();
         if shown != last {
             delays.push(now_us() - shown);
@@ -106,7 +118,10 @@ pub(super) fn resident(program: &Running) -> u64 {
 
 fn resident_of(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
 }
 
@@ -133,30 +148,56 @@ impl Memory {
         self.0.store(true, Ordering::Relaxed);
         let seen = self.1.join().unwrap();
         let (early, late) = seen.split_at(seen.len() / 2);
-        [early, late].map(|half| (*half.iter().min().unwrap_or(&0), *half.iter().max().unwrap_or(&0)))
+        [early, late].map(|half| {
+            (
+                *half.iter().min().unwrap_or(&0),
+                *half.iter().max().unwrap_or(&0),
+            )
+        })
     }
 }
 
 /// Waits until every pipeline is consistent. The source may still change.
 fn until_all_consistent(site: &Site, count: usize) {
     site.wait("all pipelines are consistent", PATIENCE, || {
-        let now = site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-        now.iter().filter(|status| status["consistent"] == true).count() == count
+        let now = site.done("status", &[])["pipelines"]
+            .as_array()
+            .unwrap()
+            .clone();
+        now.iter()
+            .filter(|status| status["consistent"] == true)
+            .count()
+            == count
     });
 }
 
 /// Waits until every pipeline is consistent and has everything that the source has.
 fn until_all_caught_up(site: &Site, count: usize) {
-    let all = || site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-    let heads: Vec<u64> = all().iter().map(|status| status["heads"].as_u64().unwrap_or(0) + 2).collect();
+    let all = || {
+        site.done("status", &[])["pipelines"]
+            .as_array()
+            .unwrap()
+            .clone()
+    };
+    let heads: Vec<u64> = all()
+        .iter()
+        .map(|status| status["heads"].as_u64().unwrap_or(0) + 2)
+        .collect();
     site.wait("all pipelines have caught up", PATIENCE, || {
-        all().iter().zip(&heads).filter(|(status, fresh)| has_passed(status, **fresh)).count() == count
+        all()
+            .iter()
+            .zip(&heads)
+            .filter(|(status, fresh)| has_passed(status, **fresh))
+            .count()
+            == count
     });
 }
 
 /// How many MiB of WAL the slots of a database retain, and how many slots there are.
 fn retained(source: &Side) -> (u64, u64) {
-    let Side::Pg(db) = source else { unreachable!("the source is PostgreSQL") };
+    let Side::Pg(db) = source else {
+        unreachable!("the source is PostgreSQL")
+    };
     let sql =
         "select coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)), 0)::int8 / 1048576, count(*)
                from pg_replication_slots where database = current_database()";
@@ -176,17 +217,28 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
         Side::sqlite(&folder.path().join("two"), None),
         Side::pg(away, "fanout", None),
     ];
-    let mut yaml = format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\nreader: one\npipelines:\n");
+    let mut yaml =
+        format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\nreader: one\npipelines:\n");
     for (name, sink) in ["one", "two", "away"].iter().zip(&sinks) {
         // In this journal mode, constant readers block no commit.
-        let sink = sink.yaml().replace("type: sqlite,", "type: sqlite, journal: WAL,");
-        yaml += &format!("  - {{ name: {name}, src: {}, dst: {sink} }}\n", source.yaml());
+        let sink = sink
+            .yaml()
+            .replace("type: sqlite,", "type: sqlite, journal: WAL,");
+        yaml += &format!(
+            "  - {{ name: {name}, src: {}, dst: {sink} }}\n",
+            source.yaml()
+        );
     }
     let site = Site::new("fanout", &yaml);
     let program = site.start("run", &[]);
-    let (clock, writer) = (Clock::start(&source), Writer::start(&source, Duration::from_millis(2)));
+    let (clock, writer) = (
+        Clock::start(&source),
+        Writer::start(&source, Duration::from_millis(2)),
+    );
     until_all_consistent(&site, 3);
-    sinks[..2].iter().for_each(|sink| until_it_has_the_clock(&site, sink));
+    sinks[..2]
+        .iter()
+        .for_each(|sink| until_it_has_the_clock(&site, sink));
     assert_eq!(retained(&source).1, 1, "one slot serves all destinations");
     let both = |span| {
         std::thread::scope(|scope| {
@@ -232,11 +284,27 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
         ),
     );
     if full() {
-        assert!(held.0 < 64, "the slot holds {} MiB, which is all of `max_retained`", held.0);
+        assert!(
+            held.0 < 64,
+            "the slot holds {} MiB, which is all of `max_retained`",
+            held.0
+        );
         let [early, late] = during.1;
-        assert!(late.1 <= early.1 + 8, "memory keeps growing: {early:?}, then {late:?} MiB");
-        assert!(late.1 <= MEMORY_MIB + 32, "resident memory was {} MiB, with memory: {MEMORY_MIB}MiB", late.1);
+        assert!(
+            late.1 <= early.1 + 8,
+            "memory keeps growing: {early:?}, then {late:?} MiB"
+        );
+        assert!(
+            late.1 <= MEMORY_MIB + 32,
+            "resident memory was {} MiB, with memory: {MEMORY_MIB}MiB",
+            late.1
+        );
         let most = before.0 * 12 / 10 + 1_000;
-        assert!(during.0 <= most, "the others' delay grew from {} to {} µs", before.0, during.0);
+        assert!(
+            during.0 <= most,
+            "the others' delay grew from {} to {} µs",
+            before.0,
+            during.0
+        );
     }
 }

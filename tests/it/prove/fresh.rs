@@ -15,17 +15,32 @@ use super::sides::Side;
 #[ignore = "make test-long"]
 fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let mut all = items(pick(2_000, 200_000));
-    all.push(Item { key: CLOCK.into(), value: Some(b"0".to_vec()), expires: None, ..all[0].clone() });
+    all.push(Item {
+        key: CLOCK.into(),
+        value: Some(b"0".to_vec()),
+        expires: None,
+        ..all[0].clone()
+    });
     let rows = all.len();
     let source = Side::pg(pg::primary(), "fresh", Some(&all));
     let site = Site::new("fresh", "");
     let sink = Side::sqlite(&site.folder().join("dst"), None);
-    let dst = sink.yaml().replace("type: sqlite,", "type: sqlite, journal: WAL,");
+    let dst = sink
+        .yaml()
+        .replace("type: sqlite,", "type: sqlite, journal: WAL,");
     let configure = |every: &str| {
         let journal = format!("{{ enabled: true, snapshot_every: {every}, retain: 1s }}");
-        site.configure(&format!("name: fresh\nsrc: {}\ndst: {dst}\njournal: {journal}\n", source.yaml()));
+        site.configure(&format!(
+            "name: fresh\nsrc: {}\ndst: {dst}\njournal: {journal}\n",
+            source.yaml()
+        ));
     };
-    let taken = || site.done("journal ls", &[])["snapshots"].as_array().unwrap().len();
+    let taken = || {
+        site.done("journal ls", &[])["snapshots"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     let span = Duration::from_secs(pick(1, 20));
     let measure = |snapshots: usize| {
         let program = site.start("run", &[]);
@@ -33,7 +48,9 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
         let clock = Clock::start(&source);
         let measured = delay(&sink, span);
         // In `make test` the machine is busy, so the first snapshot may take longer than the measurement.
-        site.wait("the journal has a snapshot", PATIENCE, || taken() >= snapshots);
+        site.wait("the journal has a snapshot", PATIENCE, || {
+            taken() >= snapshots
+        });
         clock.stop();
         assert!(program.stop(PATIENCE).success());
         measured
@@ -56,6 +73,9 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
         ),
     );
     // LIMIT: a snapshot that blocks changes delays them by far more.
-    assert!(!full() || with < 5 * without + 200_000, "{without} µs without snapshots, {with} µs with them");
+    assert!(
+        !full() || with < 5 * without + 200_000,
+        "{without} µs without snapshots, {with} µs with them"
+    );
     drop(site.run("drop-slot", &[]));
 }

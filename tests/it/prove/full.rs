@@ -107,7 +107,9 @@ impl Case {
         // If the sink makes room, old data is removed as soon as no sink needs it. Otherwise, nothing is old
         // enough to be removed.
         let retain = if room == Room::Sink { "1s" } else { "1h" };
-        let journal = format!("enabled: true, max_bytes: {DISK_MIB}MiB, retain: {retain}, snapshot_every: never");
+        let journal = format!(
+            "enabled: true, max_bytes: {DISK_MIB}MiB, retain: {retain}, snapshot_every: never"
+        );
         Self::with(name, source, room, &journal)
     }
 
@@ -115,27 +117,53 @@ impl Case {
         let mut site = Site::new(name, "");
         let listen = port::address();
         let sinks = ["front", "held"].map(|sink| Side::sqlite(&site.folder().join(sink), None));
-        let mut yaml =
-            format!("memory: 32MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n");
+        let mut yaml = format!(
+            "memory: 32MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n"
+        );
         for (sink, side) in ["front", "held"].iter().zip(&sinks) {
             // A full disk can leave a transaction open in the sink. With a rollback journal, no reader could look
             // at the sink then.
-            let side = side.yaml().replace("type: sqlite,", "type: sqlite, journal: WAL,");
-            yaml += &format!("  - {{ name: {name}-{sink}, src: {}, dst: {side} }}\n", source.yaml());
+            let side = side
+                .yaml()
+                .replace("type: sqlite,", "type: sqlite, journal: WAL,");
+            yaml += &format!(
+                "  - {{ name: {name}-{sink}, src: {}, dst: {side} }}\n",
+                source.yaml()
+            );
         }
         site.configure(&yaml);
-        let folder: PathBuf = site.folder().join("state").join(format!("{name}-front")).join("journal");
-        DirBuilder::new().recursive(true).mode(0o700).create(&folder).unwrap();
+        let folder: PathBuf = site
+            .folder()
+            .join("state")
+            .join(format!("{name}-front"))
+            .join("journal");
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&folder)
+            .unwrap();
         let disk = SmallDisk::mount(&folder, DISK_MIB);
         site.start_within(disk.within());
-        Self { room, disk, site, listen, source, sinks, rows: 0 }
+        Self {
+            room,
+            disk,
+            site,
+            listen,
+            source,
+            sinks,
+            rows: 0,
+        }
     }
 
     fn prove(mut self, meanwhile: Meanwhile) {
         // A small run blocks a part of the disk in advance, and fills only the rest. A full run fills the whole disk,
         // unless removing another file makes room later. driftless reads everything written while the disk is full as
         // one part of SQLite's log, and the journal must store that part as a whole.
-        let ballast = if self.room == Room::Ballast { 40 } else { pick(32, 0) };
+        let ballast = if self.room == Room::Ballast {
+            40
+        } else {
+            pick(32, 0)
+        };
         self.put_ballast(ballast);
         let mut program = self.site.start("run", &[]);
         self.until_consistent();
@@ -160,9 +188,16 @@ impl Case {
         peak = peak.max(program.peak_memory() >> 20);
         until_same(&self.source, &self.sinks, PATIENCE);
         let log = self.log(0);
-        assert!(!log.contains("gap"), "nothing was lost, so there must be no gap:\n{log}");
+        assert!(
+            !log.contains("gap"),
+            "nothing was lost, so there must be no gap:\n{log}"
+        );
         assert!(program.stop(PATIENCE).success());
-        let how = if self.room == Room::Sink { "the locked sink continues" } else { "another file is removed" };
+        let how = if self.room == Room::Sink {
+            "the locked sink continues"
+        } else {
+            "another file is removed"
+        };
         let mib = self.rows >> 10;
         figure(
             "4.6",
@@ -171,7 +206,11 @@ impl Case {
                 "{}, {mib} MiB through a journal on {DISK_MIB} MiB: capturing paused and reported that, \
                  no sink got data that the journal lacked, capturing continued {:.1} s after {how}, equal; resident \
                  {idle} MiB idle, {paused} and {later} MiB during the pause, {peak} MiB at most",
-                if matches!(self.source, Side::Pg(_)) { "postgresql" } else { "sqlite" },
+                if matches!(self.source, Side::Pg(_)) {
+                    "postgresql"
+                } else {
+                    "sqlite"
+                },
                 took.as_secs_f64()
             ),
         );
@@ -179,7 +218,10 @@ impl Case {
             !full() || later <= paused + 8,
             "resident memory went from {paused} to {later} MiB while nothing could be written"
         );
-        assert!(!full() || peak <= 128, "resident memory was {peak} MiB, with memory: 32MiB");
+        assert!(
+            !full() || peak <= 128,
+            "resident memory was {peak} MiB, with memory: 32MiB"
+        );
     }
 
     /// Changes must continue, although there is no room for a snapshot and more data arrives than the disk can hold.
@@ -187,19 +229,29 @@ impl Case {
         self.more(u64::from(DISK_MIB) + 16);
         let program = self.site.start("run", &[]);
         self.until_consistent();
-        self.site.wait("the snapshot is given up", PATIENCE, || self.log(0).contains("at most half of the free"));
+        self.site.wait("the snapshot is given up", PATIENCE, || {
+            self.log(0).contains("at most half of the free")
+        });
         let (copied, begun) = (self.rows, Instant::now());
         while (self.rows - copied) >> 10 < pick(1, 8) * u64::from(DISK_MIB) {
             // driftless reads everything written at once as one part of SQLite's log, which must fit on the
             // disk as a whole.
             self.more(4);
-            self.site.wait("the sink gets all changes", PATIENCE, || self.given() == self.rows);
+            self.site.wait("the sink gets all changes", PATIENCE, || {
+                self.given() == self.rows
+            });
         }
         let took = begun.elapsed();
         until_same(&self.source, &self.sinks, PATIENCE);
         let log = self.log(0);
-        assert!(log.contains("removed changes younger than `retain`"), "the disk must have been full:\n{log}");
-        assert!(!log.contains("gap"), "nothing was lost, so there must be no gap:\n{log}");
+        assert!(
+            log.contains("removed changes younger than `retain`"),
+            "the disk must have been full:\n{log}"
+        );
+        assert!(
+            !log.contains("gap"),
+            "nothing was lost, so there must be no gap:\n{log}"
+        );
         assert!(program.stop(PATIENCE).success());
         figure(
             "4.6",
@@ -215,14 +267,26 @@ impl Case {
     }
 
     fn until_consistent(&self) {
-        let all = || self.site.done("status", &[])["pipelines"].as_array().unwrap().clone();
-        self.site.wait("all are consistent", PATIENCE, || all().iter().all(|status| status["consistent"] == true));
+        let all = || {
+            self.site.done("status", &[])["pipelines"]
+                .as_array()
+                .unwrap()
+                .clone()
+        };
+        self.site.wait("all are consistent", PATIENCE, || {
+            all().iter().all(|status| status["consistent"] == true)
+        });
     }
 
     fn put_ballast(&self, mib: usize) {
         use std::io::Write as _;
         let mut options = std::fs::OpenOptions::new();
-        let mut file = options.create_new(true).write(true).mode(0o600).open(self.ballast()).unwrap();
+        let mut file = options
+            .create_new(true)
+            .write(true)
+            .mode(0o600)
+            .open(self.ballast())
+            .unwrap();
         for _ in 0..mib {
             file.write_all(&[1; 1 << 20]).unwrap();
         }
@@ -269,7 +333,11 @@ impl Case {
     /// The program's log, without the output of queries.
     fn log(&self, from: usize) -> String {
         let log = self.site.log();
-        log[from..].lines().filter(|line| !line.starts_with('{')).flat_map(|line| [line, "\n"]).collect()
+        log[from..]
+            .lines()
+            .filter(|line| !line.starts_with('{'))
+            .flat_map(|line| [line, "\n"])
+            .collect()
     }
 
     fn unready(&self) -> Option<String> {
@@ -277,16 +345,26 @@ impl Case {
     }
 
     fn is_paused(&self) -> bool {
-        self.unready().is_some_and(|page| page.contains("its disk has no room"))
+        self.unready()
+            .is_some_and(|page| page.contains("its disk has no room"))
     }
 
     /// Writes until the disk is full. The log reports that at once, and both pipelines do within a second or two.
     fn fill_up(&mut self) {
         while !self.site.log().contains(WAITS) {
-            assert!(self.rows >> 10 < 4 * u64::from(DISK_MIB), "the disk must become full\n{}", self.log(0));
+            assert!(
+                self.rows >> 10 < 4 * u64::from(DISK_MIB),
+                "the disk must become full\n{}",
+                self.log(0)
+            );
             self.write();
         }
-        assert!(within(PATIENCE, || self.is_paused()), "not paused: {:?}\n{}", self.unready(), self.log(0));
+        assert!(
+            within(PATIENCE, || self.is_paused()),
+            "not paused: {:?}\n{}",
+            self.unready(),
+            self.log(0)
+        );
     }
 
     /// Fails unless the log reports the pause once, and the status of the working sink does, too. Returns the
@@ -296,17 +374,27 @@ impl Case {
         assert_eq!(log.matches(WAITS).count(), 1, "{log}");
         assert!(!log.contains(GOES_ON), "{log}");
         // Each pipeline checks once a second. The locked one may report another reason.
-        self.site.wait("the status of the working sink reports the pause", PATIENCE, || {
-            let status = self.site.done("status", &[]);
-            status["pipelines"][0]["reason"].as_str().is_some_and(|reason| reason.contains("its disk has no room"))
-        });
+        self.site.wait(
+            "the status of the working sink reports the pause",
+            PATIENCE,
+            || {
+                let status = self.site.done("status", &[]);
+                status["pipelines"][0]["reason"]
+                    .as_str()
+                    .is_some_and(|reason| reason.contains("its disk has no room"))
+            },
+        );
         self.site.log().len()
     }
 
     /// How many rows the working sink has.
     fn given(&self) -> u64 {
-        let Side::Sqlite(db) = &self.sinks[0] else { unreachable!("sinks are SQLite") };
-        db.query("select count(*) from kv where key >= '/bulk/' and key < '/bulk0'").parse().unwrap()
+        let Side::Sqlite(db) = &self.sinks[0] else {
+            unreachable!("sinks are SQLite")
+        };
+        db.query("select count(*) from kv where key >= '/bulk/' and key < '/bulk0'")
+            .parse()
+            .unwrap()
     }
 
     /// The working sink gets everything that the journal has, and nothing else.
@@ -315,13 +403,19 @@ impl Case {
         let mut given = self.given();
         loop {
             let fresh = self.site.fresh_head();
-            self.site.until("a head is requested", PATIENCE, |status| status["heads"].as_u64() >= Some(fresh));
+            self.site.until("a head is requested", PATIENCE, |status| {
+                status["heads"].as_u64() >= Some(fresh)
+            });
             let now = self.given();
             if now == given {
                 break;
             }
             given = now;
-            assert!(Instant::now() < deadline, "the sink still gets changes\n{}", self.log(0));
+            assert!(
+                Instant::now() < deadline,
+                "the sink still gets changes\n{}",
+                self.log(0)
+            );
         }
         assert!(
             given < self.rows,
@@ -330,7 +424,11 @@ impl Case {
         );
         self.write();
         assert!(self.is_paused(), "{:?}", self.unready());
-        assert_eq!(self.given(), given, "the sink got data that the journal lacks");
+        assert_eq!(
+            self.given(),
+            given,
+            "the sink got data that the journal lacks"
+        );
     }
 
     /// Ends the program while the disk is full, and starts it again. It must find its earlier state.
@@ -340,12 +438,26 @@ impl Case {
             program.kill();
         } else {
             let status = program.stop(PATIENCE);
-            assert!(status.success(), "a clean stop ends with {status}\n{}", self.log(0));
+            assert!(
+                status.success(),
+                "a clean stop ends with {status}\n{}",
+                self.log(0)
+            );
         }
         let from = self.site.log().len();
         let program = self.site.start("run", &[]);
-        assert!(within(PATIENCE, || self.is_paused()), "not paused again: {:?}\n{}", self.unready(), self.log(0));
-        assert_eq!(self.log(from).matches(WAITS).count(), 1, "{}", self.log(from));
+        assert!(
+            within(PATIENCE, || self.is_paused()),
+            "not paused again: {:?}\n{}",
+            self.unready(),
+            self.log(0)
+        );
+        assert_eq!(
+            self.log(from).matches(WAITS).count(),
+            1,
+            "{}",
+            self.log(from)
+        );
         assert!(self.given() >= before && self.given() < self.rows);
         program
     }
@@ -365,7 +477,12 @@ impl Case {
         };
         let deadline = begun + PATIENCE;
         while !self.log(from).contains(GOES_ON) || self.is_paused() {
-            assert!(Instant::now() < deadline, "capturing does not continue: {:?}\n{}", self.unready(), self.log(0));
+            assert!(
+                Instant::now() < deadline,
+                "capturing does not continue: {:?}\n{}",
+                self.unready(),
+                self.log(0)
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
         let took = begun.elapsed();

@@ -26,7 +26,12 @@ pub struct Histogram {
 
 /// The number of kills on each route of this file.
 fn kills() -> Histogram {
-    Histogram { snapshot: pick(2, 40), tail: pick(2, 60), commit_in_flight: pick(1, 50), healing: pick(2, 50) }
+    Histogram {
+        snapshot: pick(2, 40),
+        tail: pick(2, 60),
+        commit_in_flight: pick(1, 50),
+        healing: pick(2, 50),
+    }
 }
 
 fn all() -> Vec<Item> {
@@ -37,26 +42,42 @@ fn all() -> Vec<Item> {
 fn kills_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
-    route("sqlite→postgresql", &source, &Side::pg(pg::secondary(), "kills_sp", None));
+    route(
+        "sqlite→postgresql",
+        &source,
+        &Side::pg(pg::secondary(), "kills_sp", None),
+    );
 }
 
 #[test]
 fn kills_postgresql_to_etcd() {
     let source = Side::pg(pg::primary(), "kills_pe", Some(&all()));
-    route("postgresql→etcd", &source, &Side::own_etcd("kills-pe-dst", Release::Old, &[]));
+    route(
+        "postgresql→etcd",
+        &source,
+        &Side::own_etcd("kills-pe-dst", Release::Old, &[]),
+    );
 }
 
 #[test]
 fn kills_etcd_to_dynamodb() {
     let source = Side::own_etcd("kills-ed-src", Release::Old, &all());
-    route("etcd→dynamodb", &source, &Side::dynamo(simulated(&serde_json::json!({})), "kills", None));
+    route(
+        "etcd→dynamodb",
+        &source,
+        &Side::dynamo(simulated(&serde_json::json!({})), "kills", None),
+    );
 }
 
 #[test]
 fn kills_dynamodb_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::dynamo(simulated(&serde_json::json!({})), "kills", Some(&all()));
-    route("dynamodb→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+    route(
+        "dynamodb→sqlite",
+        &source,
+        &Side::sqlite(&folder.path().join("dst"), None),
+    );
 }
 
 #[test]
@@ -64,7 +85,11 @@ fn kills_dynamodb_to_sqlite() {
 fn kills_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
-    route("sqlite→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+    route(
+        "sqlite→sqlite",
+        &source,
+        &Side::sqlite(&folder.path().join("dst"), None),
+    );
 }
 
 #[test]
@@ -72,14 +97,22 @@ fn kills_sqlite_to_sqlite() {
 fn kills_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "kills_ps", Some(&all()));
-    route("postgresql→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+    route(
+        "postgresql→sqlite",
+        &source,
+        &Side::sqlite(&folder.path().join("dst"), None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_postgresql_to_postgresql() {
     let source = Side::pg(pg::primary(), "kills_pp", Some(&all()));
-    route("postgresql→postgresql", &source, &Side::pg(pg::secondary(), "kills_pp", None));
+    route(
+        "postgresql→postgresql",
+        &source,
+        &Side::pg(pg::secondary(), "kills_pp", None),
+    );
 }
 
 #[test]
@@ -87,7 +120,11 @@ fn kills_postgresql_to_postgresql() {
 fn kills_sqlite_to_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
-    route("sqlite→etcd", &source, &Side::own_etcd("kills-se-dst", Release::Old, &[]));
+    route(
+        "sqlite→etcd",
+        &source,
+        &Side::own_etcd("kills-se-dst", Release::Old, &[]),
+    );
 }
 
 #[test]
@@ -95,21 +132,33 @@ fn kills_sqlite_to_etcd() {
 fn kills_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::own_etcd("kills-es-src", Release::Old, &all());
-    route("etcd→sqlite", &source, &Side::sqlite(&folder.path().join("dst"), None));
+    route(
+        "etcd→sqlite",
+        &source,
+        &Side::sqlite(&folder.path().join("dst"), None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_postgresql() {
     let source = Side::own_etcd("kills-ep-src", Release::New, &all());
-    route("etcd→postgresql", &source, &Side::pg(pg::secondary(), "kills_ep", None));
+    route(
+        "etcd→postgresql",
+        &source,
+        &Side::pg(pg::secondary(), "kills_ep", None),
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_etcd() {
     let source = Side::own_etcd("kills-ee-src", Release::New, &all());
-    route("etcd→etcd", &source, &Side::own_etcd("kills-ee-dst", Release::New, &[]));
+    route(
+        "etcd→etcd",
+        &source,
+        &Side::own_etcd("kills-ee-dst", Release::New, &[]),
+    );
 }
 
 struct Case {
@@ -133,18 +182,35 @@ fn route(name: &str, source: &Side, sink: &Side) {
 /// Replicates a source under constant writes, with this many kills, also during the first copy. Fails unless both sides
 /// are equal at the end, no key ever went back, and no transaction was visible in part outside of a resync. Calls
 /// `then` while the program still runs and the writer has stopped. Returns a summary.
-pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: impl FnOnce(&Site)) -> String {
+pub fn killed(
+    name: &str,
+    source: &Side,
+    sink: &Side,
+    kills: Histogram,
+    then: impl FnOnce(&Site),
+) -> String {
     let stream = name.replace('→', "-to-").replace(' ', "-");
     // A cluster on Google's emulator is so small that the writer deletes more than a fifth of it.
-    let is_small = [source, sink].iter().any(|side| matches!(side, Side::Firestore(..)));
-    let brake = if is_small { "brake: { percent: 100 }" } else { "" };
+    let is_small = [source, sink]
+        .iter()
+        .any(|side| matches!(side, Side::Firestore(..)));
+    let brake = if is_small {
+        "brake: { percent: 100 }"
+    } else {
+        ""
+    };
     let yaml = format!(
         "name: kills-{stream}\nsrc: {}\ndst: {}\nmemory: 16MiB\nparallel: 4\nlanes: 1\n{brake}",
         source.yaml(),
         sink.yaml()
     );
     let site = Site::new(&format!("kills-{stream}"), &yaml);
-    let mut case = Case { site, source: source.clone(), sink: sink.clone(), dice: 7 };
+    let mut case = Case {
+        site,
+        source: source.clone(),
+        sink: sink.clone(),
+        dice: 7,
+    };
     let writer = Writer::start(source, Duration::from_millis(80));
     case.snapshot_kills(kills.snapshot);
     assert!(case.start().stop(PATIENCE).success(), "{}", case.site.log());
@@ -158,7 +224,13 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
     let healing = match source {
         // Each of its restarts is a gap.
         Side::Firestore(..) => 0..observer.position(),
-        _ => gap..if kills.healing > 0 { observer.position() } else { gap },
+        _ => {
+            gap..if kills.healing > 0 {
+                observer.position()
+            } else {
+                gap
+            }
+        }
     };
     writer.finish();
     case.site.until_caught_up(PATIENCE);
@@ -168,14 +240,35 @@ pub fn killed(name: &str, source: &Side, sink: &Side, kills: Histogram, then: im
     assert_eq!(verdict["equal"], true, "{verdict}");
     then(&case.site);
     assert!(program.stop(PATIENCE).success());
-    assert_eq!(seen.went_back, Vec::<String>::new(), "keys went back\n{}", case.site.log());
+    assert_eq!(
+        seen.went_back,
+        Vec::<String>::new(),
+        "keys went back\n{}",
+        case.site.log()
+    );
     // All that SQLite has logged during a kill is one transaction, which may be more than the destination takes at once.
-    let is_split = matches!(source, Side::Sqlite(_)) && case.site.log().contains("writing it in parts");
+    let is_split =
+        matches!(source, Side::Sqlite(_)) && case.site.log().contains("writing it in parts");
     let halves = seen.halves.filter(|_| source.has_one_order() && !is_split);
-    let outside: Vec<_> = halves.iter().flatten().filter(|half| !healing.contains(&half.commit)).collect();
-    assert!(outside.is_empty(), "half of a transaction was visible: {outside:?}\n{}", case.site.log());
-    let half = if halves.is_some() { ", no half transaction outside of a resync" } else { "" };
-    format!("{kills:?}, sink equals source; in all {} commits of hot keys, none went back{half}", seen.commits)
+    let outside: Vec<_> = halves
+        .iter()
+        .flatten()
+        .filter(|half| !healing.contains(&half.commit))
+        .collect();
+    assert!(
+        outside.is_empty(),
+        "half of a transaction was visible: {outside:?}\n{}",
+        case.site.log()
+    );
+    let half = if halves.is_some() {
+        ", no half transaction outside of a resync"
+    } else {
+        ""
+    };
+    format!(
+        "{kills:?}, sink equals source; in all {} commits of hot keys, none went back{half}",
+        seen.commits
+    )
 }
 
 impl Case {
@@ -184,26 +277,41 @@ impl Case {
         let from = self.site.log().len();
         let program = self.site.start("run", &[]);
         // Without a process that answers, the status would tell what the destination has recorded.
-        self.site
-            .wait("the program has claimed", PATIENCE, || self.site.log()[from..].contains("claimed the pipeline"));
+        self.site.wait("the program has claimed", PATIENCE, || {
+            self.site.log()[from..].contains("claimed the pipeline")
+        });
         // To wait for `following` would be a claim about speed: on a busy machine, a writer outruns DynamoDB Local.
-        self.site.until("the replica is consistent", PATIENCE, |status| status["consistent"] == true);
+        self.site
+            .until("the replica is consistent", PATIENCE, |status| {
+                status["consistent"] == true
+            });
         program
     }
 
     /// A number from `least` to `most`.
     fn roll(&mut self, least: u64, most: u64) -> u64 {
-        self.dice = self.dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.dice = self
+            .dice
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         least + (self.dice >> 33) % (most - least + 1)
     }
 
     /// Kills the program during the first copy. Only the last kill waits for a commit, which may hold all that is left.
     fn snapshot_kills(&self, count: u32) {
         for kill in 1..=count {
-            let (failpoint, n) = if kill == count { ("commit-landed", 1) } else { ("snapshot-page", 2 - kill % 2) };
+            let (failpoint, n) = if kill == count {
+                ("commit-landed", 1)
+            } else {
+                ("snapshot-page", 2 - kill % 2)
+            };
             self.site.start_until(failpoint, n.into()).kill();
         }
-        assert!(!self.site.log().contains("the replica is consistent"), "the kills came too late\n{}", self.site.log());
+        assert!(
+            !self.site.log().contains("the replica is consistent"),
+            "the kills came too late\n{}",
+            self.site.log()
+        );
     }
 
     /// Kills the program while it follows the source: after a commit of which the source knows nothing yet, before one,
@@ -238,10 +346,14 @@ impl Case {
                 let program = self.start();
                 let mut client = self.sink.client();
                 let mut input = client.stdin.take().unwrap();
-                input.write_all(b"begin; select number from driftless.lane for update;\n").unwrap();
+                input
+                    .write_all(b"begin; select number from driftless.lane for update;\n")
+                    .unwrap();
                 let sql = "select count(*) from pg_stat_activity where datname = current_database()
                            and application_name like 'driftless%' and wait_event_type = 'Lock'";
-                self.site.wait("a commit waits for the lock", PATIENCE, || db.run(sql) != "0");
+                self.site.wait("a commit waits for the lock", PATIENCE, || {
+                    db.run(sql) != "0"
+                });
                 program.kill();
                 drop(input);
                 assert!(client.wait().unwrap().success());
@@ -249,7 +361,10 @@ impl Case {
             _ => {
                 let (program, proxy) = (self.start(), self.sink.way());
                 proxy.silent_at("/hot/");
-                self.site.wait("the proxy holds a commit back", PATIENCE, || proxy.is_silent());
+                self.site
+                    .wait("the proxy holds a commit back", PATIENCE, || {
+                        proxy.is_silent()
+                    });
                 program.kill();
                 // The commit arrives now, when no process waits for it any more.
                 proxy.set(Weather::Fair);
@@ -284,7 +399,9 @@ impl Case {
                 write();
                 let drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
                 // The server needs a moment to notice that the reader of the slot is dead.
-                until("the server releases the slot", || db.server.try_psql(&db.name, drop).is_ok());
+                until("the server releases the slot", || {
+                    db.server.try_psql(&db.name, drop).is_ok()
+                });
             }
             Side::Etcd(db, _) => {
                 write();

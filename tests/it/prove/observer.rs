@@ -55,10 +55,20 @@ pub struct Observer {
 impl Observer {
     /// Begins the history of a consistent destination. Unless that is SQLite, nothing may write to it meanwhile.
     pub fn start(side: &Side) -> Self {
-        let begun = |from, owns_stream| Self { side: side.clone(), first: side.hot(), from, owns_stream };
+        let begun = |from, owns_stream| Self {
+            side: side.clone(),
+            first: side.hot(),
+            from,
+            owns_stream,
+        };
         match side {
             // The triggers' table begins with the rows that are there.
-            Side::Sqlite(db) => Self { side: side.clone(), first: Hot::new(), from: record(db), owns_stream: false },
+            Side::Sqlite(db) => Self {
+                side: side.clone(),
+                first: Hot::new(),
+                from: record(db),
+                owns_stream: false,
+            },
             Side::Pg(db) => {
                 Decoded::start(db);
                 begun(0, false)
@@ -79,19 +89,45 @@ impl Observer {
     fn history(&self) -> (Vec<Commit>, bool) {
         let (mut commits, are_whole) = match &self.side {
             Side::Sqlite(db) => (recorded(db, self.from), true),
-            Side::Pg(db) => (Decoded::transactions(db).iter().map(|rows| hot_rows(rows)).collect(), true),
+            Side::Pg(db) => (
+                Decoded::transactions(db)
+                    .iter()
+                    .map(|rows| hot_rows(rows))
+                    .collect(),
+                true,
+            ),
             Side::Etcd(db, _) => {
                 let commit = |writes: Vec<(String, Option<String>)>| {
-                    let versions = writes.into_iter().map(|(key, value)| (key, value.as_deref().map_or(0, number)));
-                    Commit { writes: versions.collect(), at: None }
+                    let versions = writes
+                        .into_iter()
+                        .map(|(key, value)| (key, value.as_deref().map_or(0, number)));
+                    Commit {
+                        writes: versions.collect(),
+                        at: None,
+                    }
                 };
-                (revisions(db, "/hot/", self.from).into_iter().map(commit).collect(), true)
+                (
+                    revisions(db, "/hot/", self.from)
+                        .into_iter()
+                        .map(commit)
+                        .collect(),
+                    true,
+                )
             }
             Side::Dynamo(db, _) => super::table::history(db, self.from as usize),
             // Firestore has no log, so these are samples.
             Side::Firestore(db, _) => {
-                let commit = |state| Commit { writes: super::sides::versions(state).into_iter().collect(), at: None };
-                (db.history(Some("/hot/"))[self.from as usize..].iter().map(commit).collect(), true)
+                let commit = |state| Commit {
+                    writes: super::sides::versions(state).into_iter().collect(),
+                    at: None,
+                };
+                (
+                    db.history(Some("/hot/"))[self.from as usize..]
+                        .iter()
+                        .map(commit)
+                        .collect(),
+                    true,
+                )
             }
         };
         commits.retain(|commit| !commit.writes.is_empty());
@@ -117,17 +153,33 @@ impl Observer {
                 }
             }
             state.retain(|_, version| *version > 0);
-            halves.extend(torn(&state).map(|what| Half { commit: index, at: commit.at, what }));
+            halves.extend(torn(&state).map(|what| Half {
+                commit: index,
+                at: commit.at,
+                what,
+            }));
         }
-        assert!(history.len() > 1, "the history has only {} commits", history.len());
-        assert_eq!(state, self.side.hot(), "the history must end with the destination's versions");
+        assert!(
+            history.len() > 1,
+            "the history has only {} commits",
+            history.len()
+        );
+        assert_eq!(
+            state,
+            self.side.hot(),
+            "the history must end with the destination's versions"
+        );
         match &self.side {
             Side::Pg(db) => Decoded::end(db),
             Side::Firestore(db, _) => drop(db.history(None)),
             Side::Dynamo(db, _) if self.owns_stream => db.stream(false),
             _ => {}
         }
-        Seen { commits: history.len(), went_back, halves: are_whole.then_some(halves) }
+        Seen {
+            commits: history.len(),
+            went_back,
+            halves: are_whole.then_some(halves),
+        }
     }
 }
 
@@ -135,9 +187,14 @@ impl Observer {
 fn torn(state: &Hot) -> Option<String> {
     let mut pairs: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for (key, version) in state {
-        pairs.entry(key.rsplit_once('/').unwrap().0).or_default().push(*version);
+        pairs
+            .entry(key.rsplit_once('/').unwrap().0)
+            .or_default()
+            .push(*version);
     }
-    let (pair, versions) = pairs.into_iter().find(|(_, versions)| !matches!(versions[..], [a, b] if a == b))?;
+    let (pair, versions) = pairs
+        .into_iter()
+        .find(|(_, versions)| !matches!(versions[..], [a, b] if a == b))?;
     Some(format!("{pair}: {versions:?}"))
 }
 
@@ -181,18 +238,35 @@ fn record(db: &SqliteDb) -> i64 {
 /// What the triggers have recorded since the change counter was `from`.
 fn recorded(db: &SqliteDb, from: i64) -> Vec<Commit> {
     let (rows, counter) = locked(db, |connection| {
-        let mut query = connection.prepare("select key, value, at from observed order by id").unwrap();
-        let rows = query.query_map([], |row| <(Option<String>, Option<String>, i64)>::try_from(row)).unwrap();
+        let mut query = connection
+            .prepare("select key, value, at from observed order by id")
+            .unwrap();
+        let rows = query
+            .query_map([], |row| {
+                <(Option<String>, Option<String>, i64)>::try_from(row)
+            })
+            .unwrap();
         rows.map(Result::unwrap).collect::<Vec<_>>()
     });
     let mut commits: Vec<Commit> = Vec::new();
     for (key, value, at) in rows {
         match key.zip(value) {
-            Some((key, value)) => commits.last_mut().unwrap().writes.push((key, number(&value))),
-            None => commits.push(Commit { writes: Vec::new(), at: Some(at) }),
+            Some((key, value)) => commits
+                .last_mut()
+                .unwrap()
+                .writes
+                .push((key, number(&value))),
+            None => commits.push(Commit {
+                writes: Vec::new(),
+                at: Some(at),
+            }),
         }
     }
-    assert_eq!(commits.len() as i64, counter - from, "SQLite has counted other transactions than the triggers");
+    assert_eq!(
+        commits.len() as i64,
+        counter - from,
+        "SQLite has counted other transactions than the triggers"
+    );
     commits
 }
 
@@ -204,14 +278,20 @@ impl Decoded {
 
     /// Lets the server keep all transactions from now on.
     pub fn start(db: &PgDb) {
-        db.run(&format!("select pg_create_logical_replication_slot({}, 'test_decoding')", Self::SLOT));
+        db.run(&format!(
+            "select pg_create_logical_replication_slot({}, 'test_decoding')",
+            Self::SLOT
+        ));
     }
 
     /// The changed rows of each transaction, in the order of the commits.
     pub fn transactions(db: &PgDb) -> Vec<Vec<String>> {
         // Only what is flushed gets decoded, and a commit may have been asynchronous.
         db.run("set synchronous_commit = on; select pg_logical_emit_message(true, 'flush', '')");
-        let all = db.run(&format!("select data from pg_logical_slot_peek_changes({}, null, null)", Self::SLOT));
+        let all = db.run(&format!(
+            "select data from pg_logical_slot_peek_changes({}, null, null)",
+            Self::SLOT
+        ));
         let mut transactions: Vec<Vec<String>> = Vec::new();
         for line in all.lines() {
             match line.strip_prefix("table ") {
@@ -226,7 +306,12 @@ impl Decoded {
     /// The newest value of a column in a row such as `public.t: UPDATE: id[integer]:7`. It must not contain a space.
     pub fn column<'a>(row: &'a str, name: &str) -> Option<&'a str> {
         // An update may show the old row first.
-        row.rsplit_once(&format!(" {name}["))?.1.split_once("]:")?.1.split(' ').next()
+        row.rsplit_once(&format!(" {name}["))?
+            .1
+            .split_once("]:")?
+            .1
+            .split(' ')
+            .next()
     }
 
     pub fn end(db: &PgDb) {
@@ -241,7 +326,9 @@ fn hot_rows(rows: &[String]) -> Commit {
         (0..hex.len()).step_by(2).map(byte).collect::<String>()
     };
     let write = |row: &String| {
-        let key = text(Decoded::column(row, "key").unwrap_or_else(|| panic!("a change without a key: {row}")));
+        let key = text(
+            Decoded::column(row, "key").unwrap_or_else(|| panic!("a change without a key: {row}")),
+        );
         let version = || {
             Decoded::column(row, "value")
                 .filter(|_| !row.contains(": DELETE: "))
@@ -249,7 +336,14 @@ fn hot_rows(rows: &[String]) -> Commit {
         };
         key.starts_with("/hot/").then(|| (key.clone(), version()))
     };
-    Commit { writes: rows.iter().filter(|row| row.starts_with("public.kv:")).filter_map(write).collect(), at: None }
+    Commit {
+        writes: rows
+            .iter()
+            .filter(|row| row.starts_with("public.kv:"))
+            .filter_map(write)
+            .collect(),
+        at: None,
+    }
 }
 
 /// The puts and deletes of Teleport's keys under `prefix` in each revision after `from`, as `etcdctl watch` shows them.
@@ -266,19 +360,40 @@ pub fn revisions(
     const END: &str = "/observer/end";
     let earlier = db.server.revision();
     db.server.put(END, "");
-    let mut watch = db.server.ctl_command(&["watch", "--prefix", "/", "-w", "json", &format!("--rev={}", from + 1)]);
+    let mut watch = db.server.ctl_command(&[
+        "watch",
+        "--prefix",
+        "/",
+        "-w",
+        "json",
+        &format!("--rev={}", from + 1),
+    ]);
     let mut watch = watch.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    let decode = |text: &str| String::from_utf8_lossy(&BASE64_STANDARD.decode(text).unwrap()).into_owned();
+    let decode =
+        |text: &str| String::from_utf8_lossy(&BASE64_STANDARD.decode(text).unwrap()).into_owned();
     let (mut all, mut has_ended) = (BTreeMap::<i64, Vec<_>>::new(), false);
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     while !has_ended && let Some(line) = lines.next() {
         let said: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
-        for kv in said["Events"].as_array().into_iter().flatten().map(|event| &event["kv"]) {
-            let (key, revision) = (decode(kv["key"].as_str().unwrap()), kv["mod_revision"].as_i64().unwrap());
+        for kv in said["Events"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|event| &event["kv"])
+        {
+            let (key, revision) = (
+                decode(kv["key"].as_str().unwrap()),
+                kv["mod_revision"].as_i64().unwrap(),
+            );
             has_ended |= key == END && revision > earlier;
-            if let Some(key) = key.strip_prefix(&db.prefix).filter(|key| key.starts_with(prefix)) {
+            if let Some(key) = key
+                .strip_prefix(&db.prefix)
+                .filter(|key| key.starts_with(prefix))
+            {
                 let value = kv["value"].as_str().map(|value| decode(&decode(value)));
-                all.entry(revision).or_default().push((key.to_owned(), value));
+                all.entry(revision)
+                    .or_default()
+                    .push((key.to_owned(), value));
             }
         }
     }
@@ -291,7 +406,12 @@ pub fn revisions(
 /// its keys in one transaction.
 fn finds_planted_faults(side: &Side, commit: impl Fn(&[(String, String)])) {
     let commit = |halves: &[&str], n: u64| {
-        commit(&halves.iter().map(|half| (format!("/hot/000/{half}"), format!("v{n}"))).collect::<Vec<_>>());
+        commit(
+            &halves
+                .iter()
+                .map(|half| (format!("/hot/000/{half}"), format!("v{n}")))
+                .collect::<Vec<_>>(),
+        );
     };
     commit(&["a", "b"], 1);
     let observer = Observer::start(side);
@@ -302,19 +422,32 @@ fn finds_planted_faults(side: &Side, commit: impl Fn(&[(String, String)])) {
     commit(&["a", "b"], 3);
     commit(&["a", "b"], 5);
     let seen = observer.finish();
-    assert_eq!(seen.went_back, ["/hot/000/a: 4 then 3", "/hot/000/b: 4 then 3"]);
-    let halves: Vec<_> = seen.halves.unwrap().into_iter().map(|half| (half.commit, half.what)).collect();
+    assert_eq!(
+        seen.went_back,
+        ["/hot/000/a: 4 then 3", "/hot/000/b: 4 then 3"]
+    );
+    let halves: Vec<_> = seen
+        .halves
+        .unwrap()
+        .into_iter()
+        .map(|half| (half.commit, half.what))
+        .collect();
     assert_eq!(halves, [(half, "/hot/000: [4, 2]".to_owned())]);
 }
 
 fn statements(side: &Side, writes: &[(String, String)]) -> String {
-    writes.iter().map(|(key, value)| side.put(key, value, 1)).collect()
+    writes
+        .iter()
+        .map(|(key, value)| side.put(key, value, 1))
+        .collect()
 }
 
 /// A file with as much of a lane as the triggers need.
 fn file_with_lane(folder: &std::path::Path) -> (Side, std::sync::Arc<SqliteDb>) {
     let side = Side::sqlite(folder, Some(&items(1)));
-    let Side::Sqlite(db) = side.clone() else { unreachable!("the side is SQLite") };
+    let Side::Sqlite(db) = side.clone() else {
+        unreachable!("the side is SQLite")
+    };
     db.run("create table driftless_lane as select 1 as epoch, 1 as number;");
     (side, db)
 }
@@ -324,9 +457,14 @@ fn planted_faults_are_found_in_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let (side, db) = file_with_lane(folder.path());
     finds_planted_faults(&side, |writes| {
-        let sql =
-            format!("begin; update driftless_lane set number = number + 1; {} commit;", statements(&side, writes));
-        rusqlite::Connection::open(db.file()).unwrap().execute_batch(&sql).unwrap();
+        let sql = format!(
+            "begin; update driftless_lane set number = number + 1; {} commit;",
+            statements(&side, writes)
+        );
+        rusqlite::Connection::open(db.file())
+            .unwrap()
+            .execute_batch(&sql)
+            .unwrap();
     });
 }
 
@@ -336,24 +474,40 @@ fn a_transaction_that_bypasses_the_lane_is_found_in_sqlite() {
     let (side, _) = file_with_lane(folder.path());
     let observer = Observer::start(&side);
     side.set("/hot/000/a", "v1");
-    let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| observer.position())).unwrap_err();
-    assert!(panic.downcast_ref::<String>().unwrap().contains("SQLite has counted other transactions"));
+    let panic =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| observer.position())).unwrap_err();
+    assert!(
+        panic
+            .downcast_ref::<String>()
+            .unwrap()
+            .contains("SQLite has counted other transactions")
+    );
 }
 
 #[test]
 fn planted_faults_are_found_in_postgresql() {
     let side = Side::pg(pg::secondary(), "observer", Some(&items(1)));
-    let Side::Pg(db) = &side else { unreachable!("the side is PostgreSQL") };
-    finds_planted_faults(&side, |writes| drop(db.run(&format!("begin; {} commit;", statements(&side, writes)))));
+    let Side::Pg(db) = &side else {
+        unreachable!("the side is PostgreSQL")
+    };
+    finds_planted_faults(&side, |writes| {
+        drop(db.run(&format!("begin; {} commit;", statements(&side, writes))))
+    });
 }
 
 #[test]
 fn planted_faults_are_found_in_etcd() {
     use driftless_testkit::etcd::{Release, base64};
     let side = Side::own_etcd("observer", Release::Old, &[]);
-    let Side::Etcd(db, _) = &side else { unreachable!("the side is etcd") };
-    let put = |(key, value): &(String, String)| (db.stored(key), Some(base64(value.as_bytes()).into_bytes()));
-    finds_planted_faults(&side, |writes| db.server.write(&writes.iter().map(put).collect::<Vec<_>>()));
+    let Side::Etcd(db, _) = &side else {
+        unreachable!("the side is etcd")
+    };
+    let put = |(key, value): &(String, String)| {
+        (db.stored(key), Some(base64(value.as_bytes()).into_bytes()))
+    };
+    finds_planted_faults(&side, |writes| {
+        db.server.write(&writes.iter().map(put).collect::<Vec<_>>())
+    });
     db.server.kill();
 }
 
@@ -361,7 +515,12 @@ fn planted_faults_are_found_in_etcd() {
 fn planted_faults_are_found_in_dynamodb() {
     use driftless_testkit::boto::{simulated, value};
     let side = Side::dynamo(simulated(&serde_json::json!({})), "observer", Some(&[]));
-    let Side::Dynamo(db, _) = &side else { unreachable!("the side is DynamoDB") };
+    let Side::Dynamo(db, _) = &side else {
+        unreachable!("the side is DynamoDB")
+    };
     let put = |(key, text): &(String, String)| (key.clone(), Some(value(text.as_bytes())));
-    finds_planted_faults(&side, |writes| db.server.write(&db.table, &writes.iter().map(put).collect::<Vec<_>>()));
+    finds_planted_faults(&side, |writes| {
+        db.server
+            .write(&db.table, &writes.iter().map(put).collect::<Vec<_>>())
+    });
 }

@@ -23,8 +23,16 @@ impl Browser {
             .stdout(Stdio::null())
             .spawn()
             .expect("ChromeDriver is installed: run `scripts/needs.sh browser`");
-        let mut browser = Self { driver, session: format!("http://127.0.0.1:{port}/session") };
-        let mut options = vec!["--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking"];
+        let mut browser = Self {
+            driver,
+            session: format!("http://127.0.0.1:{port}/session"),
+        };
+        let mut options = vec![
+            "--headless",
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-background-networking",
+        ];
         if rustix::process::geteuid().is_root() {
             // Chromium does not start as root with its sandbox.
             options.push("--no-sandbox");
@@ -38,11 +46,21 @@ impl Browser {
 
     fn call(&self, command: &str, body: &Value) -> Value {
         let output = Command::new("curl")
-            .args(["--silent", "--show-error", "--retry", "20", "--retry-connrefused", "--retry-delay", "1", "--json"])
+            .args([
+                "--silent",
+                "--show-error",
+                "--retry",
+                "20",
+                "--retry-connrefused",
+                "--retry-delay",
+                "1",
+                "--json",
+            ])
             .args([body.to_string(), format!("{}{command}", self.session)])
             .output()
             .expect("curl is installed");
-        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        let answer: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         assert!(answer["value"]["error"].is_null(), "{answer}");
         answer["value"].clone()
     }
@@ -51,14 +69,26 @@ impl Browser {
     fn read(&self) -> (f64, String) {
         let script = "return [document.querySelector('h1').innerText, document.querySelector('h1 + p').innerText]";
         let texts = self.call("/execute/sync", &json!({ "script": script, "args": [] }));
-        let number = texts[0].as_str().unwrap().split_whitespace().next().unwrap();
-        (number.parse().unwrap_or(f64::INFINITY), texts[1].as_str().unwrap().to_owned())
+        let number = texts[0]
+            .as_str()
+            .unwrap()
+            .split_whitespace()
+            .next()
+            .unwrap();
+        (
+            number.parse().unwrap_or(f64::INFINITY),
+            texts[1].as_str().unwrap().to_owned(),
+        )
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        drop(Command::new("curl").args(["--silent", "--request", "DELETE", &self.session]).output());
+        drop(
+            Command::new("curl")
+                .args(["--silent", "--request", "DELETE", &self.session])
+                .output(),
+        );
         drop(self.driver.kill());
         drop(self.driver.wait());
     }
@@ -80,7 +110,10 @@ fn worst(browser: &Browser, truth: impl Fn() -> f64) -> f64 {
 #[test]
 fn page_says_within_two_seconds_what_would_be_lost() {
     let server = pg::own("page", &[]);
-    let (source, sink) = (PgDb::empty(server, "page"), PgDb::empty(pg::secondary(), "page"));
+    let (source, sink) = (
+        PgDb::empty(server, "page"),
+        PgDb::empty(pg::secondary(), "page"),
+    );
     source.run("create table t (id bigint generated always as identity primary key, v text)");
     let address = port::address();
     let site = Site::new(
@@ -95,18 +128,27 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let browser = Browser::open(&format!("http://{address}/"));
-    site.wait("the page shows a number", PATIENCE, || browser.read().0 < 2.0);
+    site.wait("the page shows a number", PATIENCE, || {
+        browser.read().0 < 2.0
+    });
 
     // This writer commits a row every ten milliseconds until the server is gone.
     let load = "do $$ begin loop insert into t (v) values ('x'); commit; perform pg_sleep(0.01); end loop; end $$";
-    let mut writer = source.psql().args(["-c", load]).stderr(Stdio::null()).spawn().unwrap();
+    let mut writer = source
+        .psql()
+        .args(["-c", load])
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     let writes = worst(&browser, || 0.0);
 
     server.freeze();
     let stalled = Instant::now();
     let stalls = worst(&browser, || stalled.elapsed().as_secs_f64());
     server.thaw();
-    site.wait("the replica is current again", PATIENCE, || browser.read().0 < 2.0);
+    site.wait("the replica is current again", PATIENCE, || {
+        browser.read().0 < 2.0
+    });
 
     server.kill();
     let died = Instant::now();
@@ -115,7 +157,11 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     println!(
         "PROVE 8.1 the page's number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
     );
-    assert!(writes <= 2.0 && stalls <= 2.0 && dies <= 2.0, "{}", site.log());
+    assert!(
+        writes <= 2.0 && stalls <= 2.0 && dies <= 2.0,
+        "{}",
+        site.log()
+    );
     assert!(sentence.contains("driftless promote"), "{sentence}");
     assert!(writer.wait().is_ok() && program.stop(PATIENCE).success());
 }

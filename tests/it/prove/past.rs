@@ -39,7 +39,9 @@ type Done = Vec<(String, Option<Item>)>;
 fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) -> Done {
     let mut done = Vec::new();
     // Reads the server's clock before the transaction begins and after its commit.
-    sql.push_str("select floor(extract(epoch from clock_timestamp()) * 1000000)::bigint;\nbegin;\n");
+    sql.push_str(
+        "select floor(extract(epoch from clock_timestamp()) * 1000000)::bigint;\nbegin;\n",
+    );
     for statement in 0..=chance.below(8) {
         let key = format!("/apps/{PLANTED}{:06}", chance.below(keys));
         let at = hex(key.as_bytes());
@@ -48,8 +50,10 @@ fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) ->
             done.push((key, None));
             continue;
         }
-        let value =
-            format!("{{\"n\":{number},\"s\":{statement},\"fill\":\"{}\"}}", "x".repeat(chance.below(600) as usize));
+        let value = format!(
+            "{{\"n\":{number},\"s\":{statement},\"fill\":\"{}\"}}",
+            "x".repeat(chance.below(600) as usize)
+        );
         let item = Item {
             key: key.clone(),
             value: Some(value.into_bytes()),
@@ -65,7 +69,9 @@ fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) ->
         .unwrap();
         done.push((key, Some(item)));
     }
-    sql.push_str("commit;\nselect floor(extract(epoch from clock_timestamp()) * 1000000)::bigint;\n");
+    sql.push_str(
+        "commit;\nselect floor(extract(epoch from clock_timestamp()) * 1000000)::bigint;\n",
+    );
     done
 }
 
@@ -78,17 +84,30 @@ struct Log {
 
 impl Log {
     /// Writes for this long, through one `psql` that executes statements as they arrive.
-    fn written(db: &PgDb, begun: &[Item], span: Duration, chance: &mut Chance, folder: &std::path::Path) -> Self {
+    fn written(
+        db: &PgDb,
+        begun: &[Item],
+        span: Duration,
+        chance: &mut Chance,
+        folder: &std::path::Path,
+    ) -> Self {
         let told = folder.join("clock");
         let mut command = db.psql();
-        command.stdin(Stdio::piped()).stdout(std::fs::File::create(&told).unwrap());
+        command
+            .stdin(Stdio::piped())
+            .stdout(std::fs::File::create(&told).unwrap());
         let mut client = command.spawn().unwrap();
         let mut input = client.stdin.take().unwrap();
         let (deadline, mut done, mut sql) = (Instant::now() + span, Vec::new(), String::new());
         while Instant::now() < deadline {
             sql.clear();
             for _ in 0..20 {
-                done.push(transaction(chance, begun.len() as u64 * 2, done.len() as u64, &mut sql));
+                done.push(transaction(
+                    chance,
+                    begun.len() as u64 * 2,
+                    done.len() as u64,
+                    &mut sql,
+                ));
             }
             // The pipe is short, so this loop cannot run ahead of the server.
             input.write_all(sql.as_bytes()).unwrap();
@@ -96,10 +115,20 @@ impl Log {
         drop(input);
         assert!(client.wait().unwrap().success());
         let text = std::fs::read_to_string(&told).unwrap();
-        let clock: Vec<i128> = text.split_whitespace().map(|word| word.parse().unwrap()).collect();
+        let clock: Vec<i128> = text
+            .split_whitespace()
+            .map(|word| word.parse().unwrap())
+            .collect();
         let clock: Vec<_> = clock.chunks(2).map(|pair| (pair[0], pair[1])).collect();
         assert_eq!(clock.len(), done.len());
-        Self { begun: begun.iter().map(|item| (item.key.clone(), item.clone())).collect(), done, clock }
+        Self {
+            begun: begun
+                .iter()
+                .map(|item| (item.key.clone(), item.clone()))
+                .collect(),
+            done,
+            clock,
+        }
     }
 
     /// What the source held between transaction `number` and the next one.
@@ -148,7 +177,9 @@ fn restore_at_random_moments_matches_the_writers_log() {
     site.configure(&yaml(&src, &sqlite("live")));
     let program = site.start("run", &[]);
     let journal = site.folder().join("state/past/journal");
-    site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+    site.wait("a snapshot is complete", PATIENCE, || {
+        journal.is_dir() && !snapshots(&site).is_empty()
+    });
     let span = Duration::from_secs(pick(4, 60));
     let log = Log::written(&source, &begun, span, &mut chance, folder.path());
     site.until_caught_up(PATIENCE);
@@ -171,7 +202,10 @@ fn restore_at_random_moments_matches_the_writers_log() {
         let done = site.done("restore", &["--at", &rfc3339(instant)]);
         let now = now_us();
         let state = log.state(transaction);
-        println!("seed {seed}: instant {number} is {}, after transaction {transaction}", rfc3339(instant));
+        println!(
+            "seed {seed}: instant {number} is {}, after transaction {transaction}",
+            rfc3339(instant)
+        );
         assert_same(&expected(&state, now), &side.dump(now));
         took.push(done["seconds"].as_f64().unwrap());
         if let Side::Sqlite(db) = &side {
@@ -206,10 +240,17 @@ fn place_of(side: &Side) -> PathBuf {
 }
 
 fn assert_nowhere(side: &Side, site: &Site, canary: &str) {
-    assert_eq!(files_with(&place_of(side), canary), Vec::<PathBuf>::new(), "{canary} reached the destination");
+    assert_eq!(
+        files_with(&place_of(side), canary),
+        Vec::<PathBuf>::new(),
+        "{canary} reached the destination"
+    );
     let coded = hex(canary.as_bytes());
     for text in [dumped(side), site.log().to_lowercase()] {
-        assert!(!text.contains(&canary.to_lowercase()) && !text.contains(&coded), "{canary} is in the dump or the log");
+        assert!(
+            !text.contains(&canary.to_lowercase()) && !text.contains(&coded),
+            "{canary} is in the dump or the log"
+        );
     }
 }
 
@@ -219,12 +260,26 @@ fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) ->
     let secret = format!("{{\"s\":\"{canary}\"}}");
     let mut changes = 0;
     for round in 0..rounds {
-        let held =
-            ["/authorities/host/new", "/web/users/bob/pwd", "/web/users/bob/mfa/1", "/new/class/x", "/tokens/fixed"];
+        let held = [
+            "/authorities/host/new",
+            "/web/users/bob/pwd",
+            "/web/users/bob/mfa/1",
+            "/new/class/x",
+            "/tokens/fixed",
+        ];
         for key in held {
-            put(source, &Item { revision: uuid(round as u64), ..item(key, &secret) });
+            put(
+                source,
+                &Item {
+                    revision: uuid(round as u64),
+                    ..item(key, &secret)
+                },
+            );
         }
-        for key in [format!("/tokens/{canary}-{round}-later"), format!("/web/sessions/{canary}-{round}-later")] {
+        for key in [
+            format!("/tokens/{canary}-{round}-later"),
+            format!("/web/sessions/{canary}-{round}-later"),
+        ] {
             put(source, &expiring(&key, &secret));
             delete(source, &key);
         }
@@ -234,9 +289,14 @@ fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) ->
         changes += held.len() as u64 + 5;
     }
     let bob = |value: String| item("/web/users/bob/params", &value);
-    let whole = bob(format!("{{\"spec\":{{\"local_auth\":\"{canary}\"}},\"n\":1.0}}"));
+    let whole = bob(format!(
+        "{{\"spec\":{{\"local_auth\":\"{canary}\"}},\"n\":1.0}}"
+    ));
     put(source, &whole);
-    shown.push(Item { revision: whole.revision, ..bob("{\"spec\":{},\"n\":1.0}".to_owned()) });
+    shown.push(Item {
+        revision: whole.revision,
+        ..bob("{\"spec\":{},\"n\":1.0}".to_owned())
+    });
     changes + 1
 }
 
@@ -260,23 +320,32 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         let aim = |side: &Side, rest: &str| {
             let (src, dst) = (source.yaml(), side.yaml());
             let journal = "{ enabled: true, snapshot_every: 1s }";
-            site.configure(&format!("name: past_{route}\nsrc: {src}\ndst: {dst}\njournal: {journal}\n{rest}"));
+            site.configure(&format!(
+                "name: past_{route}\nsrc: {src}\ndst: {dst}\njournal: {journal}\n{rest}"
+            ));
         };
         let (restored, replayed) = (sink("restored"), sink("replayed"));
         aim(&restored, "");
         let capture = site.capture();
         let journal = site.folder().join(format!("state/past_{route}/journal"));
-        site.wait("a snapshot is complete", PATIENCE, || journal.is_dir() && !snapshots(&site).is_empty());
+        site.wait("a snapshot is complete", PATIENCE, || {
+            journal.is_dir() && !snapshots(&site).is_empty()
+        });
         let begin = rfc3339(now_us());
         let mut after = before.clone();
         let changes = happens(&source, &canary, &mut after, pick(2, 40));
-        site.wait("the journal has all changes", PATIENCE, || shown(&site) >= changes);
+        site.wait("the journal has all changes", PATIENCE, || {
+            shown(&site) >= changes
+        });
         let end = rfc3339(now_us());
         assert!(capture.stop(PATIENCE).success());
         if let Side::Pg(_) = source {
             drop(site.run("drop-slot", &[]));
         }
-        assert!(!files_with(&site.folder().join("state"), &canary).is_empty(), "the journal must contain the secrets");
+        assert!(
+            !files_with(&site.folder().join("state"), &canary).is_empty(),
+            "the journal must contain the secrets"
+        );
 
         aim(&restored, "profile: test-cluster\n");
         site.done("restore", &["--at", &end]);

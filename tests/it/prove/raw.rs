@@ -31,13 +31,24 @@ fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> Site {
 
 fn pgbench(server: &Pg, database: &str, args: &[&str]) {
     let output = Command::new(server.bin.join("pgbench"))
-        .args(["-h", "127.0.0.1", "-p", &server.port.to_string(), "-U", "postgres"])
+        .args([
+            "-h",
+            "127.0.0.1",
+            "-p",
+            &server.port.to_string(),
+            "-U",
+            "postgres",
+        ])
         .args(args)
         .arg(database)
         .env("PGPASSWORD", pg::PASSWORD)
         .output()
         .unwrap();
-    assert!(output.status.success(), "pgbench: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "pgbench: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -45,20 +56,38 @@ fn pgbench(server: &Pg, database: &str, args: &[&str]) {
 fn pgbench_is_replicated_while_it_runs() {
     let source = PgDb::empty(pg::primary(), "bench");
     let sink = PgDb::empty(pg::secondary(), "bench");
-    pgbench(source.server, &source.name, &["-i", "-q", "-s", pick("2", "10")]);
+    pgbench(
+        source.server,
+        &source.name,
+        &["-i", "-q", "-s", pick("2", "10")],
+    );
     source.run("alter table pgbench_history add id bigserial primary key");
     let site = site("pgbench", &source, &sink, "");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     Decoded::start(&sink);
-    pgbench(source.server, &source.name, &["-c", "4", "-j", "2", "-T", pick("3", "60"), "-n"]);
+    pgbench(
+        source.server,
+        &source.name,
+        &["-c", "4", "-j", "2", "-T", pick("3", "60"), "-n"],
+    );
     site.until_caught_up(PATIENCE);
     let (states, rows) = assert_balanced(&Decoded::transactions(&sink));
     Decoded::end(&sink);
     let transactions = source.run("select count(*) from pgbench_history");
-    assert!(rows > 0 && rows.to_string() == transactions, "the history has {rows} of {transactions} transactions");
-    for table in ["pgbench_accounts", "pgbench_branches", "pgbench_history", "pgbench_tellers"] {
-        let sum = format!("select count(*), md5(string_agg(t::text, '|' order by t::text)) from {table} t");
+    assert!(
+        rows > 0 && rows.to_string() == transactions,
+        "the history has {rows} of {transactions} transactions"
+    );
+    for table in [
+        "pgbench_accounts",
+        "pgbench_branches",
+        "pgbench_history",
+        "pgbench_tellers",
+    ] {
+        let sum = format!(
+            "select count(*), md5(string_agg(t::text, '|' order by t::text)) from {table} t"
+        );
         assert_eq!(source.run(&sum), sink.run(&sum), "{table}");
     }
     assert_eq!(site.done("verify", &[])["equal"], true);
@@ -66,7 +95,9 @@ fn pgbench_is_replicated_while_it_runs() {
     figure(
         "3.4",
         "pgbench",
-        format!("{transactions} transactions, checksums equal, all {states} states of the replica consistent"),
+        format!(
+            "{transactions} transactions, checksums equal, all {states} states of the replica consistent"
+        ),
     );
 }
 
@@ -83,10 +114,15 @@ fn assert_balanced(transactions: &[Vec<String>]) -> (usize, usize) {
     for rows in transactions {
         let before = sums;
         for row in rows {
-            let Some(table) = TABLES.iter().position(|[name, ..]| row.starts_with(name)) else { continue };
+            let Some(table) = TABLES.iter().position(|[name, ..]| row.starts_with(name)) else {
+                continue;
+            };
             let [_, key, amount] = TABLES[table];
             let amount = Decoded::column(row, amount).map_or(0, |amount| amount.parse().unwrap());
-            sums[table] += amount - amounts[table].insert(Decoded::column(row, key).unwrap(), amount).unwrap_or(0);
+            sums[table] += amount
+                - amounts[table]
+                    .insert(Decoded::column(row, key).unwrap(), amount)
+                    .unwrap_or(0);
         }
         assert_eq!(sums, [sums[0]; 4], "a state that the source never had");
         states += usize::from(sums != before);
@@ -109,7 +145,8 @@ fn keys_can_change_in_rows_with_unlogged_large_values() {
     let site = site("moved", &source, &sink, "");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let sum = "select count(*), sum(length(large)), md5(string_agg(t::text, '|' order by id)) from t";
+    let sum =
+        "select count(*), sum(length(large)), md5(string_agg(t::text, '|' order by id)) from t";
     for (what, sql) in [
         ("one row", "update t set id = 13 where id = 2".to_owned()),
         ("all rows", "update t set id = id + 1000".to_owned()),
@@ -146,7 +183,10 @@ fn keys_can_change_in_rows_with_unlogged_large_values() {
 #[ignore = "make test-long"]
 fn huge_transaction_is_copied_atomically_in_little_memory() {
     let rows: u64 = pick(200_000, 5_000_000);
-    let server = pg::own("huge", &["wal_sender_timeout=10s", "logical_decoding_work_mem=64MB"]);
+    let server = pg::own(
+        "huge",
+        &["wal_sender_timeout=10s", "logical_decoding_work_mem=64MB"],
+    );
     let source = PgDb::empty(server, "huge");
     let sink = PgDb::empty(pg::secondary(), "huge");
     source.run("create table big (id bigint primary key, payload text not null, n int)");
@@ -183,12 +223,19 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
     let peak = program.peak_memory();
     stop.store(true, Ordering::Relaxed);
     let (looks, counts) = observer.join().unwrap();
-    let expected: std::collections::BTreeSet<String> = ["1".to_owned(), (rows + 1).to_string()].into();
-    assert!(counts.is_subset(&expected), "a part of the transaction was visible: {counts:?}");
+    let expected: std::collections::BTreeSet<String> =
+        ["1".to_owned(), (rows + 1).to_string()].into();
+    assert!(
+        counts.is_subset(&expected),
+        "a part of the transaction was visible: {counts:?}"
+    );
     let sum = "select count(*), sum(hashtextextended(t::text, 0)) from big t";
     assert_eq!(source.run(sum), sink.run(sum));
     let log = std::fs::read_to_string(&server.log).unwrap_or_default();
-    assert!(!log.contains("terminating walsender"), "the walsender timed out:\n{log}");
+    assert!(
+        !log.contains("terminating walsender"),
+        "the walsender timed out:\n{log}"
+    );
     assert!(program.stop(PATIENCE).success());
     figure(
         "3.5",
@@ -201,7 +248,11 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
             passed.as_secs_f64()
         ),
     );
-    assert!(!full() || peak < 128 << 20, "resident memory reached {} MiB", peak >> 20);
+    assert!(
+        !full() || peak < 128 << 20,
+        "resident memory reached {} MiB",
+        peak >> 20
+    );
 }
 
 #[test]
@@ -216,7 +267,9 @@ fn table_made_later_is_copied_within_a_minute() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let (bench, name) = (source.server, source.name.clone());
-    let load = std::thread::spawn(move || pgbench(bench, &name, &["-c", "2", "-T", "40", "-R", "50", "-n"]));
+    let load = std::thread::spawn(move || {
+        pgbench(bench, &name, &["-c", "2", "-T", "40", "-R", "50", "-n"])
+    });
     source.run("create table public.added (id int primary key, v text)");
     source.run("insert into added select i, 'planted-before' from generate_series(1, 1000) i");
     let made = Instant::now();
@@ -224,11 +277,15 @@ fn table_made_later_is_copied_within_a_minute() {
     let has = |sql: &str| sink.server.try_psql(&sink.name, sql).unwrap_or_default();
     site.wait("the table arrives", PATIENCE, || {
         rows += 1;
-        source.run(&format!("insert into added values ({rows}, 'planted-meanwhile')"));
+        source.run(&format!(
+            "insert into added values ({rows}, 'planted-meanwhile')"
+        ));
         has("select count(*) from added where id = 1") == "1"
     });
     let noticed = made.elapsed();
-    source.run("update added set v = 'planted-after' where id % 3 = 0; delete from added where id % 7 = 0");
+    source.run(
+        "update added set v = 'planted-after' where id % 3 = 0; delete from added where id % 7 = 0",
+    );
     load.join().unwrap();
     site.until_caught_up(PATIENCE);
     let sum = "select count(*), md5(string_agg(t::text, '|' order by t::text)) from added t";
@@ -236,9 +293,13 @@ fn table_made_later_is_copied_within_a_minute() {
     assert_eq!(site.done("verify", &[])["equal"], true);
 
     // A table that cannot be published stops no other table, and is reported until an operator fixes it.
-    source.run("create table public.keyless (v text); insert into keyless values ('planted-keyless')");
+    source.run(
+        "create table public.keyless (v text); insert into keyless values ('planted-keyless')",
+    );
     site.until("the status names the keyless table", PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.keyless"))
+        status["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains("stopped public.keyless"))
     });
     source.run("insert into added values (-1, 'planted-beside')");
     site.until("changes of the other tables arrive", PATIENCE, |_| {
@@ -246,7 +307,9 @@ fn table_made_later_is_copied_within_a_minute() {
     });
     source.run("alter table keyless add id bigserial primary key");
     let mended = Instant::now();
-    site.until("the repaired table is copied", PATIENCE, |_| has("select count(*) from keyless") == "1");
+    site.until("the repaired table is copied", PATIENCE, |_| {
+        has("select count(*) from keyless") == "1"
+    });
     let taken = mended.elapsed();
     let status = site.until_caught_up(PATIENCE);
     assert_eq!(status["reason"], "");
@@ -261,7 +324,10 @@ fn table_made_later_is_copied_within_a_minute() {
             taken.as_secs_f64()
         ),
     );
-    assert!(!full() || noticed.max(taken) < Duration::from_secs(60), "{noticed:?} {taken:?}");
+    assert!(
+        !full() || noticed.max(taken) < Duration::from_secs(60),
+        "{noticed:?} {taken:?}"
+    );
 }
 
 #[test]
@@ -269,7 +335,10 @@ fn table_made_later_is_copied_within_a_minute() {
 fn new_tables_that_need_an_operator_block_only_a_first_start() {
     // On a shared server, a long transaction of another test would postpone the copy of a new table.
     let source = PgDb::empty(pg::own("blocked", &[]), "blocked");
-    let (sink, other) = (PgDb::empty(pg::secondary(), "blocked"), PgDb::empty(pg::secondary(), "refused"));
+    let (sink, other) = (
+        PgDb::empty(pg::secondary(), "blocked"),
+        PgDb::empty(pg::secondary(), "refused"),
+    );
     source.run("create table public.old (id int primary key); insert into old values (1)");
     let running = site("blocked", &source, &sink, "");
     let program = running.start("run", &[]);
@@ -292,13 +361,29 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
     };
     for _ in 0..2 {
         let program = running.start("run", &[]);
-        running.until("the stream follows, and the status names both tables", PATIENCE, told);
-        assert_eq!(has("select count(*) from old") + &has("select count(*) from good"), "21", "{}", running.log());
+        running.until(
+            "the stream follows, and the status names both tables",
+            PATIENCE,
+            told,
+        );
+        assert_eq!(
+            has("select count(*) from old") + &has("select count(*) from good"),
+            "21",
+            "{}",
+            running.log()
+        );
         source.run("insert into good values (-1)");
-        running.until("a new table is followed", PATIENCE, |_| has("select count(*) from good where id = -1") == "1");
+        running.until("a new table is followed", PATIENCE, |_| {
+            has("select count(*) from good where id = -1") == "1"
+        });
         source.run("delete from good where id = -1");
-        running.until("a new table is followed", PATIENCE, |_| has("select count(*) from good where id = -1") == "0");
-        assert_eq!(has("select count(*) from pg_class where relname in ('keyless', 'silent')"), "0");
+        running.until("a new table is followed", PATIENCE, |_| {
+            has("select count(*) from good where id = -1") == "0"
+        });
+        assert_eq!(
+            has("select count(*) from pg_class where relname in ('keyless', 'silent')"),
+            "0"
+        );
         assert!(program.stop(PATIENCE).success());
     }
 
@@ -312,20 +397,39 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
         // A copy needs no log, so `clone` could copy this table.
         assert_eq!(last.contains("public.silent"), verb == "run", "{last}");
     }
-    assert_eq!(source.run("select count(*) from pg_replication_slots where slot_name ~ 'refused'"), "0");
-    assert_eq!(other.run("select count(*) from pg_tables where schemaname = 'public'"), "0");
+    assert_eq!(
+        source.run("select count(*) from pg_replication_slots where slot_name ~ 'refused'"),
+        "0"
+    );
+    assert_eq!(
+        other.run("select count(*) from pg_tables where schemaname = 'public'"),
+        "0"
+    );
 
     // driftless copies another new table beside the two that need an operator. Then it copies those, one by one.
     let program = running.start("run", &[]);
-    running.until("the stream follows, and the status names both tables", PATIENCE, told);
+    running.until(
+        "the stream follows, and the status names both tables",
+        PATIENCE,
+        told,
+    );
     source.run("create table public.later (id int primary key); insert into later values (7)");
-    running.until("the valid new table is copied", PATIENCE, |_| has("select id from later") == "7");
+    running.until("the valid new table is copied", PATIENCE, |_| {
+        has("select id from later") == "7"
+    });
     running.until("the status still names both tables", PATIENCE, told);
     source.run("alter table keyless add id bigserial primary key");
-    running.until("the first repaired table is copied", PATIENCE, |_| has("select count(*) from keyless") == "1");
-    assert_eq!(has("select count(*) from pg_class where relname = 'silent'"), "0");
+    running.until("the first repaired table is copied", PATIENCE, |_| {
+        has("select count(*) from keyless") == "1"
+    });
+    assert_eq!(
+        has("select count(*) from pg_class where relname = 'silent'"),
+        "0"
+    );
     source.run("alter table silent replica identity default");
-    running.until("the other repaired table is copied", PATIENCE, |_| has("select count(*) from silent") == "1");
+    running.until("the other repaired table is copied", PATIENCE, |_| {
+        has("select count(*) from silent") == "1"
+    });
     let status = running.until_caught_up(PATIENCE);
     assert_eq!(status["reason"], "");
     assert_eq!(running.done("verify", &[])["equal"], true);
@@ -335,9 +439,15 @@ fn new_tables_that_need_an_operator_block_only_a_first_start() {
     // operator like a new one.
     source.run("alter table later drop constraint later_pkey");
     let program = running.start("run", &[]);
-    running.until("the stream follows, and the status names the table", PATIENCE, |status| {
-        status["reason"].as_str().is_some_and(|why| why.contains("stopped public.later"))
-    });
+    running.until(
+        "the stream follows, and the status names the table",
+        PATIENCE,
+        |status| {
+            status["reason"]
+                .as_str()
+                .is_some_and(|why| why.contains("stopped public.later"))
+        },
+    );
     source.run("update later set id = 8");
     assert!(program.stop(PATIENCE).success());
 }
@@ -352,7 +462,10 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
-    let publish = format!("alter publication {} add table only late", source.run("select pubname from pg_publication"));
+    let publish = format!(
+        "alter publication {} add table only late",
+        source.run("select pubname from pg_publication")
+    );
     // A pin that was killed while it waited leaves this state, and so does an operator who runs the
     // statement from the log.
     source.run("create table late (id int primary key); insert into late values (1), (2)");
@@ -361,10 +474,17 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     let held = "select string_agg(id::text, ',' order by id) from late";
     let program = site.start("run", &[]);
     let status = site.until_caught_up(PATIENCE);
-    assert_eq!((sink.run(held).as_str(), status["gaps"].as_u64()), ("1,2,3", Some(0)), "{}", site.log());
+    assert_eq!(
+        (sink.run(held).as_str(), status["gaps"].as_u64()),
+        ("1,2,3", Some(0)),
+        "{}",
+        site.log()
+    );
     assert!(program.stop(PATIENCE).success());
     // A new table of the same name is not the one that was copied.
-    source.run("drop table late; create table late (id int primary key); insert into late values (7)");
+    source.run(
+        "drop table late; create table late (id int primary key); insert into late values (7)",
+    );
     source.run(&publish);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -373,7 +493,12 @@ fn a_table_published_while_no_replicator_ran_is_copied_whole() {
     // The program remembers the tables, and copies nothing again.
     let program = site.start("run", &[]);
     assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 0, "{}", site.log());
-    assert_eq!(site.log().matches("the table is resynced").count(), 2, "{}", site.log());
+    assert_eq!(
+        site.log().matches("the table is resynced").count(),
+        2,
+        "{}",
+        site.log()
+    );
     assert!(program.stop(PATIENCE).success());
 }
 
@@ -383,13 +508,29 @@ fn a_process_that_waits_for_its_pin_can_be_stopped() {
     let source = PgDb::empty(server, "held_up");
     let sink = PgDb::empty(pg::secondary(), "held_up");
     source.run("create table t (id int primary key)");
-    let mut writer = source.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    writer.stdin.as_mut().unwrap().write_all(b"begin; insert into t values (1);\n").unwrap();
+    let mut writer = source
+        .psql()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    writer
+        .stdin
+        .as_mut()
+        .unwrap()
+        .write_all(b"begin; insert into t values (1);\n")
+        .unwrap();
     let site = site("held_up", &source, &sink, "");
     let open = "select count(*) from pg_stat_activity where backend_xid is not null and query like 'insert%'";
-    site.wait("a transaction is open", PATIENCE, || source.run(open) == "1");
+    site.wait("a transaction is open", PATIENCE, || {
+        source.run(open) == "1"
+    });
     let program = site.start("run", &[]);
-    site.until("the process waits for the transaction", PATIENCE, |status| status["reason"] == "preparing the source");
+    site.until(
+        "the process waits for the transaction",
+        PATIENCE,
+        |status| status["reason"] == "preparing the source",
+    );
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     writer.kill().unwrap();
     writer.wait().unwrap();

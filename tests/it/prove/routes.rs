@@ -21,7 +21,8 @@ fn count() -> usize {
 fn routes_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
-    let sinks = [folder.path().join("cloned"), folder.path().join("run")].map(|path| Side::sqlite(&path, None));
+    let sinks = [folder.path().join("cloned"), folder.path().join("run")]
+        .map(|path| Side::sqlite(&path, None));
     route("sqlite→sqlite", &source, &sinks);
 }
 
@@ -30,7 +31,8 @@ fn routes_sqlite_to_sqlite() {
 fn routes_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
-    let sinks = ["routes_sp_clone", "routes_sp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+    let sinks =
+        ["routes_sp_clone", "routes_sp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
     route("sqlite→postgresql", &source, &sinks);
 }
 
@@ -39,7 +41,8 @@ fn routes_sqlite_to_postgresql() {
 fn routes_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::primary(), "routes_ps", Some(&items(count())));
-    let sinks = [folder.path().join("cloned"), folder.path().join("run")].map(|path| Side::sqlite(&path, None));
+    let sinks = [folder.path().join("cloned"), folder.path().join("run")]
+        .map(|path| Side::sqlite(&path, None));
     route("postgresql→sqlite", &source, &sinks);
 }
 
@@ -47,7 +50,8 @@ fn routes_postgresql_to_sqlite() {
 #[ignore = "make test-long"]
 fn routes_postgresql_to_postgresql() {
     let source = Side::pg(pg::primary(), "routes_pp", Some(&items(count())));
-    let sinks = ["routes_pp_clone", "routes_pp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+    let sinks =
+        ["routes_pp_clone", "routes_pp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
     route("postgresql→postgresql", &source, &sinks);
 }
 
@@ -82,14 +86,16 @@ fn etcd_source(hint: &str) -> Side {
 #[ignore = "make test-long"]
 fn routes_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let sinks = [folder.path().join("cloned"), folder.path().join("run")].map(|path| Side::sqlite(&path, None));
+    let sinks = [folder.path().join("cloned"), folder.path().join("run")]
+        .map(|path| Side::sqlite(&path, None));
     route("etcd→sqlite", &etcd_source("routes_es"), &sinks);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn routes_etcd_to_postgresql() {
-    let sinks = ["routes_ep_clone", "routes_ep_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+    let sinks =
+        ["routes_ep_clone", "routes_ep_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
     route("etcd→postgresql", &etcd_source("routes_ep"), &sinks);
 }
 
@@ -162,14 +168,23 @@ fn change(source: &Side) {
 fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::pg(pg::own("busy", &[]), "busy", Some(&items(10)));
-    let site = Site::new("busy", &published(&source, &Side::sqlite(folder.path(), None)));
+    let site = Site::new(
+        "busy",
+        &published(&source, &Side::sqlite(folder.path(), None)),
+    );
     let _program = site.start("run", &[]);
     let _writer = Writer::start(&source, Duration::from_millis(2));
-    site.until("the writer's changes arrive", PATIENCE, |status| status["changes"].as_u64() > Some(100));
-    let mut followed = BTreeSet::new();
-    site.until("the state is `following` after four heads in a row", PATIENCE, |status| {
-        let head = status["heads"].as_u64().unwrap();
-        followed.extend((status["state"] == "following").then_some(head));
-        followed.range(head.saturating_sub(3)..).count() == 4
+    site.until("the writer's changes arrive", PATIENCE, |status| {
+        status["changes"].as_u64() > Some(100)
     });
+    let mut followed = BTreeSet::new();
+    site.until(
+        "the state is `following` after four heads in a row",
+        PATIENCE,
+        |status| {
+            let head = status["heads"].as_u64().unwrap();
+            followed.extend((status["state"] == "following").then_some(head));
+            followed.range(head.saturating_sub(3)..).count() == 4
+        },
+    );
 }

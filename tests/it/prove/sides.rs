@@ -56,18 +56,28 @@ impl Side {
 
     /// A prefix to which no other client writes.
     pub fn etcd(server: &'static Etcd, hint: &str) -> Self {
-        Self::Etcd(Arc::new(EtcdDb::empty(server, hint)), Arc::new(Proxy::to(server.port)))
+        Self::Etcd(
+            Arc::new(EtcdDb::empty(server, hint)),
+            Arc::new(Proxy::to(server.port)),
+        )
     }
 
     /// The same with these items.
     pub fn etcd_with(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
-        Self::Etcd(Arc::new(EtcdDb::create(server, hint, items)), Arc::new(Proxy::to(server.port)))
+        Self::Etcd(
+            Arc::new(EtcdDb::create(server, hint, items)),
+            Arc::new(Proxy::to(server.port)),
+        )
     }
 
     /// The same on a server of its own, where no other test compacts, or suffers from a compaction.
     pub fn own_etcd(hint: &str, release: Release, items: &[Item]) -> Self {
         let server = etcd::own(hint, release, &[]);
-        if items.is_empty() { Self::etcd(server, hint) } else { Self::etcd_with(server, hint, items) }
+        if items.is_empty() {
+            Self::etcd(server, hint)
+        } else {
+            Self::etcd_with(server, hint, items)
+        }
     }
 
     /// A table on this server: with these items and a stream, or else one that does not exist yet. At full size, the
@@ -121,11 +131,20 @@ impl Side {
             Self::Dynamo(db, proxy) => {
                 // Records appear at once, and there is one shard. DynamoDB Local needs a fifth of a second for a page
                 // of many records, and does nothing else in that time. There are no other readers and no costs.
-                let rest = format!("reader_budget: {}, read_limit: 100000, stream_settle: 100ms }}", pick(20, 2));
-                db.yaml().replace(&db.server.url(), &proxy.url()).replace("reader_budget: 20 }", &rest)
+                let rest = format!(
+                    "reader_budget: {}, read_limit: 100000, stream_settle: 100ms }}",
+                    pick(20, 2)
+                );
+                db.yaml()
+                    .replace(&db.server.url(), &proxy.url())
+                    .replace("reader_budget: 20 }", &rest)
             }
             Self::Etcd(db, proxy) => {
-                format!("{{ type: etcd, peers: [{:?}], prefix: {:?} }}", proxy.url(), db.prefix)
+                format!(
+                    "{{ type: etcd, peers: [{:?}], prefix: {:?} }}",
+                    proxy.url(),
+                    db.prefix
+                )
             }
             Self::Firestore(db, proxy) => db.yaml(proxy.port),
             Self::Sqlite(db) => db.yaml(),
@@ -138,7 +157,9 @@ impl Side {
             Self::Sqlite(db) => db.dump(now_us),
             Self::Pg(db) => db.dump(now_us),
             Self::Etcd(..) => panic!("expiries in etcd are not exact: compare the whole side"),
-            Self::Dynamo(..) | Self::Firestore(..) => panic!("it stores whole seconds: compare the whole side"),
+            Self::Dynamo(..) | Self::Firestore(..) => {
+                panic!("it stores whole seconds: compare the whole side")
+            }
         }
     }
 
@@ -146,16 +167,34 @@ impl Side {
     pub fn keys(&self, prefix: &str) -> std::collections::BTreeSet<String> {
         let within = format!("from kv where key between '{prefix}' and '{prefix}~'");
         match self {
-            Self::Sqlite(db) => db.query(&format!("select key {within}")).lines().map(str::to_owned).collect(),
-            Self::Pg(db) => {
-                db.run(&format!("select encode(key, 'escape') {within}")).lines().map(str::to_owned).collect()
-            }
+            Self::Sqlite(db) => db
+                .query(&format!("select key {within}"))
+                .lines()
+                .map(str::to_owned)
+                .collect(),
+            Self::Pg(db) => db
+                .run(&format!("select encode(key, 'escape') {within}"))
+                .lines()
+                .map(str::to_owned)
+                .collect(),
             Self::Etcd(db, _) => {
-                let all = db.server.ctl(&["get", "--keys-only", "--prefix", &format!("{}{prefix}", db.prefix)]);
-                all.lines().filter_map(|key| key.strip_prefix(&db.prefix)).map(str::to_owned).collect()
+                let all = db.server.ctl(&[
+                    "get",
+                    "--keys-only",
+                    "--prefix",
+                    &format!("{}{prefix}", db.prefix),
+                ]);
+                all.lines()
+                    .filter_map(|key| key.strip_prefix(&db.prefix))
+                    .map(str::to_owned)
+                    .collect()
             }
             Self::Dynamo(db, _) => db.keys(prefix),
-            Self::Firestore(db, _) => db.read(prefix).values().map(|fields| firestore::text(&fields["key"])).collect(),
+            Self::Firestore(db, _) => db
+                .read(prefix)
+                .values()
+                .map(|fields| firestore::text(&fields["key"]))
+                .collect(),
         }
     }
 
@@ -169,14 +208,20 @@ impl Side {
                 .collect()
         };
         match self {
-            Self::Sqlite(db) => parsed(db.query(&format!("select key || ' ' || cast(value as text) {within}"))),
-            Self::Pg(db) => parsed(db.run(&format!("select encode(key || ' '::bytea || value, 'escape') {within}"))),
+            Self::Sqlite(db) => parsed(db.query(&format!(
+                "select key || ' ' || cast(value as text) {within}"
+            ))),
+            Self::Pg(db) => parsed(db.run(&format!(
+                "select encode(key || ' '::bytea || value, 'escape') {within}"
+            ))),
             Self::Etcd(db, _) => {
                 use base64::prelude::{BASE64_STANDARD, Engine as _};
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
                 let version = |value| number(&text(&BASE64_STANDARD.decode(value).unwrap()));
                 let rows = db.server.dump(&format!("{}/hot/", db.prefix));
-                rows.into_iter().map(|row| (text(&row.key[db.prefix.len()..]), version(row.value))).collect()
+                rows.into_iter()
+                    .map(|row| (text(&row.key[db.prefix.len()..]), version(row.value)))
+                    .collect()
             }
             Self::Dynamo(db, _) => table::hot(db),
             Self::Firestore(db, _) => versions(&db.read("/hot/")),
@@ -198,7 +243,9 @@ impl Side {
             Self::Firestore(db, _) => db
                 .dump()
                 .into_iter()
-                .map(|(key, (value, at, revision))| (key, (value, at.map(|at| at / 1_000_000), revision)))
+                .map(|(key, (value, at, revision))| {
+                    (key, (value, at.map(|at| at / 1_000_000), revision))
+                })
                 .collect(),
             _ => boto::lines(&self.dump(now_us)),
         }
@@ -208,14 +255,26 @@ impl Side {
     pub fn lines(&self) -> Lines {
         match self {
             Self::Etcd(db, _) => db.dump(),
-            Self::Firestore(db, _) => db.dump().into_iter().filter(|(_, line)| !line.0.is_empty()).collect(),
+            Self::Firestore(db, _) => db
+                .dump()
+                .into_iter()
+                .filter(|(_, line)| !line.0.is_empty())
+                .collect(),
             Self::Dynamo(db, _) => {
-                let micros = |(key, (value, at, revision)): (String, (String, Option<i128>, String))| {
-                    (key, (value, at.map(|at| at * 1_000_000), revision))
-                };
-                db.dump(now_us()).into_iter().filter(|(_, line)| !line.0.is_empty()).map(micros).collect()
+                let micros =
+                    |(key, (value, at, revision)): (String, (String, Option<i128>, String))| {
+                        (key, (value, at.map(|at| at * 1_000_000), revision))
+                    };
+                db.dump(now_us())
+                    .into_iter()
+                    .filter(|(_, line)| !line.0.is_empty())
+                    .map(micros)
+                    .collect()
             }
-            _ => lines(&self.dump(now_us())).into_iter().filter(|(_, line)| !line.0.is_empty()).collect(),
+            _ => lines(&self.dump(now_us()))
+                .into_iter()
+                .filter(|(_, line)| !line.0.is_empty())
+                .collect(),
         }
     }
 
@@ -225,14 +284,22 @@ impl Side {
             (_, Self::Etcd(..)) | (Self::Etcd(..), Self::Firestore(..)) => {
                 return assert_near(&self.lines(), &sink.lines(), false);
             }
-            (Self::Etcd(..), Self::Dynamo(..)) => return assert_near(&self.lines(), &sink.lines(), true),
+            (Self::Etcd(..), Self::Dynamo(..)) => {
+                return assert_near(&self.lines(), &sink.lines(), true);
+            }
             (Self::Etcd(..), _) => {
-                return assert_near(&self.lines(), &lines(&sink.dump(now_us())), matches!(sink, Self::Sqlite(_)));
+                return assert_near(
+                    &self.lines(),
+                    &lines(&sink.dump(now_us())),
+                    matches!(sink, Self::Sqlite(_)),
+                );
             }
             // A revision gets or loses its form on the way.
             (Self::Firestore(..), _) | (_, Self::Firestore(..)) => {
                 let mut both = [self, sink].map(|side| side.seconds(now_us()));
-                both.iter_mut().flat_map(BTreeMap::values_mut).for_each(|line| line.2.clear());
+                both.iter_mut()
+                    .flat_map(BTreeMap::values_mut)
+                    .for_each(|line| line.2.clear());
                 return boto::assert_exact(&both[0], &both[1]);
             }
             (Self::Dynamo(..), _) | (_, Self::Dynamo(..)) => {
@@ -248,7 +315,12 @@ impl Side {
     /// Puts an item that does not expire.
     pub fn set(&self, key: &str, value: &str) {
         let revision = uuid(value.len() as u64);
-        let item = Item { key: key.into(), value: Some(value.into()), expires: None, revision };
+        let item = Item {
+            key: key.into(),
+            value: Some(value.into()),
+            expires: None,
+            revision,
+        };
         match self {
             Self::Sqlite(db) => db.put(&item),
             Self::Pg(db) => db.put(&item),
@@ -274,13 +346,20 @@ impl Side {
         let mut command = match self {
             Self::Sqlite(db) => {
                 let mut command = Command::new("sqlite3");
-                command.args(["-batch", "-bail", "-cmd", ".timeout 30000"]).arg(db.file());
+                command
+                    .args(["-batch", "-bail", "-cmd", ".timeout 30000"])
+                    .arg(db.file());
                 command
             }
             Self::Pg(db) => db.psql(),
             _ => panic!("this backend's client takes no statements"),
         };
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap()
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .unwrap()
     }
 
     /// The statements with which Teleport puts a key.
@@ -291,7 +370,9 @@ impl Side {
     /// The same with an expiry in microseconds.
     fn put_until(&self, key: &str, value: &str, expires: Option<i128>, n: u64) -> String {
         let revision = uuid(n);
-        let expires = expires.map_or("null".to_owned(), |at| format!("'{}'", sqlite_time(at * 1_000)));
+        let expires = expires.map_or("null".to_owned(), |at| {
+            format!("'{}'", sqlite_time(at * 1_000))
+        });
         match self {
             Self::Sqlite(_) => format!(
                 "insert or replace into kv (key, modified, expires, value, revision) values ('{key}', {n}, {expires}, cast('{value}' as blob), '{revision}');
@@ -309,15 +390,26 @@ impl Side {
     /// Commits one transaction: `count` new items of half a KiB, this key, and `count` more items.
     pub fn put_much(&self, count: usize, key: &str) {
         let mut client = self.client();
-        let (begin, value) =
-            (if matches!(self, Side::Sqlite(_)) { "begin immediate;" } else { "begin;" }, "v".repeat(500));
+        let (begin, value) = (
+            if matches!(self, Side::Sqlite(_)) {
+                "begin immediate;"
+            } else {
+                "begin;"
+            },
+            "v".repeat(500),
+        );
         let mut input = std::io::BufWriter::new(client.stdin.take().unwrap());
         writeln!(input, "{begin}").unwrap();
         for n in 0..2 * count {
             if n == count {
                 writeln!(input, "{}", self.put(key, "planted-last", 1)).unwrap();
             }
-            writeln!(input, "{}", self.put(&format!("/bulk/{n:07}"), &value, n as u64)).unwrap();
+            writeln!(
+                input,
+                "{}",
+                self.put(&format!("/bulk/{n:07}"), &value, n as u64)
+            )
+            .unwrap();
         }
         writeln!(input, "commit;").unwrap();
         drop(input);
@@ -327,8 +419,18 @@ impl Side {
     /// Puts one key and deletes another.
     pub fn change(&self) {
         let mut client = self.client();
-        let begin = if matches!(self, Self::Sqlite(_)) { "begin immediate;" } else { "begin;" };
-        let all = [begin, &self.put("/changed", "planted-changed", 7), &self.delete("/apps/foo"), "commit;"].join("\n");
+        let begin = if matches!(self, Self::Sqlite(_)) {
+            "begin immediate;"
+        } else {
+            "begin;"
+        };
+        let all = [
+            begin,
+            &self.put("/changed", "planted-changed", 7),
+            &self.delete("/apps/foo"),
+            "commit;",
+        ]
+        .join("\n");
         writeln!(client.stdin.take().unwrap(), "{all}").unwrap();
         assert!(client.wait().unwrap().success(), "the client failed");
     }
@@ -377,7 +479,10 @@ impl Drop for Writer {
 
 impl Writer {
     pub fn start(side: &Side, pause: Duration) -> Self {
-        let (stop, versions) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, versions) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
         let (side, told, count) = (side.clone(), Arc::clone(&stop), Arc::clone(&versions));
         let thread = std::thread::spawn(move || {
             let mut write = turns(&side);
@@ -391,10 +496,18 @@ impl Writer {
                 // DynamoDB Local gives the time of a record only to the minute. So the end of its stream is visible
                 // only while it is quiet.
                 let rests = !side.has_one_order() && n.is_multiple_of(8);
-                std::thread::sleep(if rests { Duration::from_secs(pick(1, 2)) } else { pause });
+                std::thread::sleep(if rests {
+                    Duration::from_secs(pick(1, 2))
+                } else {
+                    pause
+                });
             }
         });
-        Self { stop, versions, thread: Some(thread) }
+        Self {
+            stop,
+            versions,
+            thread: Some(thread),
+        }
     }
 
     /// Stops the writer and returns once everything is committed.
@@ -407,8 +520,17 @@ impl Writer {
 
 /// What [`Writer`] puts and deletes in turn `n`, in one transaction. No key occurs twice.
 pub fn turn(n: u64) -> Vec<(String, Option<String>)> {
-    let hot = |half: &str| (format!("/hot/{:03}/{half}", n as usize % PAIRS), Some(format!("v{n:012}")));
-    let mut turn = vec![hot("a"), hot("b"), (format!("/churn/{}", n % 97), Some(format!("planted-{n}")))];
+    let hot = |half: &str| {
+        (
+            format!("/hot/{:03}/{half}", n as usize % PAIRS),
+            Some(format!("v{n:012}")),
+        )
+    };
+    let mut turn = vec![
+        hot("a"),
+        hot("b"),
+        (format!("/churn/{}", n % 97), Some(format!("planted-{n}"))),
+    ];
     if n % 97 != (n * 7) % 97 {
         turn.push((format!("/churn/{}", (n * 7) % 97), None));
     }
@@ -426,8 +548,16 @@ pub fn turn(n: u64) -> Vec<(String, Option<String>)> {
 /// the expiry changes.
 pub fn kept_alive(n: u64) -> (String, i128, bool) {
     // Whole seconds, and arbitrary fractions.
-    let fraction = if n.is_multiple_of(3) { now_us().rem_euclid(1_000_000) } else { 0 };
-    (format!("/alive/{}", n % ALIVE), now_us() + 3_600_000_000 - fraction, n > ALIVE)
+    let fraction = if n.is_multiple_of(3) {
+        now_us().rem_euclid(1_000_000)
+    } else {
+        0
+    };
+    (
+        format!("/alive/{}", n % ALIVE),
+        now_us() + 3_600_000_000 - fraction,
+        n > ALIVE,
+    )
 }
 
 /// Performs the turns of [`Writer`], each in one transaction, with a client for this backend.
@@ -439,9 +569,14 @@ fn turns(side: &Side) -> Box<dyn FnMut(u64)> {
         _ => {
             let (side, mut client) = (side.clone(), Statements::of(side));
             Box::new(move |n| {
-                let mut sql = String::from(if matches!(side, Side::Sqlite(_)) { "begin immediate;" } else { "begin;" });
+                let mut sql = String::from(if matches!(side, Side::Sqlite(_)) {
+                    "begin immediate;"
+                } else {
+                    "begin;"
+                });
                 for (key, value) in turn(n) {
-                    sql += &value.map_or_else(|| side.delete(&key), |value| side.put(&key, &value, n));
+                    sql +=
+                        &value.map_or_else(|| side.delete(&key), |value| side.put(&key, &value, n));
                 }
                 let (key, until, _) = kept_alive(n);
                 client.say(&(sql + &side.put_until(&key, "alive", Some(until), n) + "commit;\n"));
@@ -469,7 +604,10 @@ impl Drop for Statements {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         let ended = self.0.wait().unwrap();
-        assert!(std::thread::panicking() || ended.success(), "the writer's client failed");
+        assert!(
+            std::thread::panicking() || ended.success(),
+            "the writer's client failed"
+        );
     }
 }
 
@@ -477,34 +615,62 @@ fn etcd_turns(db: &Arc<EtcdDb>) -> Box<dyn FnMut(u64)> {
     use base64::Engine as _;
     use etcd_client::{Client, PutOptions, Txn, TxnOp};
     let db = Arc::clone(db);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let mut client = runtime.block_on(Client::connect([db.server.url()], None)).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let mut client = runtime
+        .block_on(Client::connect([db.server.url()], None))
+        .unwrap();
     Box::new(move |n| {
         let one = |(key, value): (String, Option<String>)| match value {
-            Some(value) => TxnOp::put(db.stored(&key), base64::engine::general_purpose::STANDARD.encode(value), None),
+            Some(value) => TxnOp::put(
+                db.stored(&key),
+                base64::engine::general_purpose::STANDARD.encode(value),
+                None,
+            ),
             None => TxnOp::delete(db.stored(&key), None),
         };
         let mut all: Vec<TxnOp> = turn(n).into_iter().map(one).collect();
         let (key, until, there) = kept_alive(n);
         let seconds = (until - now_us()).div_euclid(1_000_000) as i64;
-        let lease = runtime.block_on(client.lease_grant(seconds, None)).unwrap().id();
+        let lease = runtime
+            .block_on(client.lease_grant(seconds, None))
+            .unwrap()
+            .id();
         let options = PutOptions::new().with_lease(lease);
         // Leaves the value unchanged.
-        let (value, options) = if there { ("", options.with_ignore_value()) } else { ("YWxpdmU=", options) };
+        let (value, options) = if there {
+            ("", options.with_ignore_value())
+        } else {
+            ("YWxpdmU=", options)
+        };
         all.push(TxnOp::put(db.stored(&key), value, Some(options)));
-        runtime.block_on(client.txn(Txn::new().and_then(all))).unwrap();
+        runtime
+            .block_on(client.txn(Txn::new().and_then(all)))
+            .unwrap();
     })
 }
 
 fn firestore_turns(db: Arc<FirestoreDb>) -> Box<dyn FnMut(u64)> {
     Box::new(move |n| {
         let write = |key: String, value: Option<String>, expires| match value {
-            Some(value) => firestore::document(&Item { key, value: Some(value.into()), expires, revision: uuid(n) }),
+            Some(value) => firestore::document(&Item {
+                key,
+                value: Some(value.into()),
+                expires,
+                revision: uuid(n),
+            }),
             None => (firestore::id(key), None),
         };
         let (key, until, _) = kept_alive(n);
         let alive = write(key, Some("alive".into()), Some(until * 1_000));
-        db.write(turn(n).into_iter().map(|(key, value)| write(key, value, None)).chain([alive]));
+        db.write(
+            turn(n)
+                .into_iter()
+                .map(|(key, value)| write(key, value, None))
+                .chain([alive]),
+        );
     })
 }
 
@@ -512,7 +678,12 @@ fn firestore_turns(db: Arc<FirestoreDb>) -> Box<dyn FnMut(u64)> {
 pub fn versions(documents: &Documents) -> Hot {
     documents
         .values()
-        .map(|fields| (firestore::text(&fields["key"]), number(&firestore::text(&fields["value"]))))
+        .map(|fields| {
+            (
+                firestore::text(&fields["key"]),
+                number(&firestore::text(&fields["value"])),
+            )
+        })
         .collect()
 }
 

@@ -20,21 +20,34 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
     let sink = Side::pg(pg::secondary(), "standby", None);
-    let (first, second) = (Site::new("first", &yaml(&source, &sink)), Site::new("second", &yaml(&source, &sink)));
+    let (first, second) = (
+        Site::new("first", &yaml(&source, &sink)),
+        Site::new("second", &yaml(&source, &sink)),
+    );
     let owner = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     let waiting = second.start("run", &[]);
-    second.until("the second process is standing by", PATIENCE, |status| status["state"] == "passive");
+    second.until("the second process is standing by", PATIENCE, |status| {
+        status["state"] == "passive"
+    });
     // The owner is frozen, as on a suspended or disconnected machine. It does not notice.
     owner.freeze();
     let begun = Instant::now();
-    second.until("the second process has taken over", PATIENCE, |status| status["consistent"] == true);
+    second.until("the second process has taken over", PATIENCE, |status| {
+        status["consistent"] == true
+    });
     let took = begun.elapsed();
     owner.thaw();
     let ended = owner.ended(PATIENCE);
     assert_eq!(ended.code(), Some(3), "{}", first.log());
-    assert!(first.log().lines().last().unwrap().contains("driftless:"), "{}", first.log());
-    let Side::Sqlite(database) = &source else { unreachable!("the source is SQLite") };
+    assert!(
+        first.log().lines().last().unwrap().contains("driftless:"),
+        "{}",
+        first.log()
+    );
+    let Side::Sqlite(database) = &source else {
+        unreachable!("the source is SQLite")
+    };
     database.delete("/apps/foo");
     second.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
@@ -42,7 +55,10 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     figure(
         "3.9",
         "standby",
-        format!("took over {:.1} s after the owner was frozen; the owner ended with exit code 3", took.as_secs_f64()),
+        format!(
+            "took over {:.1} s after the owner was frozen; the owner ended with exit code 3",
+            took.as_secs_f64()
+        ),
     );
     assert!(!full() || took < Duration::from_secs(15), "{took:?}");
 }
@@ -54,10 +70,19 @@ impl RowLock {
     fn take(sink: &Side, key: &str) -> Self {
         use std::io::{BufRead as _, BufReader, Write as _};
         let mut client = sink.client();
-        let sql = format!("begin;\nselect 'locked' from kv where key = '{key}'::bytea for update;\n");
-        client.stdin.as_mut().unwrap().write_all(sql.as_bytes()).unwrap();
+        let sql =
+            format!("begin;\nselect 'locked' from kv where key = '{key}'::bytea for update;\n");
+        client
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(sql.as_bytes())
+            .unwrap();
         let answers = BufReader::new(client.stdout.take().unwrap());
-        assert!(answers.lines().any(|line| line.unwrap().contains("locked")), "the client must lock the row");
+        assert!(
+            answers.lines().any(|line| line.unwrap().contains("locked")),
+            "the client must lock the row"
+        );
         Self(client)
     }
 }
@@ -92,34 +117,62 @@ impl Staging {
         };
         let sink = Side::pg(pg::secondary(), "staging", None);
         let yaml = format!("{}\nmemory: 16MiB", yaml(&source, &sink));
-        let (first, second) = (Site::new("staging-first", &yaml), Site::new("staging-second", &yaml));
+        let (first, second) = (
+            Site::new("staging-first", &yaml),
+            Site::new("staging-second", &yaml),
+        );
         let owner = first.start("run", &[]);
         first.until_caught_up(PATIENCE);
         let waiting = second.start("run", &[]);
-        let status = second.until("the second process is standing by", PATIENCE, |status| status["state"] == "passive");
+        let status = second.until("the second process is standing by", PATIENCE, |status| {
+            status["state"] == "passive"
+        });
         assert_eq!(status["consistent"], false);
         let epoch = first.status()["epoch"].as_u64().unwrap();
         let lock = RowLock::take(&sink, "/apps/foo");
         let rows = items(500).len();
         source.put_much(20_000, "/apps/foo");
-        let staging = Self { source, sink, first, second, owner, waiting, lock, epoch, _folder: folder };
-        let blocked =
-            "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
-        staging.first.wait("a lane waits for the locked row", PATIENCE, || staging.ask(blocked) == "1");
-        let size: u64 = staging.ask("select pg_total_relation_size('kv')").parse().unwrap();
-        assert!(size > 5 << 20, "half of the transaction must be staged: {size}");
+        let staging = Self {
+            source,
+            sink,
+            first,
+            second,
+            owner,
+            waiting,
+            lock,
+            epoch,
+            _folder: folder,
+        };
+        let blocked = "select count(*) from pg_stat_activity where datname = current_database() and wait_event_type = 'Lock'";
+        staging
+            .first
+            .wait("a lane waits for the locked row", PATIENCE, || {
+                staging.ask(blocked) == "1"
+            });
+        let size: u64 = staging
+            .ask("select pg_total_relation_size('kv')")
+            .parse()
+            .unwrap();
+        assert!(
+            size > 5 << 20,
+            "half of the transaction must be staged: {size}"
+        );
         let seen: usize = staging.ask("select count(*) from kv").parse().unwrap();
         assert!(seen <= rows, "staged rows must not be visible: {seen}");
         staging
     }
 
     fn ask(&self, sql: &str) -> String {
-        let Side::Pg(database) = &self.sink else { unreachable!("the sink is PostgreSQL") };
+        let Side::Pg(database) = &self.sink else {
+            unreachable!("the sink is PostgreSQL")
+        };
         database.run(sql)
     }
 
     fn epoch_now(&self) -> u64 {
-        self.ask("select max(epoch) from driftless.lane").parse().unwrap()
+        self.ask("select max(epoch) from driftless.lane")
+            .parse()
+            .unwrap()
     }
 }
 
@@ -131,13 +184,32 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
     // One and a half times the period after which a standby takes over.
     let until = Instant::now() + Duration::from_secs(16);
     while Instant::now() < until {
-        assert_eq!(staging.epoch_now(), staging.epoch, "the standby must not take over: {}", staging.second.log());
+        assert_eq!(
+            staging.epoch_now(),
+            staging.epoch,
+            "the standby must not take over: {}",
+            staging.second.log()
+        );
         assert!(staging.owner.is_running(), "{}", staging.first.log());
         assert_eq!(staging.second.status()["state"], "passive");
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(staging.ask("select sum(number) from driftless.lane"), number, "no lane may commit in the meantime");
-    let Staging { source, sink, first, second, owner, waiting, lock, epoch, _folder } = staging;
+    assert_eq!(
+        staging.ask("select sum(number) from driftless.lane"),
+        number,
+        "no lane may commit in the meantime"
+    );
+    let Staging {
+        source,
+        sink,
+        first,
+        second,
+        owner,
+        waiting,
+        lock,
+        epoch,
+        _folder,
+    } = staging;
     drop(lock);
     let status = first.until_caught_up(PATIENCE);
     assert_eq!(status["epoch"].as_u64(), Some(epoch));
@@ -163,7 +235,16 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let took = begun.elapsed();
-    let Staging { source, sink, first, second, owner, waiting, lock, .. } = staging;
+    let Staging {
+        source,
+        sink,
+        first,
+        second,
+        owner,
+        waiting,
+        lock,
+        ..
+    } = staging;
     drop(lock);
     second.until_caught_up(PATIENCE);
     owner.thaw();
@@ -171,9 +252,19 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     assert_eq!(ended.code(), Some(3), "{}", first.log());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(waiting.stop(PATIENCE).success());
-    figure("3", "standby while staging", format!("took over {:.1} s after the owner was frozen", took.as_secs_f64()));
+    figure(
+        "3",
+        "standby while staging",
+        format!(
+            "took over {:.1} s after the owner was frozen",
+            took.as_secs_f64()
+        ),
+    );
     // The last keepalive was up to two and a half seconds old.
-    assert!(took > Duration::from_secs(7) && (!full() || took < Duration::from_secs(15)), "{took:?}");
+    assert!(
+        took > Duration::from_secs(7) && (!full() || took < Duration::from_secs(15)),
+        "{took:?}"
+    );
 }
 
 #[test]
@@ -185,7 +276,9 @@ fn a_standby_on_the_same_machine_takes_over_at_once() {
     let owner = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let waiting = site.start("run", &[]);
-    site.wait("the second process stands by", PATIENCE, || site.log().contains("standing by"));
+    site.wait("the second process stands by", PATIENCE, || {
+        site.log().contains("standing by")
+    });
     let epoch = site.status()["epoch"].as_u64();
     let begun = Instant::now();
     owner.kill();
@@ -193,7 +286,11 @@ fn a_standby_on_the_same_machine_takes_over_at_once() {
         status["consistent"] == true && status["epoch"].as_u64() > epoch
     });
     let took = begun.elapsed().as_secs_f64();
-    figure("3.9", "standby", format!("on the same machine: consistent {took:.1} s after the owner was killed"));
+    figure(
+        "3.9",
+        "standby",
+        format!("on the same machine: consistent {took:.1} s after the owner was killed"),
+    );
     assert!(!full() || took < 15.0, "{took}");
     assert!(waiting.stop(PATIENCE).success());
 }
@@ -212,22 +309,38 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
             let finished = site.run(verb, &[]);
             assert_eq!(finished.code, Some(2), "{}", finished.stderr);
             let last = finished.stderr.lines().last().unwrap();
-            assert!(last.contains("already holds") && last.contains("force: true"), "{last}");
+            assert!(
+                last.contains("already holds") && last.contains("force: true"),
+                "{last}"
+            );
         }
         assert_same(&before, &sink.dump(now_us()));
         if let Side::Pg(database) = &sink {
-            assert_eq!(database.run("select count(*) from pg_namespace where nspname = 'driftless'"), "0");
+            assert_eq!(
+                database.run("select count(*) from pg_namespace where nspname = 'driftless'"),
+                "0"
+            );
         }
         // `force` overwrites the destination. Items that only the destination has stay there unless `prune` is set.
-        let site = Site::new("foreign", &format!("{}\nforce: true\nprune: true", yaml(&source, &sink)));
+        let site = Site::new(
+            "foreign",
+            &format!("{}\nforce: true\nprune: true", yaml(&source, &sink)),
+        );
         site.done("clone", &[]);
         assert_same(&source.dump(now_us()), &sink.dump(now_us()));
         // Another stream finds the destination taken.
-        let other = Site::new("other", &yaml(&source, &sink).replace("name: shared", "name: other"));
+        let other = Site::new(
+            "other",
+            &yaml(&source, &sink).replace("name: shared", "name: other"),
+        );
         let finished = other.run("clone", &[]);
         assert_eq!(finished.code, Some(2), "{}", finished.stderr);
     }
-    figure("3.9", "standby", "SQLite and PostgreSQL with foreign data: refused and untouched, equal with force");
+    figure(
+        "3.9",
+        "standby",
+        "SQLite and PostgreSQL with foreign data: refused and untouched, equal with force",
+    );
 }
 
 #[test]
@@ -236,29 +349,53 @@ fn verify_repairs_differences_with_and_without_a_running_process() {
     let folder = tempfile::tempdir().unwrap();
     let source = Side::sqlite(&folder.path().join("src"), Some(&items(300)));
     let sink = Side::pg(pg::secondary(), "repair", None);
-    let Side::Pg(database) = &sink else { unreachable!("the sink is PostgreSQL") };
+    let Side::Pg(database) = &sink else {
+        unreachable!("the sink is PostgreSQL")
+    };
     let site = Site::new("repair", &yaml(&source, &sink));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let damage = |live: bool| {
         database.run("delete from kv where key = '/apps/foo'::bytea");
         database.run("update kv set value = 'planted-damage' where key = '/apps/foo-bar'::bytea");
-        database.run("insert into kv values ('/extra/key', 'planted-extra', null, gen_random_uuid())");
+        database
+            .run("insert into kv values ('/extra/key', 'planted-extra', null, gen_random_uuid())");
         let finished = site.run("verify", &["--json"]);
         assert_eq!(finished.code, Some(4), "{}", finished.stderr);
         let verdict = finished.json();
-        let found = [&verdict["missing"], &verdict["different"], &verdict["extra"]].map(|n| n.as_u64().unwrap());
-        assert_eq!((found, &verdict["live"]), ([1, 1, 1], &live.into()), "{verdict}");
+        let found = [
+            &verdict["missing"],
+            &verdict["different"],
+            &verdict["extra"],
+        ]
+        .map(|n| n.as_u64().unwrap());
+        assert_eq!(
+            (found, &verdict["live"]),
+            ([1, 1, 1], &live.into()),
+            "{verdict}"
+        );
         assert!(!finished.stdout.contains("planted"), "{}", finished.stdout);
     };
     damage(true);
     let verdict = site.done("verify", &["--repair"]);
-    assert_eq!((&verdict["equal"], verdict["repaired"].as_u64()), (&true.into(), Some(3)), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], verdict["repaired"].as_u64()),
+        (&true.into(), Some(3)),
+        "{verdict}"
+    );
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(program.stop(PATIENCE).success());
     damage(false);
     let verdict = site.done("verify", &["--repair"]);
-    assert_eq!((&verdict["equal"], verdict["repaired"].as_u64()), (&true.into(), Some(3)), "{verdict}");
+    assert_eq!(
+        (&verdict["equal"], verdict["repaired"].as_u64()),
+        (&true.into(), Some(3)),
+        "{verdict}"
+    );
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
-    figure("3.9", "standby", "verify found and repaired each kind of difference, beside a running process and alone");
+    figure(
+        "3.9",
+        "standby",
+        "verify found and repaired each kind of difference, beside a running process and alone",
+    );
 }

@@ -23,8 +23,10 @@ pub fn turns(db: &Arc<DynamoDb>) -> Box<dyn FnMut(u64)> {
         all
     };
     Box::new(move |n| {
-        let mut all: Vec<(String, Option<Value>)> =
-            turn(n).into_iter().map(|(key, text)| (key, text.map(|text| attributes(&text, n)))).collect();
+        let mut all: Vec<(String, Option<Value>)> = turn(n)
+            .into_iter()
+            .map(|(key, text)| (key, text.map(|text| attributes(&text, n))))
+            .collect();
         let (key, until, there) = kept_alive(n);
         let until = json!({"N": (until + 999_999).div_euclid(1_000_000).to_string()});
         if there {
@@ -48,21 +50,38 @@ pub fn hot(db: &DynamoDb) -> Hot {
         "ExpressionAttributeValues": {":hash": {"S": "teleport"}, ":prefix": {"S": "teleport/hot/"}},
     });
     let page = db.server.call("query", &query);
-    page["Items"].as_array().unwrap().iter().filter_map(|item| version(item, item)).collect()
+    page["Items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|item| version(item, item))
+        .collect()
 }
 
 /// The key and the version of an item, if it is a hot one. Without an image the version is 0.
 fn version(keys: &Value, image: &Value) -> Option<(String, u64)> {
-    let key = keys["FullPath"]["S"].as_str()?.strip_prefix("teleport").filter(|key| key.starts_with("/hot/"))?;
+    let key = keys["FullPath"]["S"]
+        .as_str()?
+        .strip_prefix("teleport")
+        .filter(|key| key.starts_with("/hot/"))?;
     let value = &image["Value"]["B"];
     // boto3 wraps bytes, the protocol does not.
-    let bytes = value["bytes"].as_str().or(value.as_str()).map(|bytes| STANDARD.decode(bytes).unwrap());
-    Some((key.to_owned(), bytes.map_or(0, |bytes| number(std::str::from_utf8(&bytes).unwrap()))))
+    let bytes = value["bytes"]
+        .as_str()
+        .or(value.as_str())
+        .map(|bytes| STANDARD.decode(bytes).unwrap());
+    Some((
+        key.to_owned(),
+        bytes.map_or(0, |bytes| number(std::str::from_utf8(&bytes).unwrap())),
+    ))
 }
 
 /// All records of the table's stream, in order. `None` if the stream is off.
 pub fn records(db: &DynamoDb) -> Option<Vec<Value>> {
-    let table = db.server.call("describe_table", &json!({"TableName": db.table}))["Table"].take();
+    let table = db
+        .server
+        .call("describe_table", &json!({"TableName": db.table}))["Table"]
+        .take();
     if table["StreamSpecification"]["StreamEnabled"] != true {
         return None;
     }
@@ -70,15 +89,21 @@ pub fn records(db: &DynamoDb) -> Option<Vec<Value>> {
     let call = |operation: &str, arguments: Value| {
         let mut said = None;
         until("the stream is no longer throttled", || {
-            let error = &said.insert(db.server.service.call(operation, &arguments)).body["__type"];
-            !error.as_str().is_some_and(|error| error.contains("LimitExceeded"))
+            let error = &said
+                .insert(db.server.service.call(operation, &arguments))
+                .body["__type"];
+            !error
+                .as_str()
+                .is_some_and(|error| error.contains("LimitExceeded"))
         });
         let said = said.unwrap();
         assert_eq!(said.status, 200, "{operation}: {}", said.body);
         said.body
     };
     let mut all = Vec::new();
-    for shard in call("DescribeStream", json!({"StreamArn": stream}))["StreamDescription"]["Shards"].as_array()? {
+    for shard in call("DescribeStream", json!({"StreamArn": stream}))["StreamDescription"]["Shards"]
+        .as_array()?
+    {
         let from = json!({"StreamArn": stream, "ShardId": shard["ShardId"], "ShardIteratorType": "TRIM_HORIZON"});
         let mut iterator = call("GetShardIterator", from)["ShardIterator"].take();
         while !iterator.is_null() {
@@ -105,20 +130,37 @@ fn sequence(number: &Value) -> String {
 pub fn history(db: &DynamoDb, skip: usize) -> (Vec<Commit>, bool) {
     let records = records(db).expect("the stream is on");
     let look = json!({"table": db.table, "records": true}).to_string();
-    let world = db.server.service.post("/_simulator/world", "", &look).unwrap().body;
+    let world = db
+        .server
+        .service
+        .post("/_simulator/world", "", &look)
+        .unwrap()
+        .body;
     let each = |list: &Value| list.as_array().cloned().unwrap_or_default();
-    let shards = each(&world["streams"]).into_iter().flat_map(|stream| each(&stream["shards"]));
+    let shards = each(&world["streams"])
+        .into_iter()
+        .flat_map(|stream| each(&stream["shards"]));
     let times: HashMap<String, Option<i64>> = shards
         .flat_map(|shard| each(&shard["content"]))
         .map(|record| (sequence(&record["sequence"]), record["at"].as_i64()))
         .collect();
     let mut commits: Vec<Commit> = Vec::new();
     for record in &records[skip..] {
-        let at = times.get(&sequence(&record["SequenceNumber"])).copied().flatten();
+        let at = times
+            .get(&sequence(&record["SequenceNumber"]))
+            .copied()
+            .flatten();
         if at.is_none() || commits.last().is_none_or(|commit| commit.at != at) {
-            commits.push(Commit { writes: Vec::new(), at });
+            commits.push(Commit {
+                writes: Vec::new(),
+                at,
+            });
         }
-        commits.last_mut().unwrap().writes.extend(version(&record["Keys"], &record["NewImage"]));
+        commits
+            .last_mut()
+            .unwrap()
+            .writes
+            .extend(version(&record["Keys"], &record["NewImage"]));
     }
     (commits, !times.is_empty())
 }

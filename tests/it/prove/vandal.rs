@@ -18,7 +18,10 @@ impl Dice {
 
     /// A number below `sides`.
     pub fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides.max(1)
     }
 }
@@ -63,7 +66,11 @@ pub struct Vandal {
 
 impl Vandal {
     pub fn new(folder: &Path, seed: u64) -> Self {
-        Self { folder: folder.to_owned(), dice: Dice::new(seed), harmed: BTreeSet::new() }
+        Self {
+            folder: folder.to_owned(),
+            dice: Dice::new(seed),
+            harmed: BTreeSet::new(),
+        }
     }
 
     /// Damages the journal in one random way, as disks, crashes and people do.
@@ -71,7 +78,9 @@ impl Vandal {
         match self.dice.roll(20) {
             0 => self.flip_in_head(),
             1..=3 => self.flip("frame head", |frame, dice| frame.0 + dice.roll(56)),
-            4..=7 => self.flip("payload", |frame, dice| frame.0 + 56 + dice.roll(frame.1 - frame.0 - 56)),
+            4..=7 => self.flip("payload", |frame, dice| {
+                frame.0 + 56 + dice.roll(frame.1 - frame.0 - 56)
+            }),
             8..=10 => self.cut_anywhere(),
             11..=13 => self.cut_between_frames(false),
             14..=15 => self.cut_between_frames(true),
@@ -93,9 +102,12 @@ impl Vandal {
     }
 
     fn segments(&self) -> Vec<u64> {
-        let names =
-            std::fs::read_dir(&self.folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut all: Vec<u64> = names.filter_map(|name| name.strip_suffix(".segment")?.parse().ok()).collect();
+        let names = std::fs::read_dir(&self.folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut all: Vec<u64> = names
+            .filter_map(|name| name.strip_suffix(".segment")?.parse().ok())
+            .collect();
         all.sort_unstable();
         all
     }
@@ -105,16 +117,27 @@ impl Vandal {
     }
 
     fn mark(&self) -> Option<Mark> {
-        let bytes = std::fs::read(self.folder.join("mark")).ok().filter(|bytes| bytes.len() == 36)?;
-        Some(Mark { segment: number(&bytes, 16), end: number(&bytes, 24) })
+        let bytes = std::fs::read(self.folder.join("mark"))
+            .ok()
+            .filter(|bytes| bytes.len() == 36)?;
+        Some(Mark {
+            segment: number(&bytes, 16),
+            end: number(&bytes, 24),
+        })
     }
 
     /// The beginning and end of each frame in a segment, up to the first broken one.
     fn frames(&self, first: u64) -> Vec<(u64, u64)> {
         let bytes = std::fs::read(self.path(first)).unwrap();
-        let word = |at: usize| bytes.get(at..at + 4).map(|four| u32::from_le_bytes(four.try_into().unwrap()));
+        let word = |at: usize| {
+            bytes
+                .get(at..at + 4)
+                .map(|four| u32::from_le_bytes(four.try_into().unwrap()))
+        };
         let mut frames = Vec::new();
-        let Some(lineage) = word(12) else { return frames };
+        let Some(lineage) = word(12) else {
+            return frames;
+        };
         let mut at = 76 + lineage as usize + 4;
         while bytes.get(at..at + 4) == Some(b"dlf1") {
             let end = at + 56 + word(at + 4).unwrap() as usize;
@@ -136,7 +159,11 @@ impl Vandal {
             _ => self.dice.roll(all.len() as u64),
         };
         let chosen = all[all.len() - 1 - (back as usize).min(all.len() - 1)];
-        if self.harmed.contains(&chosen) { *all.last().unwrap() } else { chosen }
+        if self.harmed.contains(&chosen) {
+            *all.last().unwrap()
+        } else {
+            chosen
+        }
     }
 
     /// The loss when a segment is changed from this byte on.
@@ -159,7 +186,11 @@ impl Vandal {
         let loss = self.loss(segment, at);
         let bit = self.dice.roll(8);
         flip(&self.path(segment), at, bit);
-        Harm { kind, what: format!("bit {bit} of byte {at} of segment {segment}"), loss }
+        Harm {
+            kind,
+            what: format!("bit {bit} of byte {at} of segment {segment}"),
+            loss,
+        }
     }
 
     fn flip_in_head(&mut self) -> Harm {
@@ -175,7 +206,10 @@ impl Vandal {
         if frames.is_empty() {
             return self.flip_in_head();
         }
-        let at = place(frames[self.dice.roll(frames.len() as u64) as usize], &mut self.dice);
+        let at = place(
+            frames[self.dice.roll(frames.len() as u64) as usize],
+            &mut self.dice,
+        );
         self.flip_at(kind, segment, at)
     }
 
@@ -185,59 +219,100 @@ impl Vandal {
         let at = self.dice.roll(length);
         let loss = self.loss(segment, at);
         cut(&self.path(segment), at);
-        Harm { kind: "cut anywhere", what: format!("segment {segment} cut at byte {at} of {length}"), loss }
+        Harm {
+            kind: "cut anywhere",
+            what: format!("segment {segment} cut at byte {at} of {length}"),
+            loss,
+        }
     }
 
     /// Cuts off some of the last frames, as if they had never been written.
     pub fn cut_between_frames(&mut self, mark_too: bool) -> Harm {
         let segment = *self.segments().last().unwrap();
         let frames = self.frames(segment);
-        let Some(last) = frames.len().checked_sub(1) else { return self.cut_anywhere() };
+        let Some(last) = frames.len().checked_sub(1) else {
+            return self.cut_anywhere();
+        };
         let index = last - self.dice.roll(frames.len().min(8) as u64) as usize;
         let at = frames[index].0;
         let loss = self.loss(segment, at);
         cut(&self.path(segment), at);
-        let what = format!("segment {segment} cut at byte {at}, where frame {index} of {} begins", frames.len());
+        let what = format!(
+            "segment {segment} cut at byte {at}, where frame {index} of {} begins",
+            frames.len()
+        );
         if mark_too {
             std::fs::remove_file(self.folder.join("mark")).unwrap_or_default();
-            let loss = if loss == Loss::Newest { Loss::Unseen } else { loss };
-            return Harm { kind: "cut between frames, no mark", what, loss };
+            let loss = if loss == Loss::Newest {
+                Loss::Unseen
+            } else {
+                loss
+            };
+            return Harm {
+                kind: "cut between frames, no mark",
+                what,
+                loss,
+            };
         }
-        Harm { kind: "cut between frames", what, loss }
+        Harm {
+            kind: "cut between frames",
+            what,
+            loss,
+        }
     }
 
     fn remove_newest(&mut self) -> Harm {
         let segment = *self.segments().last().unwrap();
         let loss = self.loss(segment, 0);
         std::fs::remove_file(self.path(segment)).unwrap();
-        Harm { kind: "newest removed", what: format!("segment {segment} removed"), loss }
+        Harm {
+            kind: "newest removed",
+            what: format!("segment {segment} removed"),
+            loss,
+        }
     }
 
     /// Removes a segment from between two others. Without the oldest one, the journal would only look trimmed.
     fn remove_older(&mut self) -> Harm {
         let all = self.segments();
         let sound = |first: &u64| !self.harmed.contains(first);
-        let inner: Vec<u64> =
-            all.windows(3).filter(|three| sound(&three[0]) && sound(&three[1])).map(|three| three[1]).collect();
-        let Some(count) = std::num::NonZero::new(inner.len() as u64) else { return self.remove_newest() };
+        let inner: Vec<u64> = all
+            .windows(3)
+            .filter(|three| sound(&three[0]) && sound(&three[1]))
+            .map(|three| three[1])
+            .collect();
+        let Some(count) = std::num::NonZero::new(inner.len() as u64) else {
+            return self.remove_newest();
+        };
         // Half of the time, this is the newest one, which a sink may still need.
-        let back = if self.dice.roll(2) == 0 { 0 } else { self.dice.roll(count.get()) };
+        let back = if self.dice.roll(2) == 0 {
+            0
+        } else {
+            self.dice.roll(count.get())
+        };
         let segment = inner[inner.len() - 1 - back as usize];
         let loss = self.loss(segment, 0);
         std::fs::remove_file(self.path(segment)).unwrap();
         // `journal verify` reports this damage for the segment before the missing one.
         let before = all.iter().rev().find(|first| **first < segment).copied();
         self.harmed.extend(before);
-        Harm { kind: "older removed", what: format!("segment {segment} removed"), loss }
+        Harm {
+            kind: "older removed",
+            what: format!("segment {segment} removed"),
+            loss,
+        }
     }
 
     /// Damages one of the small files beside the segments, which only save work.
     fn small_file(&mut self, ending: &'static str) -> Harm {
-        let names =
-            std::fs::read_dir(&self.folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let names = std::fs::read_dir(&self.folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let mut files: Vec<String> = names.filter(|name| name.ends_with(ending)).collect();
         files.sort();
-        let Some(count) = std::num::NonZero::new(files.len() as u64) else { return self.cut_anywhere() };
+        let Some(count) = std::num::NonZero::new(files.len() as u64) else {
+            return self.cut_anywhere();
+        };
         let name = files.swap_remove(self.dice.roll(count.get()) as usize);
         let path = self.folder.join(&name);
         let length = path.metadata().unwrap().len();
@@ -256,8 +331,16 @@ impl Vandal {
                 "removed"
             }
         };
-        let kind = if ending == "mark" { "mark" } else { "place of a reader" };
-        Harm { kind, what: format!("{name}: {how}"), loss: Loss::Nothing }
+        let kind = if ending == "mark" {
+            "mark"
+        } else {
+            "place of a reader"
+        };
+        Harm {
+            kind,
+            what: format!("{name}: {how}"),
+            loss: Loss::Nothing,
+        }
     }
 }
 
@@ -266,7 +349,11 @@ fn number(bytes: &[u8], at: usize) -> u64 {
 }
 
 fn open(path: &Path) -> File {
-    OpenOptions::new().read(true).write(true).open(path).unwrap()
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap()
 }
 
 fn flip(path: &Path, at: u64, bit: u64) {

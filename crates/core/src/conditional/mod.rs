@@ -28,7 +28,8 @@ use crate::sink::{Limits, Sink, Writer};
 use crate::source::Fut;
 
 /// LIMIT: retries while other processes keep changing a record. After that, the caller must back off.
-pub const CONFLICTS: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(300)).tries(30);
+pub const CONFLICTS: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_millis(300)).tries(30);
 
 /// The table, or the key prefix, to which a sink writes.
 #[derive(Clone, Copy, Debug)]
@@ -83,10 +84,16 @@ pub trait Records: Send + Sync + 'static {
     fn open(&self, create: bool) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads everything that is recorded about `pipeline`; `None` if there is nothing.
-    fn read(&self, pipeline: &PipelineId) -> impl Future<Output = Result<Option<StoredPipeline<Self::Own>>>> + Send;
+    fn read(
+        &self,
+        pipeline: &PipelineId,
+    ) -> impl Future<Output = Result<Option<StoredPipeline<Self::Own>>>> + Send;
 
     /// Finds the other pipelines that write to the same table or prefix as `pipeline`.
-    fn neighbours(&self, pipeline: &PipelineId) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
+    fn neighbours(
+        &self,
+        pipeline: &PipelineId,
+    ) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
 
     /// Returns whether the pipeline's data is gone from the store, while its checkpoint still exists.
     fn is_replaced(&self, own: &Self::Own) -> bool;
@@ -142,7 +149,9 @@ pub struct ConditionalSink<R> {
 impl<R: Records> ConditionalSink<R> {
     /// Creates the sink. Connects to nothing yet.
     pub fn new(records: impl Into<R>) -> Self {
-        Self { records: Arc::new(records.into()) }
+        Self {
+            records: Arc::new(records.into()),
+        }
     }
 
     /// Returns the backend's implementation of [`Records`].
@@ -151,11 +160,21 @@ impl<R: Records> ConditionalSink<R> {
     }
 
     /// Reads the pipeline's record and decides what `claim` will change. Writes nothing.
-    async fn decide(&self, claim: &Claim) -> Result<(Takeover, Option<StoredPipeline<R::Own>>, Option<R::Proof>)> {
-        let (stored, target) = (self.records.read(&claim.pipeline).await?, self.records.target());
+    async fn decide(
+        &self,
+        claim: &Claim,
+    ) -> Result<(Takeover, Option<StoredPipeline<R::Own>>, Option<R::Proof>)> {
+        let (stored, target) = (
+            self.records.read(&claim.pipeline).await?,
+            self.records.target(),
+        );
         let Some(found) = &stored else {
             let takeover = Takeover::of(claim, target.name, None, false)?;
-            let proof = if claim.foreign { None } else { Some(self.refuse_neighbours(claim).await?) };
+            let proof = if claim.foreign {
+                None
+            } else {
+                Some(self.refuse_neighbours(claim).await?)
+            };
             return Ok((takeover, None, proof));
         };
         if found.record.target != target.name {
@@ -165,7 +184,12 @@ impl<R: Records> ConditionalSink<R> {
                 target.noun, found.record.target, target.name, target.key
             )));
         }
-        let takeover = Takeover::of(claim, target.name, Some(&found.record), self.records.is_replaced(&found.own))?;
+        let takeover = Takeover::of(
+            claim,
+            target.name,
+            Some(&found.record),
+            self.records.is_replaced(&found.own),
+        )?;
         Ok((takeover, stored, None))
     }
 
@@ -173,7 +197,11 @@ impl<R: Records> ConditionalSink<R> {
     async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.pipeline).await?;
         let Target { name, noun, .. } = self.records.target();
-        refuse_neighbours(claim, &format!("{noun} {name:?}"), found.pipelines.iter().map(|(pipeline, _)| pipeline))?;
+        refuse_neighbours(
+            claim,
+            &format!("{noun} {name:?}"),
+            found.pipelines.iter().map(|(pipeline, _)| pipeline),
+        )?;
         Ok(found.proof)
     }
 
@@ -183,21 +211,37 @@ impl<R: Records> ConditionalSink<R> {
             let (takeover, stored, proof) = self.decide(claim).await?;
             self.records.claim(claim, takeover, stored, proof).await
         };
-        let busy = || Error::transient("other processes keep changing the record of the pipeline").during(claim);
-        let claimed = CONFLICTS.retry(attempt, |claimed| matches!(claimed, Ok(None))).await?.ok_or_else(busy)?;
-        Ok((claimed.record.clone(), writer::start(&self.records, claim, claimed)))
+        let busy = || {
+            Error::transient("other processes keep changing the record of the pipeline")
+                .during(claim)
+        };
+        let claimed = CONFLICTS
+            .retry(attempt, |claimed| matches!(claimed, Ok(None)))
+            .await?
+            .ok_or_else(busy)?;
+        Ok((
+            claimed.record.clone(),
+            writer::start(&self.records, claim, claimed),
+        ))
     }
 
     async fn remove(&self, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let attempt = || async {
-            let Some(stored) = self.records.read(pipeline).await? else { return Ok(true) };
+            let Some(stored) = self.records.read(pipeline).await? else {
+                return Ok(true);
+            };
             refuse_if_claimed(pipeline, seen, &stored.record)?;
             self.records.forget(pipeline, &stored).await
         };
-        if CONFLICTS.retry(attempt, |is_gone| matches!(is_gone, Ok(false))).await? {
+        if CONFLICTS
+            .retry(attempt, |is_gone| matches!(is_gone, Ok(false)))
+            .await?
+        {
             return Ok(());
         }
-        Err(Error::transient(format!("cannot forget pipeline {pipeline}: other processes keep claiming it")))
+        Err(Error::transient(format!(
+            "cannot forget pipeline {pipeline}: other processes keep claiming it"
+        )))
     }
 }
 
@@ -209,7 +253,9 @@ impl<R: Records> Sink for ConditionalSink<R> {
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
         Box::pin(async {
             let target = self.records.target();
-            let Some(stored) = self.records.read(pipeline).await? else { return Ok(None) };
+            let Some(stored) = self.records.read(pipeline).await? else {
+                return Ok(None);
+            };
             // If the pipeline's own pipeline writes to another table or prefix, its record does not belong to this
             // destination. The record of any other pipeline is always returned: `restore` may have begun that pipeline,
             // and `--force` must be able to remove its record.
@@ -219,7 +265,13 @@ impl<R: Records> Sink for ConditionalSink<R> {
             let mut record = stored.record;
             if target.layout == Layout::Raw && !record.foreign {
                 // Another pipeline that began with `force` may have written to the same table or prefix.
-                record.foreign = self.records.neighbours(pipeline).await?.pipelines.iter().any(|(_, forced)| *forced);
+                record.foreign = self
+                    .records
+                    .neighbours(pipeline)
+                    .await?
+                    .pipelines
+                    .iter()
+                    .any(|(_, forced)| *forced);
             }
             Ok(Some(record))
         })
@@ -233,7 +285,13 @@ impl<R: Records> Sink for ConditionalSink<R> {
         Box::pin(async move {
             let stored = self.records.read(pipeline).await?;
             let is_ours = |record: &LaneRecord| record.epoch == epoch;
-            match stored.filter(|stored| stored.record.lanes.get(usize::from(lane)).is_some_and(is_ours)) {
+            match stored.filter(|stored| {
+                stored
+                    .record
+                    .lanes
+                    .get(usize::from(lane))
+                    .is_some_and(is_ours)
+            }) {
                 Some(stored) => self.records.keepalive(pipeline, lane, &stored).await,
                 None => Ok(()),
             }
@@ -244,7 +302,12 @@ impl<R: Records> Sink for ConditionalSink<R> {
         Box::pin(self.records.create_tables(tables))
     }
 
-    fn preflight<'a>(&'a self, claim: &'a Claim, tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, Vec<Finding>> {
+    fn preflight<'a>(
+        &'a self,
+        claim: &'a Claim,
+        tables: &'a [Arc<Table>],
+        _load: bool,
+    ) -> Fut<'a, Vec<Finding>> {
         Box::pin(async {
             self.records.open(false).await?;
             self.decide(claim).await?;

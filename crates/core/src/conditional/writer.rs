@@ -48,7 +48,11 @@ pub trait LaneCommits: Send + Sync + 'static {
     fn positions_after(&self, before: &Self::Positions, commit: &Commit) -> Self::Positions;
 
     /// Sends a commit in one transaction. `positions` are the lane's positions after the commit.
-    fn send(&self, commit: &Commit, positions: &Self::Positions) -> impl Future<Output = Result<Answer>> + Send;
+    fn send(
+        &self,
+        commit: &Commit,
+        positions: &Self::Positions,
+    ) -> impl Future<Output = Result<Answer>> + Send;
 
     /// Reads the state of the lane from its record, and writes nothing. Never returns [`Answer::Applied`].
     fn read_state(&self) -> impl Future<Output = Result<Answer>> + Send;
@@ -78,23 +82,44 @@ struct CommitContext<R: Records> {
 }
 
 /// Returns the writer of a lane that was just claimed.
-pub(super) fn start<R: Records>(records: &Arc<R>, claim: &Claim, claimed: Claimed<R::Lane>) -> Box<dyn Writer> {
-    let Claimed { record, positions, lane } = claimed;
+pub(super) fn start<R: Records>(
+    records: &Arc<R>,
+    claim: &Claim,
+    claimed: Claimed<R::Lane>,
+) -> Box<dyn Writer> {
+    let Claimed {
+        record,
+        positions,
+        lane,
+    } = claimed;
     let (pipeline, highest_commit) = (claim.pipeline.clone(), AtomicU64::new(record.number));
-    let shared =
-        Arc::new(CommitContext { records: Arc::clone(records), lane, pipeline, number: claim.lane, highest_commit });
-    Box::new(ConditionalWriter { shared, after: [(record.number, Arc::new(positions))].into(), last: None })
+    let shared = Arc::new(CommitContext {
+        records: Arc::clone(records),
+        lane,
+        pipeline,
+        number: claim.lane,
+        highest_commit,
+    });
+    Box::new(ConditionalWriter {
+        shared,
+        after: [(record.number, Arc::new(positions))].into(),
+        last: None,
+    })
 }
 
 impl<R: Records> ConditionalWriter<R> {
     /// Computes the lane's positions after `commit`, starting from the positions of the previous commit. Returns `None`
     /// if the writer does not have the previous commit's positions. In that case `commit` is out of order.
     fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as LaneCommits>::Positions>> {
-        let at = self.after.iter().position(|(number, _)| number + 1 == commit.number)?;
+        let at = self
+            .after
+            .iter()
+            .position(|(number, _)| number + 1 == commit.number)?;
         self.after.truncate(at + 1);
         let (_, before) = self.after.back()?;
         let positions = Arc::new(self.shared.lane.positions_after(before, commit));
-        self.after.push_back((commit.number, Arc::clone(&positions)));
+        self.after
+            .push_back((commit.number, Arc::clone(&positions)));
         if self.after.len() > MAX_RECENT {
             self.after.pop_front();
         }
@@ -104,14 +129,24 @@ impl<R: Records> ConditionalWriter<R> {
 
 impl<R: Records> Writer for ConditionalWriter<R> {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(async { Err(Error::bug("cannot stage changes: this store cannot leave a transaction open")) })
+        Box::pin(async {
+            Err(Error::bug(
+                "cannot stage changes: this store cannot leave a transaction open",
+            ))
+        })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         // ORDERING: Relaxed: the task that reads `highest_commit` is spawned after this.
-        self.shared.highest_commit.fetch_max(commit.number, Ordering::Relaxed);
+        self.shared
+            .highest_commit
+            .fetch_max(commit.number, Ordering::Relaxed);
         let positions = self.positions(&commit);
-        let before = self.last.take().filter(|(number, _)| number + 1 == commit.number).map(|(_, outcome)| outcome);
+        let before = self
+            .last
+            .take()
+            .filter(|(number, _)| number + 1 == commit.number)
+            .map(|(_, outcome)| outcome);
         let (report, outcome) = watch::channel(None);
         self.last = Some((commit.number, outcome));
         let shared = Arc::clone(&self.shared);
@@ -119,14 +154,27 @@ impl<R: Records> Writer for ConditionalWriter<R> {
         // memory.
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let result = shared.send_until_done(&commit, positions.as_deref(), before).await;
+            let result = shared
+                .send_until_done(&commit, positions.as_deref(), before)
+                .await;
             report.send_replace(Some(result.is_ok()));
             let (number, lane, pipeline) = (commit.number, shared.number, &shared.pipeline);
-            result.map_err(|error| error.during(format!("apply commit {number} on lane {lane} of pipeline {pipeline}")))
+            result.map_err(|error| {
+                error.during(format!(
+                    "apply commit {number} on lane {lane} of pipeline {pipeline}"
+                ))
+            })
         });
         Box::pin(async move {
-            let ended = || Err(Error::transient("cannot send a commit: its task ended without a result"));
-            task.join_next().await.and_then(std::result::Result::ok).unwrap_or_else(ended)
+            let ended = || {
+                Err(Error::transient(
+                    "cannot send a commit: its task ended without a result",
+                ))
+            };
+            task.join_next()
+                .await
+                .and_then(std::result::Result::ok)
+                .unwrap_or_else(ended)
         })
     }
 }
@@ -150,12 +198,19 @@ impl<R: Records> CommitContext<R> {
                 Answer::At(number) => number,
                 // The pipeline's record is gone, too. The next claim finds out why.
                 Answer::Gone if self.records.read(&self.pipeline).await?.is_none() => {
-                    return Err(Error::new(Fault::StageLost, "the destination has lost the record of the pipeline"));
+                    return Err(Error::new(
+                        Fault::StageLost,
+                        "the destination has lost the record of the pipeline",
+                    ));
                 }
-                Answer::Gone | Answer::Superseded => return Err(Error::fenced("another process has claimed the lane")),
+                Answer::Gone | Answer::Superseded => {
+                    return Err(Error::fenced("another process has claimed the lane"));
+                }
             };
             // This commit has arrived before the previous one.
-            let is_early = number.checked_add(1).is_some_and(|next| next < commit.number);
+            let is_early = number
+                .checked_add(1)
+                .is_some_and(|next| next < commit.number);
             if let Some(outcome) = before.take_if(|_| is_early) {
                 if was_applied(outcome).await {
                     continue;
@@ -163,7 +218,11 @@ impl<R: Records> CommitContext<R> {
                 return Err(Error::transient("the previous commit was not applied"));
             }
             // ORDERING: Relaxed, see `commit`.
-            return match CommitState::of(number, commit.number, self.highest_commit.load(Ordering::Relaxed))? {
+            return match CommitState::of(
+                number,
+                commit.number,
+                self.highest_commit.load(Ordering::Relaxed),
+            )? {
                 CommitState::Landed => Ok(()),
                 CommitState::Next => Err(Error::bug("the store refused the lane's next commit")),
             };
@@ -174,5 +233,8 @@ impl<R: Records> CommitContext<R> {
 /// Waits for the outcome of a commit, and returns whether it was applied.
 async fn was_applied(mut outcome: Outcome) -> bool {
     // An aborted commit reports nothing.
-    outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
+    outcome
+        .wait_for(Option::is_some)
+        .await
+        .is_ok_and(|outcome| *outcome == Some(true))
 }

@@ -97,10 +97,18 @@ pub struct ItemColumns(pub fn(&[u8]) -> Result<Item>);
 
 impl Columns for ItemColumns {
     fn describe(&self, _: &Arc<Table>) -> Result<Description> {
-        let columns =
-            [("key", Type::Text), ("value", Type::Bytes), ("expires", Type::ZonedTimestamp), ("revision", Type::Text)];
+        let columns = [
+            ("key", Type::Text),
+            ("value", Type::Bytes),
+            ("expires", Type::ZonedTimestamp),
+            ("revision", Type::Text),
+        ];
         let columns = columns.map(|(name, kind)| (name.to_owned(), kind)).into();
-        Ok(Description { columns, key: vec![0], ..Description::default() })
+        Ok(Description {
+            columns,
+            key: vec![0],
+            ..Description::default()
+        })
     }
 
     fn key(&self, _: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
@@ -109,8 +117,15 @@ impl Columns for ItemColumns {
 
     fn values(&self, row: Row<'_>) -> Result<Vec<Value>> {
         let item = self.0(row.body)?;
-        let expires = item.expires.and_then(|at| jiff::Timestamp::from_nanosecond(at).ok());
-        Ok(vec![text(row.key), bytes(&item.value), expires.map(|at| at.to_string()).into(), text(&item.revision)])
+        let expires = item
+            .expires
+            .and_then(|at| jiff::Timestamp::from_nanosecond(at).ok());
+        Ok(vec![
+            text(row.key),
+            bytes(&item.value),
+            expires.map(|at| at.to_string()).into(),
+            text(&item.revision),
+        ])
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {

@@ -25,7 +25,11 @@ pub trait Inspect: Send + Sync {
 
     /// Returns the sign that the source has gone back in time, if it shows one. A replica has `reached` this
     /// checkpoint, and has recorded this `lineage`.
-    fn rollback<'a>(&'a self, _lineage: Option<&'a str>, _reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn rollback<'a>(
+        &'a self,
+        _lineage: Option<&'a str>,
+        _reached: &'a Checkpoint,
+    ) -> Fut<'a, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
@@ -145,8 +149,13 @@ pub struct Capacity {
 /// # Errors
 /// If one of the two cannot be reached.
 pub async fn are_mirrored(one: &dyn Inspect, other: &dyn Inspect) -> Result<bool> {
-    let Some(replicas) = one.replicas().await? else { return Ok(false) };
-    Ok(other.replicas().await?.is_some_and(|others| are_replicas(&replicas, &others)))
+    let Some(replicas) = one.replicas().await? else {
+        return Ok(false);
+    };
+    Ok(other
+        .replicas()
+        .await?
+        .is_some_and(|others| are_replicas(&replicas, &others)))
 }
 
 /// The full name of a table, and the full names of its replicas. The backend itself copies every write to all of them.
@@ -180,7 +189,10 @@ mod tests {
     #[test]
     fn sides_are_replicas_if_either_lists_the_other() {
         let place = |own: &str, others: &[&str]| -> Replicas {
-            (own.to_owned(), others.iter().map(|&other| other.to_owned()).collect())
+            (
+                own.to_owned(),
+                others.iter().map(|&other| other.to_owned()).collect(),
+            )
         };
         for (source, sink, alike) in [
             (place("here", &["there"]), place("there", &["here"]), true),

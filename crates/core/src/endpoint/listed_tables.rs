@@ -15,7 +15,11 @@ impl SinkEndpoint {
     /// Makes a database read the tables that `source` lists at the time of each request.
     pub fn follow_tables_of(&mut self, source: &Arc<dyn Store>) {
         if let Some(database) = self.database.clone() {
-            self.store = Arc::new(ListedTables { source: Arc::clone(source), database, opened: Mutex::default() });
+            self.store = Arc::new(ListedTables {
+                source: Arc::clone(source),
+                database,
+                opened: Mutex::default(),
+            });
             self.followed = Arc::clone(&self.store);
         }
     }
@@ -57,11 +61,27 @@ impl Store for ListedTables {
         Box::pin(async { self.whole().await?.range(name).await })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
-        Box::pin(async move { self.whole().await?.scan(range, after, batch, fill_bytes).await })
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            self.whole()
+                .await?
+                .scan(range, after, batch, fill_bytes)
+                .await
+        })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move { self.whole().await?.get(table, keys, batch).await })
     }
 }

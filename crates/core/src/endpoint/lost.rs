@@ -17,7 +17,10 @@ struct Lost;
 impl SourceEndpoint {
     /// Makes every request to this source fail at once with a transient error.
     pub fn mark_lost(&mut self) {
-        *self = Self { inspector: Arc::new(Lost), ..Self::new(self.place.clone(), Arc::new(Lost), Arc::new(Lost)) };
+        *self = Self {
+            inspector: Arc::new(Lost),
+            ..Self::new(self.place.clone(), Arc::new(Lost), Arc::new(Lost))
+        };
     }
 }
 

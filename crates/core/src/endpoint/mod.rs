@@ -18,7 +18,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-pub use self::capabilities::{Alignment, Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored};
+pub use self::capabilities::{
+    Alignment, Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored,
+};
 pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
@@ -55,7 +57,16 @@ impl SourceEndpoint {
     /// Returns a source without further capabilities.
     pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn Store>) -> Self {
         let (followed, inspector) = (Arc::clone(&store), Arc::new(NothingToInspect));
-        Self { place, source, store, followed, inspector, policy: None, slot: None, topic: None }
+        Self {
+            place,
+            source,
+            store,
+            followed,
+            inspector,
+            policy: None,
+            slot: None,
+            topic: None,
+        }
     }
 
     /// Passes all changes and rows through `transform`.
@@ -127,7 +138,9 @@ impl SinkEndpoint {
     /// # Errors
     /// If the server cannot be reached.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        let Some(control) = &self.control else { return Ok(None) };
+        let Some(control) = &self.control else {
+            return Ok(None);
+        };
         Ok(ControlRecord::read(&**control).await?.promotion)
     }
 

@@ -47,6 +47,10 @@ pub enum Dataset {
 impl Dataset {
     /// Returns the format of the data. A backend treats audit events as a raw table.
     pub fn layout(self) -> Layout {
-        if self == Self::Cluster { Layout::Cluster } else { Layout::Raw }
+        if self == Self::Cluster {
+            Layout::Cluster
+        } else {
+            Layout::Raw
+        }
     }
 }

@@ -68,13 +68,18 @@ impl Span {
 
     pub(crate) fn of(self, arena: &[u8]) -> &[u8] {
         let start = self.start as usize;
-        arena.get(start..start + self.len as usize).expect("a span must lie within its own arena")
+        arena
+            .get(start..start + self.len as usize)
+            .expect("a span must lie within its own arena")
     }
 
     /// Returns the span between two offsets of an arena.
     fn between(start: usize, end: usize) -> Self {
         let offset = |at: usize| u32::try_from(at).expect("an arena must stay under 4 GiB");
-        Self { start: offset(start), len: offset(end) - offset(start) }
+        Self {
+            start: offset(start),
+            len: offset(end) - offset(start),
+        }
     }
 
     /// Appends bytes to an arena and returns the span that they occupy there.
@@ -196,17 +201,29 @@ impl Batch {
         buffers.ends.clear();
         buffers.tables.clear();
         let (partition, steps, base) = Default::default();
-        Self { partition, steps, base, buffers, forgotten: 0, recycler }
+        Self {
+            partition,
+            steps,
+            base,
+            buffers,
+            forgotten: 0,
+            recycler,
+        }
     }
 
     /// Copies `other` into this empty batch, which keeps its own buffers.
     pub fn copy_from(&mut self, other: &Self) {
-        assert!(self.is_empty() && self.buffers.points.is_empty(), "a batch must be empty when `copy_from` is called");
+        assert!(
+            self.is_empty() && self.buffers.points.is_empty(),
+            "a batch must be empty when `copy_from` is called"
+        );
         self.partition = other.partition.clone();
         self.steps = other.steps;
         self.base = other.base.clone();
         self.buffers.arena.extend_from_slice(&other.buffers.arena);
-        self.buffers.changes.extend_from_slice(&other.buffers.changes);
+        self.buffers
+            .changes
+            .extend_from_slice(&other.buffers.changes);
         self.buffers.points.extend_from_slice(&other.buffers.points);
         self.buffers.ends.extend_from_slice(&other.buffers.ends);
         self.buffers.tables.extend_from_slice(&other.buffers.tables);
@@ -215,8 +232,14 @@ impl Batch {
     /// Sets the partition, the position `base` at which the batch begins, and how to find positions between marks. Must
     /// come before the first change.
     pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: Steps) {
-        assert!(self.is_empty() && self.buffers.points.is_empty(), "a batch must be empty when `begin` is called");
-        assert!(base != Position::End, "a batch must not begin at the end of a partition");
+        assert!(
+            self.is_empty() && self.buffers.points.is_empty(),
+            "a batch must be empty when `begin` is called"
+        );
+        assert!(
+            base != Position::End,
+            "a batch must not begin at the end of a partition"
+        );
         self.partition = partition.clone();
         self.base = base;
         self.steps = steps;
@@ -226,10 +249,13 @@ impl Batch {
     /// same table.
     pub fn table(&mut self, table: &Arc<Table>) -> u16 {
         let tables = &mut self.buffers.tables;
-        let index = tables.iter().rposition(|known| Arc::ptr_eq(known, table)).unwrap_or_else(|| {
-            tables.push(Arc::clone(table));
-            tables.len() - 1
-        });
+        let index = tables
+            .iter()
+            .rposition(|known| Arc::ptr_eq(known, table))
+            .unwrap_or_else(|| {
+                tables.push(Arc::clone(table));
+                tables.len() - 1
+            });
         u16::try_from(index).expect("a batch must name fewer than 65 536 table shapes")
     }
 
@@ -250,13 +276,25 @@ impl Batch {
         from: Option<&[u8]>,
         at: Micros,
     ) {
-        assert!(usize::from(table) < self.buffers.tables.len(), "a change must name a table of its batch");
+        assert!(
+            usize::from(table) < self.buffers.tables.len(),
+            "a change must name a table of its batch"
+        );
         let arena = &mut self.buffers.arena;
         let key = Span::append(arena, key);
         let body = Span::append(arena, body);
         let moved = from.is_some();
         let from = from.map_or(Span::default(), |from| Span::append(arena, from));
-        self.buffers.changes.push(Change { op, fresh, moved, table, key, body, from, at });
+        self.buffers.changes.push(Change {
+            op,
+            fresh,
+            moved,
+            table,
+            key,
+            body,
+            from,
+            at,
+        });
     }
 
     /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`Steps::Cursor`], which the
@@ -265,7 +303,10 @@ impl Batch {
     /// The cursor grows bytewise from row to row and is never empty. It depends on the row's key alone, so that every
     /// scan finds a row at the same position.
     pub fn push_scanned(&mut self, table: u16, key: &[u8], body: &[u8], cursor: &[u8]) {
-        debug_assert!(self.steps == Steps::Cursor, "the batch must use `Steps::Cursor`");
+        debug_assert!(
+            self.steps == Steps::Cursor,
+            "the batch must use `Steps::Cursor`"
+        );
         self.push_moved(Op::Put, false, table, key, body, Some(cursor), 0);
         if let Some(change) = self.buffers.changes.last_mut() {
             change.moved = false;
@@ -283,7 +324,12 @@ impl Batch {
         match self.buffers.points.last_mut() {
             Some(last) if last.changes == changes => {
                 let before = std::mem::replace(&mut last.upto, upto);
-                if self.buffers.ends.last().is_none_or(|(moved, _)| moved + 1 != index) {
+                if self
+                    .buffers
+                    .ends
+                    .last()
+                    .is_none_or(|(moved, _)| moved + 1 != index)
+                {
                     self.buffers.ends.push((index - 1, before));
                 }
             }
@@ -306,9 +352,17 @@ impl Batch {
         if self.base.boundary() == old.boundary()
             && let Position::At { at, .. } = new
         {
-            self.base = Position::At { at: Arc::clone(at), ordinal: self.base.ordinal() };
+            self.base = Position::At {
+                at: Arc::clone(at),
+                ordinal: self.base.ordinal(),
+            };
         }
-        for point in self.buffers.points.iter_mut().filter(|point| point.upto == *old) {
+        for point in self
+            .buffers
+            .points
+            .iter_mut()
+            .filter(|point| point.upto == *old)
+        {
             point.upto.clone_from(new);
         }
     }
@@ -336,7 +390,10 @@ impl Batch {
     /// Returns the position of the batch's last resume point, or the position at which the batch begins if it has no
     /// resume point.
     pub fn upto(&self) -> &Position {
-        self.buffers.points.last().map_or(&self.base, |point| &point.upto)
+        self.buffers
+            .points
+            .last()
+            .map_or(&self.base, |point| &point.upto)
     }
 
     /// Returns the positions from which the source can resume, in order.
@@ -387,7 +444,9 @@ impl Batch {
 
     /// Returns the changes that a sink at the position `reached` lacks.
     pub fn rows_after<'a>(&'a self, reached: &'a Position) -> impl Iterator<Item = Row<'a>> {
-        (0..self.len()).skip_while(|index| self.position(*index) <= *reached).map(|index| self.row(index))
+        (0..self.len())
+            .skip_while(|index| self.position(*index) <= *reached)
+            .map(|index| self.row(index))
     }
 
     /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] that is always the previous mark
@@ -398,8 +457,12 @@ impl Batch {
             Steps::Key => Position::at(self.row(index).key),
             Steps::Cursor => Position::at(self.buffers.changes[index].from.of(&self.buffers.arena)),
             Steps::Ordinal => {
-                let before = self.buffers.points.partition_point(|point| point.changes <= index);
-                let (boundary, start) = match before.checked_sub(1).map(|i| &self.buffers.points[i]) {
+                let before = self
+                    .buffers
+                    .points
+                    .partition_point(|point| point.changes <= index);
+                let (boundary, start) = match before.checked_sub(1).map(|i| &self.buffers.points[i])
+                {
                     Some(point) => (&point.upto, point.changes),
                     None => (&self.base, 0),
                 };
@@ -420,7 +483,14 @@ impl Drop for Batch {
 impl std::fmt::Debug for Batch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Never print the bytes: they may hold a user's private keys.
-        write!(f, "Batch({} {}..{}, {} changes)", self.partition, self.base, self.upto(), self.len())
+        write!(
+            f,
+            "Batch({} {}..{}, {} changes)",
+            self.partition,
+            self.base,
+            self.upto(),
+            self.len()
+        )
     }
 }
 
@@ -431,7 +501,11 @@ mod tests {
     #[test]
     fn positions_between_marks_count_from_the_previous_mark() {
         let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::at("10").plus(2), Steps::Ordinal);
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::at("10").plus(2),
+            Steps::Ordinal,
+        );
         let table = batch.table(&Arc::default());
         for key in ["a", "b", "c", "d"] {
             batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
@@ -448,7 +522,11 @@ mod tests {
     #[test]
     fn scanned_row_has_its_position_and_no_old_key() {
         let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("!snapshot/1/t"), Position::Start, Steps::Key);
+        batch.begin(
+            &PartitionId::new("!snapshot/1/t"),
+            Position::Start,
+            Steps::Key,
+        );
         batch.steps = Steps::Cursor;
         let table = batch.table(&Arc::default());
         batch.push_scanned(table, b"-1", b"body", b"7f");
@@ -456,6 +534,9 @@ mod tests {
         assert_eq!(batch.position(0), Position::at("7f"));
         assert_eq!(batch.position(1), Position::at("81"));
         let row = batch.row(0);
-        assert_eq!((row.op, row.key, row.body, row.from), (Op::Put, &b"-1"[..], &b"body"[..], None));
+        assert_eq!(
+            (row.op, row.key, row.body, row.from),
+            (Op::Put, &b"-1"[..], &b"body"[..], None)
+        );
     }
 }

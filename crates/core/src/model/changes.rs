@@ -40,7 +40,10 @@ impl Changes {
 
     /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for [`Changes::pick`].
     pub fn hold(&mut self, batch: &Arc<Batch>) -> u32 {
-        let held = self.batches.iter().rposition(|held| Arc::ptr_eq(held, batch));
+        let held = self
+            .batches
+            .iter()
+            .rposition(|held| Arc::ptr_eq(held, batch));
         let index = held.unwrap_or_else(|| {
             self.batches.push(Arc::clone(batch));
             self.batches.len() - 1
@@ -57,12 +60,22 @@ impl Changes {
     fn picked(&self, batch: u32, change: u32) -> Pick {
         let held = &self.batches[batch as usize];
         let row = held.row(change as usize);
-        Pick { batch, change, op: row.op, fresh: row.fresh, is_from_store: held.partition.is_engine(), body: None }
+        Pick {
+            batch,
+            change,
+            op: row.op,
+            fresh: row.fresh,
+            is_from_store: held.partition.is_engine(),
+            body: None,
+        }
     }
 
     /// Replaces the change at `index` by another one of the same key, from a held batch.
     pub fn replace(&mut self, index: usize, batch: u32, change: u32, fresh: bool) {
-        self.picks[index] = Pick { fresh, ..self.picked(batch, change) };
+        self.picks[index] = Pick {
+            fresh,
+            ..self.picked(batch, change)
+        };
     }
 
     /// Replaces the operation and body of the change at `index`, for example with a body converted for the sink.
@@ -78,10 +91,17 @@ impl Changes {
         let mut own = Batch::unpooled();
         for row in self.iter() {
             let table = own.table(row.table);
-            own.push_moved(row.op, row.fresh, table, row.key, row.body, row.from, row.at);
+            own.push_moved(
+                row.op, row.fresh, table, row.key, row.body, row.from, row.at,
+            );
         }
         for (change, pick) in (0..).zip(&mut self.picks) {
-            *pick = Pick { batch: 0, change, body: None, ..*pick };
+            *pick = Pick {
+                batch: 0,
+                change,
+                body: None,
+                ..*pick
+            };
         }
         self.arena.clear();
         self.batches = vec![Arc::new(own)];
@@ -101,7 +121,12 @@ impl Changes {
         let pick = &self.picks[index];
         let row = self.batches[pick.batch as usize].row(pick.change as usize);
         let body = pick.body.map_or(row.body, |span| span.of(&self.arena));
-        Row { op: pick.op, fresh: pick.fresh, body, ..row }
+        Row {
+            op: pick.op,
+            fresh: pick.fresh,
+            body,
+            ..row
+        }
     }
 
     /// Returns whether the change at `index` was read from a store by a copy or resync, and not from the source's

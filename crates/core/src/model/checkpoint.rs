@@ -46,12 +46,18 @@ impl Checkpoint {
 
     /// Returns only the source's partitions, without the engine's own entries, whose names begin with `!`.
     pub fn tail(&self) -> Self {
-        self.iter().filter(|(name, _)| !name.is_engine()).map(|(name, at)| (name.clone(), at.clone())).collect()
+        self.iter()
+            .filter(|(name, _)| !name.is_engine())
+            .map(|(name, at)| (name.clone(), at.clone()))
+            .collect()
     }
 
     /// Returns whether `self` has reached or passed the position of `other` in every partition.
     pub fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|(partition, position)| self.get(partition) >= position)
+        other
+            .0
+            .iter()
+            .all(|(partition, position)| self.get(partition) >= position)
     }
 
     /// Like [`Checkpoint::covers`], but skips a partition if it has ended in `other` and is missing from `self`. `self`
@@ -59,7 +65,8 @@ impl Checkpoint {
     /// `self` is.
     pub fn covers_open_partitions(&self, other: &Self) -> bool {
         other.0.iter().all(|(partition, position)| {
-            self.get(partition) >= position || (*position == Position::End && !self.names(partition))
+            self.get(partition) >= position
+                || (*position == Position::End && !self.names(partition))
         })
     }
 
@@ -70,7 +77,8 @@ impl Checkpoint {
             for partition in one.0.keys() {
                 if !met.names(partition) {
                     let least = all.clone().into_iter().map(|c| c.get(partition)).min();
-                    met.0.insert(partition.clone(), least.cloned().unwrap_or_default());
+                    met.0
+                        .insert(partition.clone(), least.cloned().unwrap_or_default());
                 }
             }
         }
@@ -79,17 +87,26 @@ impl Checkpoint {
 
     /// Returns the entries that the engine has added to this checkpoint, with their positions.
     pub fn entries(&self) -> impl Iterator<Item = (CheckpointEntry<'_>, &Position)> {
-        self.0.iter().filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
+        self.0
+            .iter()
+            .filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 
     /// Returns whether a position of the source lies in the middle of a transaction.
     pub fn is_within_transaction(&self) -> bool {
-        self.iter().any(|(partition, at)| !partition.is_engine() && at.ordinal() > 0)
+        self.iter()
+            .any(|(partition, at)| !partition.is_engine() && at.ordinal() > 0)
     }
 
     /// Returns the names in all entries of the kind [`CheckpointEntry::Stale`].
     pub fn stale_tables(&self) -> impl Iterator<Item = &str> {
-        self.entries().filter_map(|(entry, _)| if let CheckpointEntry::Stale(name) = entry { Some(name) } else { None })
+        self.entries().filter_map(|(entry, _)| {
+            if let CheckpointEntry::Stale(name) = entry {
+                Some(name)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns all partitions with their positions, in the order of their names.
@@ -128,16 +145,25 @@ impl fmt::Display for Checkpoint {
 /// Writes a map from each partition to the text of its position.
 impl Serialize for Checkpoint {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.iter().map(|(partition, at)| (partition.as_str(), at.to_string())))
+        serializer.collect_map(
+            self.iter()
+                .map(|(partition, at)| (partition.as_str(), at.to_string())),
+        )
     }
 }
 
 impl<'de> Deserialize<'de> for Checkpoint {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let entry = |(partition, at): (String, String)| {
-            Ok((PartitionId::new(partition), at.parse().map_err(de::Error::custom)?))
+            Ok((
+                PartitionId::new(partition),
+                at.parse().map_err(de::Error::custom)?,
+            ))
         };
-        BTreeMap::deserialize(deserializer)?.into_iter().map(entry).collect()
+        BTreeMap::deserialize(deserializer)?
+            .into_iter()
+            .map(entry)
+            .collect()
     }
 }
 
@@ -165,13 +191,18 @@ mod tests {
     #[test]
     fn checkpoint_may_lack_a_forgotten_end() {
         let of = |all: &[(&str, Position)]| -> Checkpoint {
-            all.iter().map(|(name, at)| (PartitionId::new(*name), at.clone())).collect()
+            all.iter()
+                .map(|(name, at)| (PartitionId::new(*name), at.clone()))
+                .collect()
         };
         let other = of(&[("a", Position::End), ("b", Position::at("3"))]);
         for (own, covers) in [
             (of(&[("b", Position::at("3"))]), true),
             (of(&[("b", Position::at("2"))]), false),
-            (of(&[("a", Position::at("9")), ("b", Position::at("3"))]), false),
+            (
+                of(&[("a", Position::at("9")), ("b", Position::at("3"))]),
+                false,
+            ),
             (of(&[]), false),
         ] {
             assert_eq!(own.covers_open_partitions(&other), covers, "{own}");

@@ -159,7 +159,15 @@ impl PipelineRecord {
     /// Returns the record of a pipeline whose lanes were never claimed.
     pub fn new(owner: Owner, scope: Scope) -> Self {
         let lanes = vec![LaneRecord::default(); scope.lanes.into()];
-        Self { owner, scope, foreign: false, target: String::new(), floor: 0, start: Checkpoint::default(), lanes }
+        Self {
+            owner,
+            scope,
+            foreign: false,
+            target: String::new(),
+            floor: 0,
+            start: Checkpoint::default(),
+            lanes,
+        }
     }
 
     /// Encodes the manifest.
@@ -174,7 +182,11 @@ impl PipelineRecord {
     pub fn from_manifest(json: &[u8]) -> Result<Self> {
         let mut record: Self = document::decode(json)?;
         record.reset_lanes();
-        if record.lanes.is_empty() { Err(document::damaged()) } else { Ok(record) }
+        if record.lanes.is_empty() {
+            Err(document::damaged())
+        } else {
+            Ok(record)
+        }
     }
 
     /// Returns the lane with a number that the sink has stored.
@@ -182,12 +194,20 @@ impl PipelineRecord {
     /// # Errors
     /// Corrupt, if the pipeline has no such lane.
     pub fn lane_mut(&mut self, lane: impl TryInto<usize>) -> Result<&mut LaneRecord> {
-        lane.try_into().ok().and_then(|lane| self.lanes.get_mut(lane)).ok_or_else(document::damaged)
+        lane.try_into()
+            .ok()
+            .and_then(|lane| self.lanes.get_mut(lane))
+            .ok_or_else(document::damaged)
     }
 
     pub(crate) fn reset_lanes(&mut self) {
-        self.lanes =
-            vec![LaneRecord { checkpoint: self.start.clone(), ..LaneRecord::default() }; self.scope.lanes.into()];
+        self.lanes = vec![
+            LaneRecord {
+                checkpoint: self.start.clone(),
+                ..LaneRecord::default()
+            };
+            self.scope.lanes.into()
+        ];
     }
 
     /// Returns the frontier: the checkpoint that all lanes have passed.
@@ -197,12 +217,20 @@ impl PipelineRecord {
 
     /// Returns the checkpoint of each lane.
     pub fn checkpoints(&self) -> Vec<Checkpoint> {
-        self.lanes.iter().map(|lane| lane.checkpoint.clone()).collect()
+        self.lanes
+            .iter()
+            .map(|lane| lane.checkpoint.clone())
+            .collect()
     }
 
     /// Returns a value that changes with each claim, commit and keepalive of any lane. If it stays the same, the
     /// pipeline has no active owner.
     pub fn activity(&self) -> Activity {
-        Activity(self.lanes.iter().map(|lane| [lane.epoch, lane.number, lane.keepalive]).collect())
+        Activity(
+            self.lanes
+                .iter()
+                .map(|lane| [lane.epoch, lane.number, lane.keepalive])
+                .collect(),
+        )
     }
 }

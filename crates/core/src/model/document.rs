@@ -17,7 +17,11 @@ struct Versioned<T> {
 
 /// Encodes a record, which must be a struct.
 pub fn encode(record: &impl Serialize) -> String {
-    serde_json::to_string(&Versioned { format: FORMAT, fields: record }).expect("a record is a struct of plain values")
+    serde_json::to_string(&Versioned {
+        format: FORMAT,
+        fields: record,
+    })
+    .expect("a record is a struct of plain values")
 }
 
 /// Decodes what [`encode`] has returned.

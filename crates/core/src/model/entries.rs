@@ -94,10 +94,12 @@ impl WalkId {
 
     /// Returns the ranges of this walk in `checkpoint`, with their positions.
     pub fn ranges(self, checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, &Position)> {
-        checkpoint.entries().filter_map(move |(entry, position)| match entry {
-            CheckpointEntry::Range(walk, name) if walk == self => Some((name, position)),
-            _ => None,
-        })
+        checkpoint
+            .entries()
+            .filter_map(move |(entry, position)| match entry {
+                CheckpointEntry::Range(walk, name) if walk == self => Some((name, position)),
+                _ => None,
+            })
     }
 
     /// Returns the generation number, or the number of the `clone` run.
@@ -143,7 +145,11 @@ impl<'a> CheckpointEntry<'a> {
 
     /// Returns the walk of a [`Self::Walk`] or [`Self::Range`], and `None` for any other entry.
     pub fn walk(self) -> Option<WalkId> {
-        if let Self::Walk(walk) | Self::Range(walk, _) = self { Some(walk) } else { None }
+        if let Self::Walk(walk) | Self::Range(walk, _) = self {
+            Some(walk)
+        } else {
+            None
+        }
     }
 
     /// Returns the partition that has this entry as its name.
@@ -194,7 +200,10 @@ mod tests {
         let walks = [WalkId::Snapshot(7), WalkId::Sweep(7), WalkId::Clone(7)];
         let entries = [
             (CheckpointEntry::Walk(walks[0]), "!snapshot/7"),
-            (CheckpointEntry::Range(walks[0], "a/b..c"), "!snapshot/7/a/b..c"),
+            (
+                CheckpointEntry::Range(walks[0], "a/b..c"),
+                "!snapshot/7/a/b..c",
+            ),
             (CheckpointEntry::Walk(walks[1]), "!sweep/7"),
             (CheckpointEntry::Range(walks[1], ".."), "!sweep/7/.."),
             (CheckpointEntry::Walk(walks[2]), "!clone/7"),
@@ -214,8 +223,18 @@ mod tests {
             assert_eq!(entry.to_string(), name);
             assert_eq!(CheckpointEntry::of(&PartitionId::new(name)), Some(entry));
         }
-        for other in ["pg/7/5/slot", "!repair", "!snapshot/x", "!snapshot", "!unknown/1"] {
-            assert_eq!(CheckpointEntry::of(&PartitionId::new(other)), None, "{other}");
+        for other in [
+            "pg/7/5/slot",
+            "!repair",
+            "!snapshot/x",
+            "!snapshot",
+            "!unknown/1",
+        ] {
+            assert_eq!(
+                CheckpointEntry::of(&PartitionId::new(other)),
+                None,
+                "{other}"
+            );
         }
     }
 }

@@ -35,26 +35,36 @@ impl Event {
     /// Returns the time of an event for which a backend stores a whole `second`. If the event's own field `time` lies in
     /// that second, returns that more precise time.
     pub fn time_within(fields: &Map<String, Value>, second: Micros) -> Micros {
-        let time = fields.get("time").and_then(|time| time.as_str()?.parse::<jiff::Timestamp>().ok());
+        let time = fields
+            .get("time")
+            .and_then(|time| time.as_str()?.parse::<jiff::Timestamp>().ok());
         let is_within = |time: &Micros| time.div_euclid(1_000_000) == second / 1_000_000;
-        time.map(jiff::Timestamp::as_microsecond).filter(is_within).unwrap_or(second)
+        time.map(jiff::Timestamp::as_microsecond)
+            .filter(is_within)
+            .unwrap_or(second)
     }
 
     /// Returns whether both are the same event. Ignores their retention, because each backend has its own.
     pub fn is_same(&self, other: &Self) -> bool {
-        (self.time, self.id, &self.kind, &self.session) == (other.time, other.id, &other.kind, &other.session)
+        (self.time, self.id, &self.kind, &self.session)
+            == (other.time, other.id, &other.kind, &other.session)
             && same_members(&self.fields, &other.fields)
     }
 }
 
 fn same_members(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
-    one.len() == other.len() && one.iter().all(|(name, one)| other.get(name).is_some_and(|other| same(one, other)))
+    one.len() == other.len()
+        && one
+            .iter()
+            .all(|(name, one)| other.get(name).is_some_and(|other| same(one, other)))
 }
 
 /// Compares two JSON values. `1.0` equals `1`, because some backends do not tell them apart.
 fn same(one: &Value, other: &Value) -> bool {
     match (one, other) {
-        (Value::Number(one), Value::Number(other)) if one.is_f64() || other.is_f64() => one.as_f64() == other.as_f64(),
+        (Value::Number(one), Value::Number(other)) if one.is_f64() || other.is_f64() => {
+            one.as_f64() == other.as_f64()
+        }
         (Value::Array(one), Value::Array(other)) => {
             one.len() == other.len() && one.iter().zip(other).all(|(one, other)| same(one, other))
         }

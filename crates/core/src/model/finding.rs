@@ -45,14 +45,23 @@ pub struct Unseen {
 impl Unseen {
     /// Creates an entry for data that was not compared.
     pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { what: what.into(), advice: advice.into(), rows: 0, is_requested: false }
+        Self {
+            what: what.into(),
+            advice: advice.into(),
+            rows: 0,
+            is_requested: false,
+        }
     }
 }
 
 impl Finding {
     /// Creates a finding of this level.
     pub fn new(level: Level, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { level, what: what.into(), advice: advice.into() }
+        Self {
+            level,
+            what: what.into(),
+            advice: advice.into(),
+        }
     }
 
     /// Creates a finding that is only information.

@@ -53,12 +53,21 @@ pub enum Acceptance {
 impl Hold {
     /// Creates a hold for damage of which the replica has nothing, and whose time is unknown.
     pub fn new(damage: Damage, since: Timestamp) -> Self {
-        Self { since, damage, before: None, gap_in: None, accepted: None }
+        Self {
+            since,
+            damage,
+            before: None,
+            gap_in: None,
+            accepted: None,
+        }
     }
 
     /// Returns the option of `promote` that chooses the state before the damage.
     pub fn way_back(&self) -> String {
-        self.before.map_or_else(|| "--source-lost".to_owned(), |before| format!("--at {before}"))
+        self.before.map_or_else(
+            || "--source-lost".to_owned(),
+            |before| format!("--at {before}"),
+        )
     }
 }
 
@@ -66,8 +75,15 @@ impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deletions { class, deleted, of } => {
-                let class = if class.is_empty() { String::new() } else { format!(" in {class}") };
-                write!(f, "the source has lost at least {deleted} of {of} items{class}")
+                let class = if class.is_empty() {
+                    String::new()
+                } else {
+                    format!(" in {class}")
+                };
+                write!(
+                    f,
+                    "the source has lost at least {deleted} of {of} items{class}"
+                )
             }
             Self::Source(what) => write!(f, "the source {what}"),
             Self::Rewind => f.write_str("`promote --at` has not finished setting the replica back"),
@@ -80,9 +96,19 @@ impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (since, damage, back) = (self.since, &self.damage, self.way_back());
         // Without the stream, driftless has only seen that the sides differ.
-        let doubt = if self.before.is_none() { " (unless someone has changed the replica)" } else { "" };
-        write!(f, "the brake holds all changes since {since:.0}, because {damage}{doubt}; ")?;
-        write!(f, "to fail over to the state before that, run `driftless promote {back}`. ")?;
+        let doubt = if self.before.is_none() {
+            " (unless someone has changed the replica)"
+        } else {
+            ""
+        };
+        write!(
+            f,
+            "the brake holds all changes since {since:.0}, because {damage}{doubt}; "
+        )?;
+        write!(
+            f,
+            "to fail over to the state before that, run `driftless promote {back}`. "
+        )?;
         write!(f, "Only if the source is right, run `driftless resume`")
     }
 }

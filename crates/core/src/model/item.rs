@@ -26,7 +26,9 @@ impl Item {
 
 /// Returns a time for messages, in whole seconds.
 pub fn time(at: Micros) -> String {
-    Timestamp::from_microsecond(at).map(|at| format!("{at:.0}")).unwrap_or_default()
+    Timestamp::from_microsecond(at)
+        .map(|at| format!("{at:.0}"))
+        .unwrap_or_default()
 }
 
 /// Decodes the commit time of a row or a frame, which store 0 if the source gives none.

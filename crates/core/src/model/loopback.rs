@@ -4,10 +4,15 @@
 /// Returns whether an address (`host`, `host:port` or `[host]:port`) is the local machine. Decides by the text, without
 /// a DNS lookup. Any other form is not local: in a URL, `localhost:1@elsewhere` is a user, a password and another host.
 pub fn is_loopback(address: &str) -> bool {
-    let host =
-        address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(address, |(host, _)| host);
+    let host = address
+        .rsplit_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(address, |(host, _)| host);
     // Not `std::net`, which can also open connections: files in `model` must not do I/O.
-    host == "localhost" || format!("{host}:0").parse::<core::net::SocketAddr>().is_ok_and(|one| one.ip().is_loopback())
+    host == "localhost"
+        || format!("{host}:0")
+            .parse::<core::net::SocketAddr>()
+            .is_ok_and(|one| one.ip().is_loopback())
 }
 
 #[cfg(test)]

@@ -20,10 +20,14 @@ mod shown;
 mod slice;
 
 pub use backend::{Backend, Dataset, Layout};
-pub use batch::{Batch, Buffers, Change, Draft, Edit, Op, Recycler, ResumePoint, Row, Steps, Table};
+pub use batch::{
+    Batch, Buffers, Change, Draft, Edit, Op, Recycler, ResumePoint, Row, Steps, Table,
+};
 pub use changes::{Changes, Commit};
 pub use checkpoint::Checkpoint;
-pub use claim::{Activity, Claim, HistoryRange, LaneRecord, Owner, PipelineId, PipelineRecord, Scope};
+pub use claim::{
+    Activity, Claim, HistoryRange, LaneRecord, Owner, PipelineId, PipelineRecord, Scope,
+};
 pub use entries::{CheckpointEntry, WalkId};
 pub use event::Event;
 pub use finding::{Finding, Level, Unseen};

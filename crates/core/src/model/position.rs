@@ -34,7 +34,11 @@ impl PartitionId {
     /// Returns whether only the process that has begun this partition can continue it. The last part of its name is
     /// then `passes-<id>` or `listener-<id>`.
     pub fn is_volatile(&self) -> bool {
-        let kind = self.0.rsplit('/').next().and_then(|last| last.split_once('-'));
+        let kind = self
+            .0
+            .rsplit('/')
+            .next()
+            .and_then(|last| last.split_once('-'));
         !self.is_engine() && matches!(kind, Some(("passes" | "listener", _)))
     }
 
@@ -72,7 +76,10 @@ pub enum Position {
 impl Position {
     /// Creates the position at the boundary `at`.
     pub fn at(at: impl AsRef<[u8]>) -> Self {
-        Self::At { at: Arc::from(at.as_ref()), ordinal: 0 }
+        Self::At {
+            at: Arc::from(at.as_ref()),
+            ordinal: 0,
+        }
     }
 
     /// Returns the boundary bytes: empty at the start, `None` at the end.
@@ -99,8 +106,14 @@ impl Position {
     #[must_use]
     pub fn plus(&self, n: u64) -> Self {
         match self {
-            Self::Start => Self::At { at: Arc::from(&[][..]), ordinal: n },
-            Self::At { at, ordinal } => Self::At { at: Arc::clone(at), ordinal: ordinal + n },
+            Self::Start => Self::At {
+                at: Arc::from(&[][..]),
+                ordinal: n,
+            },
+            Self::At { at, ordinal } => Self::At {
+                at: Arc::clone(at),
+                ordinal: ordinal + n,
+            },
             Self::End => panic!("no change may follow the end of a partition"),
         }
     }
@@ -118,11 +131,17 @@ impl fmt::Display for Position {
                 f.write_str("@")?;
                 for &byte in at.iter() {
                     match byte {
-                        0x21..=0x7e if !matches!(byte, b'%' | b'#') => write!(f, "{}", char::from(byte))?,
+                        0x21..=0x7e if !matches!(byte, b'%' | b'#') => {
+                            write!(f, "{}", char::from(byte))?
+                        }
                         _ => write!(f, "%{byte:02X}")?,
                     }
                 }
-                if *ordinal > 0 { write!(f, "#{ordinal}") } else { Ok(()) }
+                if *ordinal > 0 {
+                    write!(f, "#{ordinal}")
+                } else {
+                    Ok(())
+                }
             }
         }
     }
@@ -132,7 +151,11 @@ impl FromStr for Position {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let broken = || Error::corrupt(format!("cannot read position {text:?}: this version does not know its format"));
+        let broken = || {
+            Error::corrupt(format!(
+                "cannot read position {text:?}: this version does not know its format"
+            ))
+        };
         let rest = match text {
             "start" => return Ok(Self::Start),
             "end" => return Ok(Self::End),
@@ -146,14 +169,22 @@ impl FromStr for Position {
         let mut bytes = boundary.bytes();
         while let Some(byte) = bytes.next() {
             if byte == b'%' {
-                let mut digit = || bytes.next().and_then(|d| char::from(d).to_digit(16)).ok_or_else(broken);
+                let mut digit = || {
+                    bytes
+                        .next()
+                        .and_then(|d| char::from(d).to_digit(16))
+                        .ok_or_else(broken)
+                };
                 let (high, low) = (digit()?, digit()?);
                 at.push(u8::try_from(high * 16 + low).map_err(|_| broken())?);
             } else {
                 at.push(byte);
             }
         }
-        Ok(Self::At { at: at.into(), ordinal })
+        Ok(Self::At {
+            at: at.into(),
+            ordinal,
+        })
     }
 }
 

@@ -38,12 +38,19 @@ pub enum PromotedRole {
 impl Promotion {
     /// Creates an ended promotion, which lets driftless write to the destination again.
     pub fn ended(at: Timestamp, cluster: Option<String>) -> Self {
-        Self { at, cluster, role: PromotedRole::Replica }
+        Self {
+            at,
+            cluster,
+            role: PromotedRole::Replica,
+        }
     }
 
     /// Returns whether this promotion has moved the cluster away from the backend that has the promotion `earlier`.
     pub fn supersedes(&self, earlier: &Self) -> bool {
-        self.is_live() && self.at > earlier.at && self.cluster.is_some() && self.cluster == earlier.cluster
+        self.is_live()
+            && self.at > earlier.at
+            && self.cluster.is_some()
+            && self.cluster == earlier.cluster
     }
 
     /// Returns whether a cluster may be using the destination.

@@ -38,16 +38,25 @@ impl Retention {
         while !rest.is_empty() {
             let (number, tail) = rest.split_at(rest.find(|c| !is_number(c))?);
             let (unit, next) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
-            seconds += number.parse::<f64>().ok()? * UNITS.iter().find(|(name, _)| *name == unit)?.1;
+            seconds +=
+                number.parse::<f64>().ok()? * UNITS.iter().find(|(name, _)| *name == unit)?.1;
             rest = next;
         }
         let period = Duration::try_from_secs_f64(seconds).ok()?;
-        Some(if period.is_zero() { Self::USUAL } else { Self::For(period) })
+        Some(if period.is_zero() {
+            Self::USUAL
+        } else {
+            Self::For(period)
+        })
     }
 
     /// Returns the age at which events are deleted.
     pub fn period(self) -> Option<Duration> {
-        if let Self::For(period) = self { Some(period) } else { None }
+        if let Self::For(period) = self {
+            Some(period)
+        } else {
+            None
+        }
     }
 }
 

@@ -6,7 +6,17 @@
 
 /// Words that are safe to show as a key's second component, because they name a class of items. Any other second
 /// component may be a secret.
-const KINDS: [&str; 9] = ["connection", "connectors", "db", "default", "host", "jwt", "sessions", "tokens", "users"];
+const KINDS: [&str; 9] = [
+    "connection",
+    "connectors",
+    "db",
+    "default",
+    "host",
+    "jwt",
+    "sessions",
+    "tokens",
+    "users",
+];
 
 /// Returns the text that shows `key` without its secrets. `table` is empty in key-value layouts.
 pub fn shown(table: &str, key: &[u8]) -> String {
@@ -16,7 +26,10 @@ pub fn shown(table: &str, key: &[u8]) -> String {
     }
     let family = family(key).unwrap_or_default();
     let rest = std::str::from_utf8(&key[family.len()..]).unwrap_or_default();
-    match rest.split_once('/').filter(|(kind, _)| !family.is_empty() && KINDS.contains(kind)) {
+    match rest
+        .split_once('/')
+        .filter(|(kind, _)| !family.is_empty() && KINDS.contains(kind))
+    {
         Some((kind, _)) => format!("{family}{kind}/… #{hash}"),
         None => format!("{family}… #{hash}"),
     }
@@ -24,16 +37,26 @@ pub fn shown(table: &str, key: &[u8]) -> String {
 
 /// Returns the twelve hexadecimal digits that stand for the secret parts of `key`.
 pub fn key_digest(key: &[u8]) -> String {
-    uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, key).simple().to_string()[..12].to_owned()
+    uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, key)
+        .simple()
+        .to_string()[..12]
+        .to_owned()
 }
 
 /// Returns a key's first component and the slashes around it: `/nodes/` for `/nodes/a`. The component must be 1 to 39
 /// letters, digits, `_`, `-` or `.`. Returns `None` for any other key.
 pub fn family(key: &[u8]) -> Option<&str> {
-    let end = 1 + key.strip_prefix(b"/")?.iter().position(|byte| *byte == b'/')?;
+    let end = 1 + key
+        .strip_prefix(b"/")?
+        .iter()
+        .position(|byte| *byte == b'/')?;
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let named = (2..=40).contains(&end) && key[1..end].iter().all(plain);
-    if named { std::str::from_utf8(&key[..=end]).ok() } else { None }
+    if named {
+        std::str::from_utf8(&key[..=end]).ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -55,7 +78,10 @@ mod tests {
             ("/plant ed/x", "… #"),
         ] {
             let said = shown("", key.as_bytes());
-            assert!(said.starts_with(told) && said.len() == told.len() + 12, "{key}: {said}");
+            assert!(
+                said.starts_with(told) && said.len() == told.len() + 12,
+                "{key}: {said}"
+            );
         }
         assert_ne!(shown("", b"/tokens/a"), shown("", b"/tokens/b"));
         assert!(shown("public.users", b"planted").starts_with("public.users #"));

@@ -20,7 +20,10 @@ impl Slice {
     /// Returns the slice, out of `count`, that holds `key` of `table`. The hash covers the table's name, a zero byte
     /// and the key.
     pub fn of(table: &str, key: &[u8], count: u16) -> Self {
-        Self { index: bucket(table.as_bytes().iter().chain(&[0]).chain(key), count.into()) as u16, count }
+        Self {
+            index: bucket(table.as_bytes().iter().chain(&[0]).chain(key), count.into()) as u16,
+            count,
+        }
     }
 
     /// Returns whether this slice holds `key` of `table`.
@@ -71,19 +74,33 @@ mod tests {
     #[test]
     fn keys_stay_in_the_slices_of_the_first_release() {
         let index = |table, key: &str| Slice::of(table, key.as_bytes(), 8).index;
-        assert_eq!([index("", "/nodes/a"), index("", "/nodes/b"), index("public.t", "/nodes/a")], [5, 4, 3]);
+        assert_eq!(
+            [
+                index("", "/nodes/a"),
+                index("", "/nodes/b"),
+                index("public.t", "/nodes/a")
+            ],
+            [5, 4, 3]
+        );
     }
 
     #[test]
     fn similar_keys_spread_evenly() {
         let mut counts = [0; 8];
-        (0..8_000).for_each(|n| counts[usize::from(Slice::of("", format!("/k/{n}").as_bytes(), 8).index)] += 1);
-        assert!(counts.iter().all(|count| (850..1_150).contains(count)), "{counts:?}");
+        (0..8_000).for_each(|n| {
+            counts[usize::from(Slice::of("", format!("/k/{n}").as_bytes(), 8).index)] += 1
+        });
+        assert!(
+            counts.iter().all(|count| (850..1_150).contains(count)),
+            "{counts:?}"
+        );
     }
 
     #[test]
     fn a_pipeline_without_slices_is_no_sibling() {
         assert!(Slice::are_siblings("copy@0", "copy@7"));
-        assert!(!Slice::are_siblings("copy", "copy@7") && !Slice::are_siblings("copy@0", "other@0"));
+        assert!(
+            !Slice::are_siblings("copy", "copy@7") && !Slice::are_siblings("copy@0", "other@0")
+        );
     }
 }

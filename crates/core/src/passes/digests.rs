@@ -49,7 +49,11 @@ impl Digests {
         for row in rows {
             self.delete((previous, Excluded(row.key)), &mut found);
             let held = Held::of(row.body);
-            if self.keys.get(row.key).is_none_or(|(known, _)| *known != held) {
+            if self
+                .keys
+                .get(row.key)
+                .is_none_or(|(known, _)| *known != held)
+            {
                 self.changes += 1;
                 self.keys.insert(row.key.to_vec(), (held, self.changes));
                 found.push((row.key.to_vec(), Some(row.body.to_vec())));
@@ -66,7 +70,11 @@ impl Digests {
         if matches!(between, (Excluded(from), Excluded(to)) if from >= to) {
             return;
         }
-        for (key, entry) in self.keys.range_mut::<[u8], _>(between).filter(|(_, (held, _))| *held != Held::Nothing) {
+        for (key, entry) in self
+            .keys
+            .range_mut::<[u8], _>(between)
+            .filter(|(_, (held, _))| *held != Held::Nothing)
+        {
             self.changes += 1;
             *entry = (Held::Nothing, self.changes);
             found.push((key.clone(), None));
@@ -76,21 +84,29 @@ impl Digests {
     /// Notes that a snapshot or a repair may have copied `row`, which can be gone before a pass sees it. Returns whether
     /// that needs a pass.
     pub(super) fn note_read(&mut self, row: Row<'_>) -> bool {
-        let is_new = self.keys.get(row.key).is_none_or(|(known, _)| *known != Held::of(row.body));
+        let is_new = self
+            .keys
+            .get(row.key)
+            .is_none_or(|(known, _)| *known != Held::of(row.body));
         if is_new {
-            self.keys.insert(row.key.to_vec(), (Held::Unknown, self.changes));
+            self.keys
+                .insert(row.key.to_vec(), (Held::Unknown, self.changes));
         }
         is_new
     }
 
     /// Makes the next pass send each key again that has changed after the change number `kept`.
     pub(super) fn rewind(&mut self, kept: u64) {
-        self.keys.values_mut().filter(|(_, change)| *change > kept).for_each(|(held, _)| *held = Held::Unknown);
+        self.keys
+            .values_mut()
+            .filter(|(_, change)| *change > kept)
+            .for_each(|(held, _)| *held = Held::Unknown);
     }
 
     /// Forgets the keys that were deleted up to the change number `released`.
     pub(super) fn trim(&mut self, released: u64) {
-        self.keys.retain(|_, (held, change)| *held != Held::Nothing || *change > released);
+        self.keys
+            .retain(|_, (held, change)| *held != Held::Nothing || *change > released);
     }
 }
 
@@ -107,15 +123,22 @@ mod tests {
     fn batch(map: &Map) -> Batch {
         let mut batch = Batch::unpooled();
         let table = batch.table(&Default::default());
-        map.iter().for_each(|(key, body)| batch.push(Op::Put, false, table, key, body, 0));
+        map.iter()
+            .for_each(|(key, body)| batch.push(Op::Put, false, table, key, body, 0));
         batch
     }
 
     fn pass(digests: &mut Digests, store: &Map, page: usize) -> Vec<Change> {
         let rows = batch(store);
         let merge = |first: usize| {
-            let after = first.checked_sub(1).map_or(Unbounded, |last| Excluded(rows.key(last)));
-            digests.merge(after, rows.rows().skip(first).take(page), first + page > rows.len())
+            let after = first
+                .checked_sub(1)
+                .map_or(Unbounded, |last| Excluded(rows.key(last)));
+            digests.merge(
+                after,
+                rows.rows().skip(first).take(page),
+                first + page > rows.len(),
+            )
         };
         (0..=rows.len()).step_by(page).flat_map(merge).collect()
     }

@@ -75,8 +75,15 @@ pub struct Pace {
 impl Pace {
     /// Describes passes that each `take` this long.
     pub fn feed(self, take: Duration) -> Feed {
-        let (delay_seconds, dollars_a_month) = ((self.interval + take).as_secs_f64(), self.dollars_a_month);
-        Feed { way: Way::Compare, evidence: Evidence::Observed, delay_seconds, dollars_a_month, is_answering: false }
+        let (delay_seconds, dollars_a_month) =
+            ((self.interval + take).as_secs_f64(), self.dollars_a_month);
+        Feed {
+            way: Way::Compare,
+            evidence: Evidence::Observed,
+            delay_seconds,
+            dollars_a_month,
+            is_answering: false,
+        }
     }
 }
 
@@ -124,16 +131,29 @@ static ALL: Mutex<Vec<(String, Weak<Mutex<Series>>)>> = Mutex::new(Vec::new());
 
 /// Returns `store` for the use of everyone but the [`Passes`] with this `name`, which then learn what was read.
 pub fn observed(name: String, store: Arc<dyn Store>) -> Arc<dyn Store> {
-    Arc::new(Transformed::new(store, &(Arc::new(NoteReads(name)) as Arc<dyn Transform>)))
+    Arc::new(Transformed::new(
+        store,
+        &(Arc::new(NoteReads(name)) as Arc<dyn Transform>),
+    ))
 }
 
 struct NoteReads(String);
 
 impl Transform for NoteReads {
     fn rows(&self, batch: &mut Batch) -> Result<()> {
-        for series in ALL.lock().iter().filter(|(name, _)| *name == self.0).filter_map(|(_, series)| series.upgrade()) {
+        for series in ALL
+            .lock()
+            .iter()
+            .filter(|(name, _)| *name == self.0)
+            .filter_map(|(_, series)| series.upgrade())
+        {
             let mut series = series.lock();
-            if batch.rows().filter(|row| series.digests.note_read(*row)).count() > 0 {
+            if batch
+                .rows()
+                .filter(|row| series.digests.note_read(*row))
+                .count()
+                > 0
+            {
                 series.request_pass();
             }
         }
@@ -143,7 +163,9 @@ impl Transform for NoteReads {
 
 /// Returns the [`Look::stamp`] of the last pass in `checkpoint`; `None` if that comes from a change stream.
 pub fn stamp(checkpoint: &Checkpoint) -> Option<&str> {
-    let (_, at) = checkpoint.iter().find(|(name, _)| !name.is_engine() && name.as_str().contains("/passes-"))?;
+    let (_, at) = checkpoint
+        .iter()
+        .find(|(name, _)| !name.is_engine() && name.as_str().contains("/passes-"))?;
     Some(parse(at)?.2)
 }
 
@@ -152,8 +174,14 @@ fn position(finished: u64, changes: u64, stamp: &str) -> Position {
 }
 
 fn parse(position: &Position) -> Option<(u64, u64, &str)> {
-    let mut parts = std::str::from_utf8(position.boundary()?).ok()?.splitn(3, '/');
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?))
+    let mut parts = std::str::from_utf8(position.boundary()?)
+        .ok()?
+        .splitn(3, '/');
+    Some((
+        parts.next()?.parse().ok()?,
+        parts.next()?.parse().ok()?,
+        parts.next()?,
+    ))
 }
 
 /// The source. Clones share one series of passes, and have at most one tail.
@@ -168,7 +196,12 @@ pub struct Passes {
 impl Passes {
     /// Creates the source. `name` names the store in messages, and for [`observed`].
     pub fn new(name: String, store: Arc<dyn Store>, backend: Arc<dyn Polled>) -> Self {
-        Self { name, store, backend, series: Arc::default() }
+        Self {
+            name,
+            store,
+            backend,
+            series: Arc::default(),
+        }
     }
 
     fn series(&self) -> Option<SharedSeries> {
@@ -182,7 +215,10 @@ impl Passes {
     /// Makes the first pass, whose rows are no changes.
     async fn begin(&self, lineage: String) -> Result<SharedSeries> {
         let series = Arc::new(Mutex::new(Series {
-            partition: PartitionId::new(format!("{lineage}/passes-{}", uuid::Uuid::new_v4().simple())),
+            partition: PartitionId::new(format!(
+                "{lineage}/passes-{}",
+                uuid::Uuid::new_v4().simple()
+            )),
             lineage,
             digests: Digests::default(),
             sent: Position::Start,
@@ -210,7 +246,9 @@ impl Source for Passes {
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let look = self.backend.look().await?;
-            let Some(series) = self.series() else { return Ok(Checkpoint::default()) };
+            let Some(series) = self.series() else {
+                return Ok(Checkpoint::default());
+            };
             let mut series = series.lock();
             let pass = series.pass_for(&look);
             Ok(series.at(position(pass, 0, "")))
@@ -220,7 +258,10 @@ impl Source for Passes {
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async {
             let lineage = self.backend.look().await?.lineage;
-            let series = match self.series().filter(|series| series.lock().lineage == lineage) {
+            let series = match self
+                .series()
+                .filter(|series| series.lock().lineage == lineage)
+            {
                 Some(series) => series,
                 None => self.begin(lineage).await?,
             };
@@ -233,12 +274,15 @@ impl Source for Passes {
         Box::pin(async {
             // A lost source must not look like a gap, or the journal's last changes would not be applied.
             self.backend.look().await?;
-            let unknown = || self.lost("this process cannot tell which items were deleted since the checkpoint");
+            let unknown = || {
+                self.lost("this process cannot tell which items were deleted since the checkpoint")
+            };
             let shared = self.series().ok_or_else(unknown)?;
             let mut series = shared.lock();
             let at = from.get(&series.partition);
-            let (finished, kept, _) =
-                parse(at).filter(|(_, kept, _)| *kept >= series.released && at.ordinal() == 0).ok_or_else(unknown)?;
+            let (finished, kept, _) = parse(at)
+                .filter(|(_, kept, _)| *kept >= series.released && at.ordinal() == 0)
+                .ok_or_else(unknown)?;
             if *at != series.sent || series.begun > series.finished {
                 series.digests.rewind(kept);
                 series.request_pass();
@@ -247,13 +291,23 @@ impl Source for Passes {
             drop(series);
             let next = |mut scanner: Scanner| async move {
                 let batch = scanner.next().await;
-                if batch.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
-                    scanner.source.series.lock().take_if(|series| Arc::ptr_eq(series, &scanner.series));
+                if batch
+                    .as_ref()
+                    .is_err_and(|error| error.fault() == Fault::PositionLost)
+                {
+                    scanner
+                        .source
+                        .series
+                        .lock()
+                        .take_if(|series| Arc::ptr_eq(series, &scanner.series));
                 }
                 Some((batch, scanner))
             };
             let batches = stream::unfold(Scanner::new(self, &shared, pool), next).boxed();
-            Ok(Box::new(PassTail { series: shared, batches }) as Box<dyn Tail>)
+            Ok(Box::new(PassTail {
+                series: shared,
+                batches,
+            }) as Box<dyn Tail>)
         })
     }
 
@@ -275,7 +329,9 @@ impl Tail for PassTail {
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         let mut series = self.series.lock();
-        series.released = series.released.max(parse(upto.get(&series.partition)).map_or(0, |(_, changes, _)| changes));
+        series.released = series
+            .released
+            .max(parse(upto.get(&series.partition)).map_or(0, |(_, changes, _)| changes));
         Box::pin(async { Ok(()) })
     }
 }
@@ -302,7 +358,12 @@ struct Scanner {
 
 impl Scanner {
     fn new(source: &Passes, series: &SharedSeries, pool: &Pool) -> Self {
-        Self { source: source.clone(), series: Arc::clone(series), pool: pool.clone(), pass: None }
+        Self {
+            source: source.clone(),
+            series: Arc::clone(series),
+            pool: pool.clone(),
+            pass: None,
+        }
     }
 
     /// Waits until a pass is due and needed.
@@ -317,12 +378,25 @@ impl Scanner {
             }
             let needed = self.series.lock().pass_for(&look);
             if needed > self.series.lock().finished {
-                let gone = || Error::transient(format!("cannot compare {}: it has no table", self.source.name));
+                let gone = || {
+                    Error::transient(format!(
+                        "cannot compare {}: it has no table",
+                        self.source.name
+                    ))
+                };
                 let range = store.ranges(1).await?.pop().ok_or_else(gone)?;
                 let mut series = self.series.lock();
                 (series.begun, series.version) = (series.begun + 1, look.version);
                 let (after, took, unsent) = (Position::Start, Duration::ZERO, VecDeque::new());
-                return Ok(Pass { range, after, stamp: look.stamp, began, bytes: 0, took, unsent });
+                return Ok(Pass {
+                    range,
+                    after,
+                    stamp: look.stamp,
+                    began,
+                    bytes: 0,
+                    took,
+                    unsent,
+                });
             }
             due = began + IDLE;
         }
@@ -330,16 +404,33 @@ impl Scanner {
 
     async fn read_page(&self, pass: &mut Pass) -> Result<()> {
         let asked = Instant::now();
-        let mut pages = Pages::starting_after(&*self.source.store, &pass.range, PAGE_BYTES, pass.after.clone());
-        let Some(page) = pages.next().await? else { return Ok(()) };
-        let after = pass.after.boundary().filter(|_| pass.after != Position::Start).map_or(Unbounded, Excluded);
+        let mut pages = Pages::starting_after(
+            &*self.source.store,
+            &pass.range,
+            PAGE_BYTES,
+            pass.after.clone(),
+        );
+        let Some(page) = pages.next().await? else {
+            return Ok(());
+        };
+        let after = pass
+            .after
+            .boundary()
+            .filter(|_| pass.after != Position::Start)
+            .map_or(Unbounded, Excluded);
         let digests = &mut self.series.lock().digests;
-        pass.unsent.extend(digests.merge(after, page.rows(), *page.upto() == Position::End));
+        pass.unsent
+            .extend(digests.merge(after, page.rows(), *page.upto() == Position::End));
         (pass.after, pass.bytes) = (page.upto().clone(), pass.bytes + page.bytes() as u64);
         pass.took += asked.elapsed();
         if digests.len() > MAX_ITEMS {
-            let why = format!("it holds more than {MAX_ITEMS} items; let driftless read its change stream");
-            return Err(Error::config(format!("cannot compare {} in passes: {why}", self.source.name)));
+            let why = format!(
+                "it holds more than {MAX_ITEMS} items; let driftless read its change stream"
+            );
+            return Err(Error::config(format!(
+                "cannot compare {} in passes: {why}",
+                self.source.name
+            )));
         }
         Ok(())
     }
@@ -351,25 +442,38 @@ impl Scanner {
             None => self.begin_pass().await?,
         };
         let size = |(key, body): &Change| key.len() + body.as_ref().map_or(0, Vec::len);
-        while pass.after != Position::End && pass.unsent.iter().map(size).sum::<usize>() < self.pool.batch_bytes() {
+        while pass.after != Position::End
+            && pass.unsent.iter().map(size).sum::<usize>() < self.pool.batch_bytes()
+        {
             self.read_page(&mut pass).await?;
         }
         let (mut batch, mut series) = (self.pool.take().await, self.series.lock());
         batch.begin(&series.partition, series.sent.clone(), Steps::Ordinal);
-        let (table, found, now) = (batch.table(&pass.range.table), series.digests.changes, wall_clock());
+        let (table, found, now) = (
+            batch.table(&pass.range.table),
+            series.digests.changes,
+            wall_clock(),
+        );
         while let Some((key, body)) = pass.unsent.pop_front() {
             let op = if body.is_some() { Op::Put } else { Op::Delete };
             batch.push(op, false, table, &key, &body.unwrap_or_default(), now);
             let is_full = batch.bytes() >= self.pool.batch_bytes();
             if is_full || pass.unsent.is_empty() || !self.source.backend.has_transactions() {
-                batch.resume_at(position(series.finished, found - pass.unsent.len() as u64, &pass.stamp));
+                batch.resume_at(position(
+                    series.finished,
+                    found - pass.unsent.len() as u64,
+                    &pass.stamp,
+                ));
             }
             if is_full {
                 break;
             }
         }
         if pass.after == Position::End && pass.unsent.is_empty() {
-            let (pace, released) = (self.source.backend.pace(pass.bytes, pass.took), series.released);
+            let (pace, released) = (
+                self.source.backend.pace(pass.bytes, pass.took),
+                series.released,
+            );
             (series.finished, series.next_pass) = (series.begun, pass.began + pace.interval);
             series.feed = Some(pace.feed(pass.took));
             series.digests.trim(released);

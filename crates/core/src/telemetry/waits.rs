@@ -20,7 +20,10 @@ tokio::task_local! {
     static PIPELINE: Arc<str>;
 }
 
-static WAITS: Mutex<Waits> = Mutex::new(Waits { next: 0, open: BTreeMap::new() });
+static WAITS: Mutex<Waits> = Mutex::new(Waits {
+    next: 0,
+    open: BTreeMap::new(),
+});
 
 struct Waits {
     next: u64,
@@ -62,7 +65,13 @@ impl Waiting {
 
     fn begin(what: Cow<'static, str>, caller_logs: bool, since: Instant) -> Self {
         let pipeline = PIPELINE.try_with(Arc::clone).ok();
-        let wait = Wait { pipeline, what, since, logged: None, caller_logs };
+        let wait = Wait {
+            pipeline,
+            what,
+            since,
+            logged: None,
+            caller_logs,
+        };
         let mut waits = lock();
         waits.next += 1;
         let number = waits.next;
@@ -81,7 +90,14 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let ended = lock().open.remove(&self.0);
-        if let Some(Wait { pipeline, what, since, logged: Some(_), .. }) = ended {
+        if let Some(Wait {
+            pipeline,
+            what,
+            since,
+            logged: Some(_),
+            ..
+        }) = ended
+        {
             let (pipeline, seconds) = (pipeline.as_deref(), since.elapsed().as_secs());
             tracing::info!(pipeline, seconds, "no longer waiting for {what}");
         }
@@ -103,9 +119,15 @@ pub async fn of_pipeline<T>(pipeline: Arc<str>, work: impl Future<Output = T>) -
 pub fn long(pipeline: &str) -> Option<String> {
     let now = Instant::now();
     let waits = lock();
-    let (_, wait) = newest_long_waits(&waits.open, now).into_iter().find(|(of, _)| of.as_deref() == Some(pipeline))?;
+    let (_, wait) = newest_long_waits(&waits.open, now)
+        .into_iter()
+        .find(|(of, _)| of.as_deref() == Some(pipeline))?;
     let wait = waits.open.get(&wait)?;
-    Some(format!("waiting for {} ({} s so far)", wait.what, now.saturating_duration_since(wait.since).as_secs()))
+    Some(format!(
+        "waiting for {} ({} s so far)",
+        wait.what,
+        now.saturating_duration_since(wait.since).as_secs()
+    ))
 }
 
 /// Logs long waits. Never returns.
@@ -119,7 +141,9 @@ pub async fn log_long_waits() {
 fn log_due_waits(now: Instant) {
     let mut waits = lock();
     for (pipeline, number) in newest_long_waits(&waits.open, now) {
-        let Some(wait) = waits.open.get_mut(&number) else { continue };
+        let Some(wait) = waits.open.get_mut(&number) else {
+            continue;
+        };
         let lasted = now.saturating_duration_since(wait.since);
         if wait.caller_logs || !is_due(lasted, wait.logged) {
             continue;
@@ -132,12 +156,19 @@ fn log_due_waits(now: Instant) {
 
 /// Returns, for each pipeline, the number of its newest wait that has lasted at least [`LOG_AFTER`].
 fn newest_long_waits(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
-    let long = open.iter().filter(|(_, wait)| now.saturating_duration_since(wait.since) >= LOG_AFTER);
-    long.map(|(number, wait)| (wait.pipeline.clone(), *number)).collect()
+    let long = open
+        .iter()
+        .filter(|(_, wait)| now.saturating_duration_since(wait.since) >= LOG_AFTER);
+    long.map(|(number, wait)| (wait.pipeline.clone(), *number))
+        .collect()
 }
 
 fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
-    let pause = if lasted > LATE_INTERVAL { LATE_INTERVAL } else { LOG_AFTER };
+    let pause = if lasted > LATE_INTERVAL {
+        LATE_INTERVAL
+    } else {
+        LOG_AFTER
+    };
     lasted >= LOG_AFTER && logged.is_none_or(|logged| lasted >= logged + pause)
 }
 
@@ -166,17 +197,28 @@ mod tests {
     #[tokio::test]
     async fn status_names_the_innermost_long_wait() {
         let pipeline: Arc<str> = "waits-of-a-test".into();
-        let (outer, inner) =
-            of_pipeline(Arc::clone(&pipeline), async { (Waiting::on("the source"), Waiting::on("its lock")) }).await;
+        let (outer, inner) = of_pipeline(Arc::clone(&pipeline), async {
+            (Waiting::on("the source"), Waiting::on("its lock"))
+        })
+        .await;
         assert_eq!(long(&pipeline), None, "no wait is long yet");
         for wait in [&outer, &inner] {
             lock().open.get_mut(&wait.0).unwrap().since -= Duration::from_secs(34);
         }
-        assert_eq!(long(&pipeline).as_deref(), Some("waiting for its lock (34 s so far)"));
+        assert_eq!(
+            long(&pipeline).as_deref(),
+            Some("waiting for its lock (34 s so far)")
+        );
         inner.describe("process 7");
-        assert_eq!(long(&pipeline).as_deref(), Some("waiting for process 7 (34 s so far)"));
+        assert_eq!(
+            long(&pipeline).as_deref(),
+            Some("waiting for process 7 (34 s so far)")
+        );
         drop(inner);
-        assert_eq!(long(&pipeline).as_deref(), Some("waiting for the source (34 s so far)"));
+        assert_eq!(
+            long(&pipeline).as_deref(),
+            Some("waiting for the source (34 s so far)")
+        );
         drop(outer);
         assert_eq!(long(&pipeline), None);
     }

@@ -19,16 +19,23 @@ pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String
         return Ok(text.to_owned());
     }
     put(&mut expected, path, value);
-    let mut candidates = Vec::from_iter(text.trim_start().starts_with('{').then(|| format!("{expected:#}\n")));
+    let mut candidates = Vec::from_iter(
+        text.trim_start()
+            .starts_with('{')
+            .then(|| format!("{expected:#}\n")),
+    );
     let (mut map, mut wanted) = (&top, &expected);
     for key in path {
         let Value::Map(entries) = map else { break };
         wanted = &wanted[key];
         candidates.extend(rewritten(text, entries, key, wanted));
-        let Some((_, node)) = entries.iter().find(|(name, _)| name.name == *key) else { break };
+        let Some((_, node)) = entries.iter().find(|(name, _)| name.name == *key) else {
+            break;
+        };
         map = &node.value;
     }
-    let is_right = |text: &String| tree::parse(file, text).is_ok_and(|read| read.value.json() == expected);
+    let is_right =
+        |text: &String| tree::parse(file, text).is_ok_and(|read| read.value.json() == expected);
     candidates.into_iter().rfind(is_right).ok_or_else(|| {
         Error::config(format!(
             "cannot change `{}` in a copy of {file}: other keys refer to it; write its YAML anchor out",
@@ -53,7 +60,9 @@ fn put(target: &mut Json, path: &[&str], value: &Json) {
 fn rewritten(text: &str, entries: &[(Key, Node)], key: &str, value: &Json) -> Option<String> {
     let lines: Vec<_> = text.lines().collect();
     let known = entries.iter().find(|(name, _)| name.name == key);
-    let first = usize::try_from(known.or(entries.last())?.0.line).ok()?.checked_sub(1)?;
+    let first = usize::try_from(known.or(entries.last())?.0.line)
+        .ok()?
+        .checked_sub(1)?;
     let depth = |line: &str| line.len() - line.trim_start().len();
     let indent = depth(lines.get(first)?);
     let below = lines
@@ -62,7 +71,8 @@ fn rewritten(text: &str, entries: &[(Key, Node)], key: &str, value: &Json) -> Op
         .skip(first + 1)
         .filter(|(_, line)| !matches!(line.trim_start().chars().next(), None | Some('#')));
     let inside = below.take_while(|(_, line)| {
-        depth(line) > indent || (depth(line) == indent && line[indent..].starts_with(['-', ']', '}']))
+        depth(line) > indent
+            || (depth(line) == indent && line[indent..].starts_with(['-', ']', '}']))
     });
     let end = inside.last().map_or(first, |(index, _)| index) + 1;
     let new = (!value.is_null()).then(|| block(indent, key, value));
@@ -79,14 +89,22 @@ fn rewritten(text: &str, entries: &[(Key, Node)], key: &str, value: &Json) -> Op
 
 fn block(indent: usize, key: &str, value: &Json) -> String {
     let rest = match value {
-        Json::Object(map) if !map.is_empty() => {
-            map.iter().map(|(key, value)| "\n".to_owned() + &block(indent + 2, key, value)).collect()
-        }
-        Json::Array(all) if !all.is_empty() => all.iter().map(|one| format!("\n{:indent$}  - {one}", "")).collect(),
+        Json::Object(map) if !map.is_empty() => map
+            .iter()
+            .map(|(key, value)| "\n".to_owned() + &block(indent + 2, key, value))
+            .collect(),
+        Json::Array(all) if !all.is_empty() => all
+            .iter()
+            .map(|one| format!("\n{:indent$}  - {one}", ""))
+            .collect(),
         Json::String(text) => format!(" {}", quoted(text)),
         other => format!(" {other}"),
     };
-    let key = if tree::shown(key) == key { key.to_owned() } else { quoted(key) };
+    let key = if tree::shown(key) == key {
+        key.to_owned()
+    } else {
+        quoted(key)
+    };
     format!("{:indent$}{key}:{rest}", "")
 }
 
@@ -99,12 +117,28 @@ mod tests {
     #[test]
     fn only_the_lines_of_the_value_change() {
         for (before, value, after) in [
-            ("a:\n  b: old\n  # stays\n  c: off\n", json!("new"), "a:\n  b: \"new\"\n  # stays\n  c: off\n"),
-            ("a:\n  b:\n  - 1\n\n  - 2\nc: 17.10", json!([3]), "a:\n  b:\n    - 3\nc: 17.10\n"),
+            (
+                "a:\n  b: old\n  # stays\n  c: off\n",
+                json!("new"),
+                "a:\n  b: \"new\"\n  # stays\n  c: off\n",
+            ),
+            (
+                "a:\n  b:\n  - 1\n\n  - 2\nc: 17.10",
+                json!([3]),
+                "a:\n  b:\n    - 3\nc: 17.10\n",
+            ),
             ("a:\n  b: 1\n  c: 2\n", json!(null), "a:\n  c: 2\n"),
-            ("a: { b: 1, c: 2 }\nd: on\n", json!(3), "a:\n  b: 3\n  c: 2\nd: on\n"),
+            (
+                "a: { b: 1, c: 2 }\nd: on\n",
+                json!(3),
+                "a:\n  b: 3\n  c: 2\nd: on\n",
+            ),
             ("# top\nc: off\n", json!(1), "# top\nc: off\na:\n  b: 1\n"),
-            ("{\"a\": {}, \"c\": 2}", json!(1), "{\n  \"a\": {\n    \"b\": 1\n  },\n  \"c\": 2\n}\n"),
+            (
+                "{\"a\": {}, \"c\": 2}",
+                json!(1),
+                "{\n  \"a\": {\n    \"b\": 1\n  },\n  \"c\": 2\n}\n",
+            ),
         ] {
             assert_eq!(set("f", before, &["a", "b"], &value).unwrap(), after);
         }

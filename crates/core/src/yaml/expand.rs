@@ -49,7 +49,9 @@ pub fn read_text(path: &Path) -> Result<String, String> {
             path.display()
         ));
     }
-    file.take(MAX_FILE + 1).read_to_string(&mut text).map_err(reason)?;
+    file.take(MAX_FILE + 1)
+        .read_to_string(&mut text)
+        .map_err(reason)?;
     if text.len() as u64 > MAX_FILE {
         return Err("it is larger than 1 MiB, so it is probably the wrong file".into());
     }
@@ -77,7 +79,9 @@ pub fn expand(text: &str, environment: &dyn Environment) -> Result<String, Strin
             continue;
         }
         out.push_str(before);
-        let (name, after) = reference.split_once('}').ok_or("has `${` without `}`; write `$${` for a plain `${`")?;
+        let (name, after) = reference
+            .split_once('}')
+            .ok_or("has `${` without `}`; write `$${` for a plain `${`")?;
         out.push_str(&resolve(name, environment)?);
         rest = after;
     }
@@ -87,9 +91,9 @@ pub fn expand(text: &str, environment: &dyn Environment) -> Result<String, Strin
 
 fn resolve(name: &str, environment: &dyn Environment) -> Result<String, String> {
     if let Some(path) = name.strip_prefix("file:") {
-        let text = environment
-            .file(Path::new(path))
-            .map_err(|why| format!("takes its value from the file {path}, which cannot be read: {why}"))?;
+        let text = environment.file(Path::new(path)).map_err(|why| {
+            format!("takes its value from the file {path}, which cannot be read: {why}")
+        })?;
         // Editors and `echo` end a file with a line break, which is not part of the password.
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
@@ -97,7 +101,9 @@ fn resolve(name: &str, environment: &dyn Environment) -> Result<String, String> 
     if name.is_empty() || !name.chars().all(valid) {
         return Err("has a `${…}` that names neither a variable nor `file:/path`; write `$${` for a plain `${`".into());
     }
-    environment.variable(name).ok_or_else(|| format!("needs the environment variable {name}, which is not set"))
+    environment
+        .variable(name)
+        .ok_or_else(|| format!("needs the environment variable {name}, which is not set"))
 }
 
 #[cfg(test)]
@@ -137,10 +143,19 @@ mod tests {
     #[test]
     fn expansion_error_names_the_cause() {
         for (text, error) in [
-            ("${PASSWORD}", "needs the environment variable PASSWORD, which is not set"),
-            ("${file:/x}", "takes its value from the file /x, which cannot be read: there is no such file"),
+            (
+                "${PASSWORD}",
+                "needs the environment variable PASSWORD, which is not set",
+            ),
+            (
+                "${file:/x}",
+                "takes its value from the file /x, which cannot be read: there is no such file",
+            ),
             ("a${b", "has `${` without `}`; write `$${` for a plain `${`"),
-            ("${}", "has a `${…}` that names neither a variable nor `file:/path`; write `$${` for a plain `${`"),
+            (
+                "${}",
+                "has a `${…}` that names neither a variable nor `file:/path`; write `$${` for a plain `${`",
+            ),
         ] {
             assert_eq!(expand(text, &Fake).unwrap_err(), error);
         }

@@ -70,7 +70,9 @@ impl Context<'_> {
 
     /// Adds a note about a line of the file.
     pub fn note(&self, line: u64, what: impl std::fmt::Display) {
-        self.notes.borrow_mut().push(format!("{} line {line}: {what}", self.file));
+        self.notes
+            .borrow_mut()
+            .push(format!("{} line {line}: {what}", self.file));
     }
 }
 
@@ -99,15 +101,27 @@ struct Entry<'a> {
 impl<'a> Section<'a> {
     /// Reads a node as a map.
     pub fn new(context: &'a Context<'a>, name: &str, node: &'a Node) -> Result<Self> {
-        let location = if name.is_empty() { String::new() } else { format!(" in `{name}`") };
+        let location = if name.is_empty() {
+            String::new()
+        } else {
+            format!(" in `{name}`")
+        };
         let entries = match &node.value {
             Value::Map(entries) => entries
                 .iter()
-                .map(|(key, node)| Entry { key, node, used: Cell::new(false), is_secret: Cell::new(false) })
+                .map(|(key, node)| Entry {
+                    key,
+                    node,
+                    used: Cell::new(false),
+                    is_secret: Cell::new(false),
+                })
                 .collect(),
             Value::Null => Vec::new(),
             other if name.is_empty() => {
-                let what = format!("expected keys such as `src:` and `dst:`, found {}", other.name());
+                let what = format!(
+                    "expected keys such as `src:` and `dst:`, found {}",
+                    other.name()
+                );
                 return Err(context.error(node.line, what));
             }
             other => {
@@ -129,7 +143,10 @@ impl<'a> Section<'a> {
     /// Returns this section with `defaults` as the fallback for missing keys.
     #[must_use]
     pub fn or_else(self, defaults: &'a Section<'a>) -> Self {
-        Self { defaults: Some(defaults), ..self }
+        Self {
+            defaults: Some(defaults),
+            ..self
+        }
     }
 
     /// Returns the node of a key, and marks the key as known. A key without a value counts as missing.
@@ -147,14 +164,18 @@ impl<'a> Section<'a> {
     }
 
     fn record(&self, key: &'static str, expected: Expected) {
-        self.context.requests.borrow_mut().push((self.name.clone(), key, expected));
+        self.context
+            .requests
+            .borrow_mut()
+            .push((self.name.clone(), key, expected));
     }
 
     /// Returns whether a key has exactly this value, such as `auto` in place of a number.
     pub fn is(&self, key: &'static str, value: impl Into<serde_json::Value>) -> bool {
         let value = value.into();
         self.record(key, Expected::Literal(value.clone()));
-        self.node(key).is_some_and(|node| node.value.json() == value)
+        self.node(key)
+            .is_some_and(|node| node.value.json() == value)
     }
 
     /// Returns whether the section has a key. Does not mark the key as known.
@@ -166,21 +187,32 @@ impl<'a> Section<'a> {
     pub fn line_of(&self, key: &str) -> u64 {
         match self.entries.iter().find(|entry| entry.key.name == key) {
             Some(entry) => entry.key.line,
-            None => self.defaults.filter(|defaults| defaults.has(key)).map_or(self.line, |all| all.line_of(key)),
+            None => self
+                .defaults
+                .filter(|defaults| defaults.has(key))
+                .map_or(self.line, |all| all.line_of(key)),
         }
     }
 
     /// Returns an error about a key.
     pub fn wrong(&self, key: &str, what: impl std::fmt::Display) -> Error {
-        self.context.error(self.line_of(key), format!("`{key}`{} {what}", self.location))
+        self.context.error(
+            self.line_of(key),
+            format!("`{key}`{} {what}", self.location),
+        )
     }
 
     fn mistyped(&self, key: &str, expected: &str, node: &Node) -> Error {
         let hint = match node.value {
-            Value::Bool(_) | Value::Int(_) | Value::Float(_) if expected == TEXT => "; put it in quotes",
+            Value::Bool(_) | Value::Int(_) | Value::Float(_) if expected == TEXT => {
+                "; put it in quotes"
+            }
             _ => "",
         };
-        self.wrong(key, format!("must be {expected}, found {}{hint}", node.value.name()))
+        self.wrong(
+            key,
+            format!("must be {expected}, found {}{hint}", node.value.name()),
+        )
     }
 
     fn expand(&self, key: &str, text: &str) -> Result<String> {
@@ -198,7 +230,9 @@ impl<'a> Section<'a> {
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>> {
         self.record(key, kind.clone());
-        let Some(node) = self.node(key) else { return Ok(None) };
+        let Some(node) = self.node(key) else {
+            return Ok(None);
+        };
         let text = match (&node.value, kind) {
             (Value::Text(text), _) => self.expand(key, text)?,
             (Value::Bool(_), Expected::Boolean)
@@ -206,7 +240,9 @@ impl<'a> Section<'a> {
             | (Value::Float(_), Expected::Number) => write::written(&node.value),
             _ => return Err(self.mistyped(key, expected, node)),
         };
-        parse(&text).map(Some).ok_or_else(|| self.wrong(key, format!("must be {expected}")))
+        parse(&text)
+            .map(Some)
+            .ok_or_else(|| self.wrong(key, format!("must be {expected}")))
     }
 
     /// Reads a text, and replaces each `${…}` in it.
@@ -216,7 +252,10 @@ impl<'a> Section<'a> {
 
     /// Reads a secret: a text that must never be printed, such as a password.
     pub fn secret(&self, key: &'static str) -> Result<Option<Secret>> {
-        self.entries.iter().filter(|entry| entry.key.name == key).for_each(|entry| entry.is_secret.set(true));
+        self.entries
+            .iter()
+            .filter(|entry| entry.key.name == key)
+            .for_each(|entry| entry.is_secret.set(true));
         let template = match self.node(key).map(|node| &node.value) {
             Some(Value::Text(text)) if text.contains("${file:") => Some(text.clone()),
             _ => None,
@@ -244,24 +283,46 @@ impl<'a> Section<'a> {
 
     /// Returns the error for a required key that is missing.
     pub fn missing(&self, key: &str, meaning: &str) -> Error {
-        if let Some(entry) = self.entries.iter().find(|entry| entry.key.name != key && shown(&entry.key.name) == key) {
-            return self.context.error(entry.key.line, format!("`{key}`{} {MISSING_SPACE}", self.location));
+        if let Some(entry) = self
+            .entries
+            .iter()
+            .find(|entry| entry.key.name != key && shown(&entry.key.name) == key)
+        {
+            return self.context.error(
+                entry.key.line,
+                format!("`{key}`{} {MISSING_SPACE}", self.location),
+            );
         }
         let is_near = |entry: &&Entry<'_>| {
             // Only a short key could be near another known one, or near the rest of a password.
-            !entry.used.get() && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).clamp(1, 2)
+            !entry.used.get()
+                && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).clamp(1, 2)
         };
-        if let Some(Entry { key: Key { name, line }, .. }) = self.entries.iter().find(is_near) {
-            return self
-                .context
-                .error(*line, format!("unknown key `{}`{}; did you mean `{key}`?", shown(name), self.location));
+        if let Some(Entry {
+            key: Key { name, line },
+            ..
+        }) = self.entries.iter().find(is_near)
+        {
+            return self.context.error(
+                *line,
+                format!(
+                    "unknown key `{}`{}; did you mean `{key}`?",
+                    shown(name),
+                    self.location
+                ),
+            );
         }
-        self.context.error(self.line, format!("`{key}` is missing{}; it must be {meaning}", self.location))
+        self.context.error(
+            self.line,
+            format!("`{key}` is missing{}; it must be {meaning}", self.location),
+        )
     }
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as YAML 1.1 does.
     pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
-        self.parsed(key, "true or false", Expected::Boolean, |text| text.parse().ok())
+        self.parsed(key, "true or false", Expected::Boolean, |text| {
+            text.parse().ok()
+        })
     }
 
     /// Reads a whole number from `least` to `most`.
@@ -270,14 +331,24 @@ impl<'a> Section<'a> {
             (i64::MIN, i64::MAX) => "a whole number".to_owned(),
             _ => format!("a whole number from {least} to {most}"),
         };
-        let parse = |text: &str| text.trim().parse::<i64>().ok().filter(|value| (least..=most).contains(value));
+        let parse = |text: &str| {
+            text.trim()
+                .parse::<i64>()
+                .ok()
+                .filter(|value| (least..=most).contains(value))
+        };
         self.parsed(key, &expected, Expected::Integer, parse)
     }
 
     /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
     pub fn rate(&self, key: &'static str, least: f64, most: f64) -> Result<Option<Duration>> {
         let expected = format!("a number from {least} to {most}");
-        let parse = |text: &str| text.trim().parse::<f64>().ok().filter(|value| (least..=most).contains(value));
+        let parse = |text: &str| {
+            text.trim()
+                .parse::<f64>()
+                .ok()
+                .filter(|value| (least..=most).contains(value))
+        };
         let rate = self.parsed(key, &expected, Expected::Number, parse)?;
         Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
     }
@@ -285,7 +356,9 @@ impl<'a> Section<'a> {
     /// Reads a size in bytes, which must be at least `least`.
     pub fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
         match self.parsed(key, units::SIZE, Expected::Size, units::size)? {
-            Some(size) if size < least => Err(self.wrong(key, format!("must be at least {}MiB", least >> 20))),
+            Some(size) if size < least => {
+                Err(self.wrong(key, format!("must be at least {}MiB", least >> 20)))
+            }
             size => Ok(size),
         }
     }
@@ -316,17 +389,39 @@ impl<'a> Section<'a> {
 
     /// Reads one of the words in `words`, in upper or lower case. Returns the value that `words` gives for the word.
     pub fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
-        self.record(key, Expected::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()));
-        let expected = || format!("one of {}", words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", "));
+        self.record(
+            key,
+            Expected::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()),
+        );
+        let expected = || {
+            format!(
+                "one of {}",
+                words
+                    .iter()
+                    .map(|(word, _)| *word)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            )
+        };
         let given = match self.node(key) {
             None => return Ok(None),
-            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text)?,
+            Some(Node {
+                value: Value::Text(text),
+                ..
+            }) => self.expand(key, text)?,
             // YAML reads `on` and `off` as booleans, but `sync: OFF` means the word.
-            Some(Node { value: Value::Bool(value), .. }) => if *value { "on" } else { "off" }.to_owned(),
+            Some(Node {
+                value: Value::Bool(value),
+                ..
+            }) => if *value { "on" } else { "off" }.to_owned(),
             Some(node) => return Err(self.mistyped(key, &expected(), node)),
         };
-        let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&given));
-        found.map(|(_, value)| Some(*value)).ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
+        let found = words
+            .iter()
+            .find(|(word, _)| word.eq_ignore_ascii_case(&given));
+        found
+            .map(|(_, value)| Some(*value))
+            .ok_or_else(|| self.wrong(key, format!("must be {}", expected())))
     }
 
     /// Reads a list of texts. A single text counts as a list of one.
@@ -335,15 +430,26 @@ impl<'a> Section<'a> {
         const EXPECTED: &str = "a list of texts";
         let nodes = match self.node(key) {
             None => return Ok(None),
-            Some(node @ Node { value: Value::Text(_), .. }) => std::slice::from_ref(node),
-            Some(Node { value: Value::List(nodes), .. }) => nodes,
+            Some(
+                node @ Node {
+                    value: Value::Text(_),
+                    ..
+                },
+            ) => std::slice::from_ref(node),
+            Some(Node {
+                value: Value::List(nodes),
+                ..
+            }) => nodes,
             Some(node) => return Err(self.mistyped(key, EXPECTED, node)),
         };
         let mut texts = Vec::with_capacity(nodes.len());
         for node in nodes {
             let Value::Text(text) = &node.value else {
-                let what =
-                    format!("`{key}`{} must be {EXPECTED}, but its list contains {}", self.location, node.value.name());
+                let what = format!(
+                    "`{key}`{} must be {EXPECTED}, but its list contains {}",
+                    self.location,
+                    node.value.name()
+                );
                 return Err(self.context.error(node.line, what));
             };
             texts.push(self.expand(key, text)?);
@@ -353,19 +459,36 @@ impl<'a> Section<'a> {
 
     /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
     pub fn scalar(&self, key: &'static str) -> Result<Option<Scalar>> {
-        [Expected::Text, Expected::Boolean, Expected::Integer].into_iter().for_each(|one| self.record(key, one));
+        [Expected::Text, Expected::Boolean, Expected::Integer]
+            .into_iter()
+            .for_each(|one| self.record(key, one));
         match self.node(key) {
             None => Ok(None),
-            Some(Node { value: Value::Text(text), .. }) => self.expand(key, text).map(Scalar::Text).map(Some),
-            Some(Node { value: Value::Bool(value), .. }) => Ok(Some(Scalar::Bool(*value))),
-            Some(Node { value: Value::Int(value), .. }) => Ok(Some(Scalar::Int(*value))),
+            Some(Node {
+                value: Value::Text(text),
+                ..
+            }) => self.expand(key, text).map(Scalar::Text).map(Some),
+            Some(Node {
+                value: Value::Bool(value),
+                ..
+            }) => Ok(Some(Scalar::Bool(*value))),
+            Some(Node {
+                value: Value::Int(value),
+                ..
+            }) => Ok(Some(Scalar::Int(*value))),
             Some(node) => Err(self.mistyped(key, "text, a whole number, true or false", node)),
         }
     }
 
     /// Whether the value of `key` is a list.
     pub fn is_list(&self, key: &'static str) -> bool {
-        matches!(self.node(key), Some(Node { value: Value::List(_), .. }))
+        matches!(
+            self.node(key),
+            Some(Node {
+                value: Value::List(_),
+                ..
+            })
+        )
     }
 
     /// Returns whether a key has a value, here or in the defaults. An empty list does not count.
@@ -382,17 +505,31 @@ impl<'a> Section<'a> {
         self.record(key, Expected::Sections);
         let nodes = match self.node(key) {
             None => return Ok(None),
-            Some(node @ Node { value: Value::Map(_), .. }) => std::slice::from_ref(node),
-            Some(Node { value: Value::List(nodes), .. }) => nodes,
+            Some(
+                node @ Node {
+                    value: Value::Map(_),
+                    ..
+                },
+            ) => std::slice::from_ref(node),
+            Some(Node {
+                value: Value::List(nodes),
+                ..
+            }) => nodes,
             Some(node) => return Err(self.mistyped(key, "a list of maps", node)),
         };
-        nodes.iter().map(|node| Section::new(self.context, key, node)).collect::<Result<_>>().map(Some)
+        nodes
+            .iter()
+            .map(|node| Section::new(self.context, key, node))
+            .collect::<Result<_>>()
+            .map(Some)
     }
 
     /// Reads a section inside this one.
     pub fn section(&self, key: &'static str) -> Result<Option<Section<'a>>> {
         self.record(key, Expected::Section);
-        self.node(key).map(|node| Section::new(self.context, key, node)).transpose()
+        self.node(key)
+            .map(|node| Section::new(self.context, key, node))
+            .transpose()
     }
 
     /// Marks `keys` as known without reading them. Use it for keys that only the cluster needs.
@@ -404,14 +541,19 @@ impl<'a> Section<'a> {
 
     /// Fails if the section has a key that no code has requested.
     pub fn finish(self) -> Result<()> {
-        let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else { return Ok(()) };
+        let Some(entry) = self.entries.iter().find(|entry| !entry.used.get()) else {
+            return Ok(());
+        };
         let mut known = self.requested.into_inner();
         known.sort_unstable();
         known.dedup();
         let name = shown(&entry.key.name);
         // In `{ password: ab,cd }`, YAML reads the rest of the password as a key.
-        let mut before =
-            self.entries.iter().take_while(|one| one.used.get()).filter(|one| one.node.line == entry.key.line);
+        let mut before = self
+            .entries
+            .iter()
+            .take_while(|one| one.used.get())
+            .filter(|one| one.node.line == entry.key.line);
         let last = before.clone().last().filter(|_| !known.contains(&name));
         if let Some(last) = last
             && (matches!(entry.node.value, Value::Null) || before.any(|one| one.is_secret.get()))
@@ -425,21 +567,32 @@ impl<'a> Section<'a> {
             return Err(self.context.error(entry.key.line, what));
         }
         if name != entry.key.name {
-            return Err(self.context.error(entry.key.line, format!("`{name}`{} {MISSING_SPACE}", self.location)));
+            return Err(self.context.error(
+                entry.key.line,
+                format!("`{name}`{} {MISSING_SPACE}", self.location),
+            ));
         }
-        let near = known.iter().map(|key| (strsim::levenshtein(name, key), *key)).min().filter(|(far, _)| *far <= 2);
+        let near = known
+            .iter()
+            .map(|key| (strsim::levenshtein(name, key), *key))
+            .min()
+            .filter(|(far, _)| *far <= 2);
         let hint = match near {
             Some((_, key)) => format!("did you mean `{key}`?"),
             None => format!("known keys are {}", known.join(", ")),
         };
-        Err(self.context.error(entry.key.line, format!("unknown key `{name}`{}; {hint}", self.location)))
+        Err(self.context.error(
+            entry.key.line,
+            format!("unknown key `{name}`{}; {hint}", self.location),
+        ))
     }
 }
 
 const TEXT: &str = "text";
 
 /// The end of the error message for a malformed key, such as `key:value` without a space after the colon.
-const MISSING_SPACE: &str = "is not followed by a colon and a space, so YAML reads its value as part of the key";
+const MISSING_SPACE: &str =
+    "is not followed by a colon and a space, so YAML reads its value as part of the key";
 
 /// A single value: not a list and not a map.
 pub enum Scalar {

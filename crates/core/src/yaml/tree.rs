@@ -62,11 +62,16 @@ impl Value {
         match self {
             Self::Null => serde_json::Value::Null,
             Self::Bool(value) => (*value).into(),
-            Self::Int(value) => i64::try_from(*value).map_or_else(|_| (*value as f64).into(), Into::into),
+            Self::Int(value) => {
+                i64::try_from(*value).map_or_else(|_| (*value as f64).into(), Into::into)
+            }
             Self::Float(value) => (*value).into(),
             Self::Text(text) => text.as_str().into(),
             Self::List(nodes) => nodes.iter().map(|node| node.value.json()).collect(),
-            Self::Map(entries) => entries.iter().map(|(key, node)| (key.name.clone(), node.value.json())).collect(),
+            Self::Map(entries) => entries
+                .iter()
+                .map(|(key, node)| (key.name.clone(), node.value.json()))
+                .collect(),
         }
     }
 
@@ -97,10 +102,15 @@ pub fn parse(file: &str, text: &str) -> Result<Node> {
         duplicate_keys: DuplicateKeyPolicy::Error,
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
     };
-    serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options).map(Node::from).map_err(|error| {
-        let line = error.location().map_or(1, |location| location.line());
-        Error::config(format!("cannot read {file} line {line}: {}", sentence(&error, text)))
-    })
+    serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options)
+        .map(Node::from)
+        .map_err(|error| {
+            let line = error.location().map_or(1, |location| location.line());
+            Error::config(format!(
+                "cannot read {file} line {line}: {}",
+                sentence(&error, text)
+            ))
+        })
 }
 
 /// Describes a parser error in one sentence. Avoids the parser's own message where that could reveal a value.
@@ -128,7 +138,10 @@ fn sentence(error: &YamlError, text: &str) -> String {
 
 impl From<Spanned<Value>> for Node {
     fn from(spanned: Spanned<Value>) -> Self {
-        Self { line: spanned.referenced.line(), value: spanned.value }
+        Self {
+            line: spanned.referenced.line(),
+            value: spanned.value,
+        }
     }
 }
 
@@ -194,7 +207,13 @@ impl<'de> Visitor<'de> for Builder {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut nodes = Vec::new();
         while let Some((key, node)) = map.next_entry::<Spanned<String>, Spanned<Value>>()? {
-            nodes.push((Key { line: key.referenced.line(), name: key.value }, node.into()));
+            nodes.push((
+                Key {
+                    line: key.referenced.line(),
+                    name: key.value,
+                },
+                node.into(),
+            ));
         }
         Ok(Value::Map(nodes))
     }

@@ -41,7 +41,9 @@ pub fn duration(text: &str) -> Option<Duration> {
     }
     while !rest.is_empty() {
         let (number, tail) = split(rest)?;
-        let unit_len = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
+        let unit_len = tail
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(tail.len());
         let (unit, next) = tail.split_at(unit_len);
         let millis: u64 = match unit {
             "ms" => 1,
@@ -58,7 +60,9 @@ pub fn duration(text: &str) -> Option<Duration> {
 }
 
 fn split(text: &str) -> Option<(u64, &str)> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     Some((number.parse().ok()?, unit))
 }
@@ -69,8 +73,15 @@ pub const MOMENT: &str = "a time such as 2026-04-01T12:10:30Z, a date, an age su
 /// Reads a moment: a date, a date and a time, `now`, or a [`duration`] before it. Without an offset, it is in UTC.
 pub fn moment(text: &str, now: Timestamp) -> Option<Timestamp> {
     let in_utc = || Offset::UTC.to_timestamp(text.parse().ok()?).ok();
-    let ago = || now.checked_sub(duration(text).filter(|_| text.ends_with(char::is_alphabetic))?).ok();
-    text.parse().ok().or_else(in_utc).or_else(ago).or((text == "now").then_some(now))
+    let ago = || {
+        now.checked_sub(duration(text).filter(|_| text.ends_with(char::is_alphabetic))?)
+            .ok()
+    };
+    text.parse()
+        .ok()
+        .or_else(in_utc)
+        .or_else(ago)
+        .or((text == "now").then_some(now))
 }
 
 #[cfg(test)]

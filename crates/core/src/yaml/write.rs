@@ -9,7 +9,9 @@ pub fn line(key: &str, value: &Value) -> String {
 
 /// Formats a map on one line, as `{ key: value, … }`.
 pub fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
-    let all: Vec<_> = keys.map(|(key, node)| format!("{}: {}", key.name, written(&node.value))).collect();
+    let all: Vec<_> = keys
+        .map(|(key, node)| format!("{}: {}", key.name, written(&node.value)))
+        .collect();
     format!("{{ {} }}", all.join(", "))
 }
 
@@ -22,7 +24,13 @@ pub(super) fn written(value: &Value) -> String {
         Value::Float(value) => value.to_string(),
         Value::Text(text) => quoted(text),
         Value::List(all) => {
-            format!("[{}]", all.iter().map(|node| written(&node.value)).collect::<Vec<_>>().join(", "))
+            format!(
+                "[{}]",
+                all.iter()
+                    .map(|node| written(&node.value))
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            )
         }
         Value::Map(keys) => map(keys.iter()),
     }
@@ -38,7 +46,11 @@ pub(super) fn quoted(text: &str) -> String {
 pub fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_unprintable(c) { out.push_str(&format!("\\u{:04x}", u32::from(c))) } else { out.push(c) }
+        if is_unprintable(c) {
+            out.push_str(&format!("\\u{:04x}", u32::from(c)))
+        } else {
+            out.push(c)
+        }
     }
     out
 }

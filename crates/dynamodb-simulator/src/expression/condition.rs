@@ -25,7 +25,9 @@ impl Compared {
             Self::Value(value) => Some(value.clone()),
             Self::Size(path) => {
                 let length = path.find(item)?.length()?;
-                Some(Value::N(Number::parse(&length.to_string()).expect("a length is a number")))
+                Some(Value::N(
+                    Number::parse(&length.to_string()).expect("a length is a number"),
+                ))
             }
         }
     }
@@ -149,8 +151,12 @@ impl Condition {
             Self::Exists(path) => path.find(item).is_some(),
             Self::Absent(path) => path.find(item).is_none(),
             Self::HasType(path, kind) => path.find(item).is_some_and(|value| value.kind() == kind),
-            Self::BeginsWith(value, start) => begins_with(value.of(item).as_ref(), start.of(item).as_ref()),
-            Self::Contains(value, part) => contains(value.of(item).as_ref(), part.of(item).as_ref()),
+            Self::BeginsWith(value, start) => {
+                begins_with(value.of(item).as_ref(), start.of(item).as_ref())
+            }
+            Self::Contains(value, part) => {
+                contains(value.of(item).as_ref(), part.of(item).as_ref())
+            }
         }
     }
 
@@ -163,10 +169,14 @@ impl Condition {
         match self {
             Self::Or(a, b) | Self::And(a, b) => a.mentions(wanted) || b.mentions(wanted),
             Self::Not(a) => a.mentions(wanted),
-            Self::Compare(_, a, b) | Self::BeginsWith(a, b) | Self::Contains(a, b) => operand(a) || operand(b),
+            Self::Compare(_, a, b) | Self::BeginsWith(a, b) | Self::Contains(a, b) => {
+                operand(a) || operand(b)
+            }
             Self::Between(a, b, c) => operand(a) || operand(b) || operand(c),
             Self::In(a, list) => operand(a) || list.iter().any(operand),
-            Self::Exists(path) | Self::Absent(path) | Self::HasType(path, _) => wanted(&path.attribute),
+            Self::Exists(path) | Self::Absent(path) | Self::HasType(path, _) => {
+                wanted(&path.attribute)
+            }
         }
     }
 }
@@ -184,7 +194,10 @@ fn contains(whole: Option<&Value>, part: Option<&Value>) -> bool {
     match (whole, part) {
         (Some(Value::S(whole)), Some(Value::S(part))) => whole.contains(part.as_str()),
         (Some(Value::B(whole)), Some(Value::B(part))) => {
-            part.is_empty() || whole.windows(part.len()).any(|window| window == part.as_slice())
+            part.is_empty()
+                || whole
+                    .windows(part.len())
+                    .any(|window| window == part.as_slice())
         }
         (Some(Value::Ss(set)), Some(Value::S(part))) => set.contains(part),
         (Some(Value::Ns(set)), Some(Value::N(part))) => set.contains(part),
@@ -244,7 +257,9 @@ pub fn checked(condition: Condition, what: &str) -> Result<Condition> {
                 Some(_) => {}
             }
         }
-        Condition::BeginsWith(_, Compared::Value(value)) if !matches!(value, Value::S(_) | Value::B(_)) => {
+        Condition::BeginsWith(_, Compared::Value(value))
+            if !matches!(value, Value::S(_) | Value::B(_)) =>
+        {
             return Err(wrong_type("begins_with", value, "operator or function"));
         }
         _ => {}

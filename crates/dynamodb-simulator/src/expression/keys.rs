@@ -57,7 +57,11 @@ impl KeyCondition {
             } else if Some(name) == range {
                 found.1.replace(sort).is_some()
             } else {
-                return Err(missing(if found.0.is_some() { range.unwrap_or(hash) } else { hash }));
+                return Err(missing(if found.0.is_some() {
+                    range.unwrap_or(hash)
+                } else {
+                    hash
+                }));
             };
             if is_second {
                 return Err(Error::invalid(
@@ -66,7 +70,10 @@ impl KeyCondition {
             }
         }
         let hash = found.0.ok_or_else(|| missing(hash))?;
-        Ok(Self { hash, sort: found.1 })
+        Ok(Self {
+            hash,
+            sort: found.1,
+        })
     }
 }
 
@@ -79,7 +86,9 @@ fn missing(name: &str) -> Error {
 fn one(condition: &Condition) -> Result<(&str, SortCondition)> {
     let unsupported = || Error::invalid("Query key condition not supported");
     match condition {
-        Condition::Compare(how, Compared::Path(path), Compared::Value(value)) if *how != Comparator::Different => {
+        Condition::Compare(how, Compared::Path(path), Compared::Value(value))
+            if *how != Comparator::Different =>
+        {
             Ok((name(path)?, SortCondition::Compare(*how, value.clone())))
         }
         Condition::Compare(how, Compared::Value(value), Compared::Path(path)) => {
@@ -94,7 +103,10 @@ fn one(condition: &Condition) -> Result<(&str, SortCondition)> {
             Ok((name(path)?, SortCondition::Compare(turned, value.clone())))
         }
         Condition::Between(Compared::Path(path), Compared::Value(low), Compared::Value(high)) => {
-            Ok((name(path)?, SortCondition::Between(low.clone(), high.clone())))
+            Ok((
+                name(path)?,
+                SortCondition::Between(low.clone(), high.clone()),
+            ))
         }
         Condition::BeginsWith(Compared::Path(path), Compared::Value(start)) => {
             Ok((name(path)?, SortCondition::BeginsWith(start.clone())))

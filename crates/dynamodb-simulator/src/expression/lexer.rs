@@ -32,7 +32,9 @@ impl Token {
 }
 
 /// All signs. A longer sign comes before the signs that it begins with.
-const SIGNS: &[&str] = &["<>", "<=", ">=", "=", "<", ">", "(", ")", "[", "]", ",", ".", "+", "-"];
+const SIGNS: &[&str] = &[
+    "<>", "<=", ">=", "=", "<", ">", "(", ")", "[", "]", ",", ".", "+", "-",
+];
 
 /// Splits the text of an expression into tokens. `what` names the request's parameter in errors.
 ///
@@ -40,7 +42,9 @@ const SIGNS: &[&str] = &["<>", "<=", ">=", "=", "<", ">", "(", ")", "[", "]", ",
 /// If a character begins no token, or if the text is too long or empty.
 pub fn tokens(text: &str, what: &str) -> Result<Vec<Token>> {
     if text.is_empty() {
-        return Err(Error::invalid(format!("Invalid {what}: The expression can not be empty;")));
+        return Err(Error::invalid(format!(
+            "Invalid {what}: The expression can not be empty;"
+        )));
     }
     if text.len() > LONGEST {
         return Err(Error::invalid(format!(
@@ -57,13 +61,23 @@ pub fn tokens(text: &str, what: &str) -> Result<Vec<Token>> {
         } else if matches!(first, '#' | ':') && word(&rest[1..]) > 0 {
             let length = 1 + word(&rest[1..]);
             let text = rest[..length].to_owned();
-            (if first == '#' { Token::Name(text) } else { Token::Value(text) }, length)
+            (
+                if first == '#' {
+                    Token::Name(text)
+                } else {
+                    Token::Value(text)
+                },
+                length,
+            )
         } else if first.is_ascii_digit() {
             let length = rest.bytes().take_while(u8::is_ascii_digit).count();
             let index = rest[..length].parse().map_err(|_| unknown(what, rest))?;
             (Token::Index(index), length)
         } else {
-            let sign = SIGNS.iter().find(|sign| rest.starts_with(**sign)).ok_or_else(|| unknown(what, rest))?;
+            let sign = SIGNS
+                .iter()
+                .find(|sign| rest.starts_with(**sign))
+                .ok_or_else(|| unknown(what, rest))?;
             (Token::Sign(sign), sign.len())
         };
         found.push(token);
@@ -73,11 +87,15 @@ pub fn tokens(text: &str, what: &str) -> Result<Vec<Token>> {
 }
 
 fn word(text: &str) -> usize {
-    text.bytes().take_while(|b| b.is_ascii_alphanumeric() || *b == b'_').count()
+    text.bytes()
+        .take_while(|b| b.is_ascii_alphanumeric() || *b == b'_')
+        .count()
 }
 
 fn unknown(what: &str, rest: &str) -> Error {
     let token: String = rest.chars().take(1).collect();
     let near: String = rest.chars().take(10).collect();
-    Error::invalid(format!("Invalid {what}: Syntax error; token: \"{token}\", near: \"{near}\""))
+    Error::invalid(format!(
+        "Invalid {what}: Syntax error; token: \"{token}\", near: \"{near}\""
+    ))
 }

@@ -30,16 +30,25 @@ pub struct Names {
 impl Names {
     /// Takes the names and values of a request.
     pub fn new(names: BTreeMap<String, String>, values: BTreeMap<String, Value>) -> Self {
-        Self { names, values, used: BTreeSet::new() }
+        Self {
+            names,
+            values,
+            used: BTreeSet::new(),
+        }
     }
 
     /// Fails if a name or value was not used. Call it after every expression of a request was parsed.
     pub fn all_used(&self) -> Result<()> {
-        let all: [(&str, Vec<&String>); 2] =
-            [("Names", self.names.keys().collect()), ("Values", self.values.keys().collect())];
+        let all: [(&str, Vec<&String>); 2] = [
+            ("Names", self.names.keys().collect()),
+            ("Values", self.values.keys().collect()),
+        ];
         for (what, keys) in all {
-            let unused: Vec<&str> =
-                keys.into_iter().map(String::as_str).filter(|key| !self.used.contains(*key)).collect();
+            let unused: Vec<&str> = keys
+                .into_iter()
+                .map(String::as_str)
+                .filter(|key| !self.used.contains(*key))
+                .collect();
             if !unused.is_empty() {
                 return Err(Error::invalid(format!(
                     "Value provided in ExpressionAttribute{what} unused in expressions: keys: {{{}}}",
@@ -60,8 +69,17 @@ pub fn condition(text: &str, what: &str, names: &mut Names) -> Result<Condition>
 }
 
 /// Parses a key condition for a table or an index with the key attributes `hash` and `range`.
-pub fn key_condition(text: &str, hash: &str, range: Option<&str>, names: &mut Names) -> Result<KeyCondition> {
-    KeyCondition::of(&condition(text, "KeyConditionExpression", names)?, hash, range)
+pub fn key_condition(
+    text: &str,
+    hash: &str,
+    range: Option<&str>,
+    names: &mut Names,
+) -> Result<KeyCondition> {
+    KeyCondition::of(
+        &condition(text, "KeyConditionExpression", names)?,
+        hash,
+        range,
+    )
 }
 
 /// Parses a projection, which is a list of paths that do not overlap.
@@ -100,7 +118,13 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn new(text: &str, what: &'a str, names: &'a mut Names) -> Result<Self> {
-        Ok(Self { tokens: tokens(text, what)?, at: 0, operators: 0, what, names })
+        Ok(Self {
+            tokens: tokens(text, what)?,
+            at: 0,
+            operators: 0,
+            what,
+            names,
+        })
     }
 
     fn wrong(&self, text: &str) -> Error {
@@ -109,15 +133,25 @@ impl<'a> Parser<'a> {
 
     /// Returns the syntax error for the token that comes next.
     fn unexpected(&self) -> Error {
-        let token = self.tokens.get(self.at).map_or_else(|| "<EOF>".to_owned(), Token::text);
+        let token = self
+            .tokens
+            .get(self.at)
+            .map_or_else(|| "<EOF>".to_owned(), Token::text);
         let from = self.at.saturating_sub(1).min(self.tokens.len());
         let to = (self.at + 2).min(self.tokens.len());
         let near: Vec<String> = self.tokens[from..to].iter().map(Token::text).collect();
-        self.wrong(&format!("Syntax error; token: \"{token}\", near: \"{}\"", near.join(" ")))
+        self.wrong(&format!(
+            "Syntax error; token: \"{token}\", near: \"{}\"",
+            near.join(" ")
+        ))
     }
 
     fn end(&self) -> Result<()> {
-        if self.at == self.tokens.len() { Ok(()) } else { Err(self.unexpected()) }
+        if self.at == self.tokens.len() {
+            Ok(())
+        } else {
+            Err(self.unexpected())
+        }
     }
 
     fn operator(&mut self) -> Result<()> {
@@ -139,7 +173,11 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, sign: &str) -> Result<()> {
-        if self.take(sign) { Ok(()) } else { Err(self.unexpected()) }
+        if self.take(sign) {
+            Ok(())
+        } else {
+            Err(self.unexpected())
+        }
     }
 
     fn is_word(&self, word: &str) -> bool {
@@ -180,7 +218,8 @@ impl<'a> Parser<'a> {
             self.at += 1;
             let doubled = self.is_sign(0, "(");
             let inner = self.or()?;
-            let closed_twice = self.at >= 1 && matches!(self.tokens.get(self.at - 1), Some(Token::Sign(")")));
+            let closed_twice =
+                self.at >= 1 && matches!(self.tokens.get(self.at - 1), Some(Token::Sign(")")));
             if doubled && closed_twice && self.one_group() {
                 return Err(self.wrong("The expression has redundant parentheses;"));
             }
@@ -247,7 +286,9 @@ impl<'a> Parser<'a> {
 
     /// Parses a function that is a condition by itself; `None` if no such function comes next.
     fn function(&mut self) -> Result<Option<Condition>> {
-        let Some(Token::Word(name)) = self.tokens.get(self.at) else { return Ok(None) };
+        let Some(Token::Word(name)) = self.tokens.get(self.at) else {
+            return Ok(None);
+        };
         if !self.is_sign(1, "(") || name == "size" {
             return Ok(None);
         }
@@ -261,7 +302,9 @@ impl<'a> Parser<'a> {
                 let path = self.path()?;
                 self.expect(",")?;
                 match self.operand()? {
-                    Compared::Value(Value::S(kind)) if KINDS.contains(&kind.as_str()) => Condition::HasType(path, kind),
+                    Compared::Value(Value::S(kind)) if KINDS.contains(&kind.as_str()) => {
+                        Condition::HasType(path, kind)
+                    }
                     Compared::Value(Value::S(kind)) => {
                         return Err(self.wrong(&format!(
                             "Invalid attribute type name found; type: {kind}, valid types: {{B,NULL,SS,BOOL,L,BS,N,NS,S,M}}"
@@ -279,7 +322,11 @@ impl<'a> Parser<'a> {
                 let value = self.operand()?;
                 self.expect(",")?;
                 let part = self.operand()?;
-                if name == "contains" { Condition::Contains(value, part) } else { Condition::BeginsWith(value, part) }
+                if name == "contains" {
+                    Condition::Contains(value, part)
+                } else {
+                    Condition::BeginsWith(value, part)
+                }
             }
             _ => return Err(self.wrong(&format!("Invalid function name; function: {name}"))),
         };
@@ -302,7 +349,9 @@ impl<'a> Parser<'a> {
     }
 
     fn value(&mut self) -> Result<Value> {
-        let Some(Token::Value(name)) = self.tokens.get(self.at) else { return Err(self.unexpected()) };
+        let Some(Token::Value(name)) = self.tokens.get(self.at) else {
+            return Err(self.unexpected());
+        };
         let Some(value) = self.names.values.get(name) else {
             return Err(self.wrong(&format!(
                 "An expression attribute value used in expression is not defined; attribute value: {name}"
@@ -321,7 +370,9 @@ impl<'a> Parser<'a> {
             if self.take(".") {
                 steps.push(Step::Field(self.name()?));
             } else if self.take("[") {
-                let Some(Token::Index(index)) = self.tokens.get(self.at) else { return Err(self.unexpected()) };
+                let Some(Token::Index(index)) = self.tokens.get(self.at) else {
+                    return Err(self.unexpected());
+                };
                 steps.push(Step::Index(*index));
                 self.at += 1;
                 self.expect("]")?;
@@ -343,7 +394,9 @@ impl<'a> Parser<'a> {
                 meant.clone()
             }
             Some(Token::Word(word)) if is_reserved(word) => {
-                return Err(self.wrong(&format!("Attribute name is a reserved keyword; reserved keyword: {word}")));
+                return Err(self.wrong(&format!(
+                    "Attribute name is a reserved keyword; reserved keyword: {word}"
+                )));
             }
             Some(Token::Word(word)) => word.clone(),
             _ => return Err(self.unexpected()),
@@ -362,9 +415,9 @@ impl<'a> Parser<'a> {
             }
             self.at += 1;
             if !seen.insert(clause.clone()) {
-                return Err(
-                    self.wrong(&format!("The \"{clause}\" section can only be used once in an update expression;"))
-                );
+                return Err(self.wrong(&format!(
+                    "The \"{clause}\" section can only be used once in an update expression;"
+                )));
             }
             loop {
                 let path = self.path()?;
@@ -394,7 +447,11 @@ impl<'a> Parser<'a> {
         if plus || self.take("-") {
             self.operator()?;
             let (left, right) = (Box::new(left), Box::new(self.term()?));
-            return Ok(if plus { Term::Plus(left, right) } else { Term::Minus(left, right) });
+            return Ok(if plus {
+                Term::Plus(left, right)
+            } else {
+                Term::Minus(left, right)
+            });
         }
         Ok(left)
     }
@@ -422,7 +479,9 @@ impl<'a> Parser<'a> {
                         self.expect(",")?;
                         Term::ListAppend(first, Box::new(self.term()?))
                     }
-                    _ => return Err(self.wrong(&format!("Invalid function name; function: {name}"))),
+                    _ => {
+                        return Err(self.wrong(&format!("Invalid function name; function: {name}")));
+                    }
                 };
                 self.expect(")")?;
                 Ok(term)

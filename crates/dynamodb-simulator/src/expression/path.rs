@@ -39,8 +39,14 @@ impl Path {
 
     /// Returns the path up to the first list. The answer to an update contains whole lists, never single elements.
     pub fn to_list(&self) -> Self {
-        let steps = self.steps.iter().take_while(|step| matches!(step, Step::Field(_)));
-        Self { attribute: self.attribute.clone(), steps: steps.cloned().collect() }
+        let steps = self
+            .steps
+            .iter()
+            .take_while(|step| matches!(step, Step::Field(_)));
+        Self {
+            attribute: self.attribute.clone(),
+            steps: steps.cloned().collect(),
+        }
     }
 
     /// Whether the paths are equal, or one leads into the value of the other.
@@ -53,8 +59,12 @@ impl Path {
     pub fn conflicts(&self, other: &Self) -> bool {
         let apart = self.steps.iter().zip(&other.steps).find(|(a, b)| a != b);
         self.attribute == other.attribute
-            && apart
-                .is_some_and(|pair| matches!(pair, (Step::Field(_), Step::Index(_)) | (Step::Index(_), Step::Field(_))))
+            && apart.is_some_and(|pair| {
+                matches!(
+                    pair,
+                    (Step::Field(_), Step::Index(_)) | (Step::Index(_), Step::Field(_))
+                )
+            })
     }
 }
 
@@ -118,5 +128,8 @@ pub fn project(item: &Item, paths: &[Path]) -> Item {
     for path in paths {
         wanted.entry(&path.attribute).or_default().add(&path.steps);
     }
-    wanted.into_iter().filter_map(|(name, selection)| Some((name.to_owned(), selection.of(item.get(name)?)?))).collect()
+    wanted
+        .into_iter()
+        .filter_map(|(name, selection)| Some((name.to_owned(), selection.of(item.get(name)?)?)))
+        .collect()
 }

@@ -71,17 +71,26 @@ impl Update {
         let paths: Vec<&Path> = self.paths().collect();
         for (at, a) in paths.iter().enumerate() {
             for b in &paths[..at] {
-                let both = format!("must remove or rewrite one of these paths; path one: {b}, path two: {a}");
+                let both = format!(
+                    "must remove or rewrite one of these paths; path one: {b}, path two: {a}"
+                );
                 if a.overlaps(b) {
-                    return Err(invalid(&format!("Two document paths overlap with each other; {both}")));
+                    return Err(invalid(&format!(
+                        "Two document paths overlap with each other; {both}"
+                    )));
                 }
                 if a.conflicts(b) {
-                    return Err(invalid(&format!("Two document paths conflict with each other; {both}")));
+                    return Err(invalid(&format!(
+                        "Two document paths conflict with each other; {both}"
+                    )));
                 }
             }
         }
         for (_, value) in &self.adds {
-            if !matches!(value, Value::N(_) | Value::Ss(_) | Value::Ns(_) | Value::Bs(_)) {
+            if !matches!(
+                value,
+                Value::N(_) | Value::Ss(_) | Value::Ns(_) | Value::Bs(_)
+            ) {
                 return Err(wrong_operand("ADD", value));
             }
         }
@@ -115,11 +124,16 @@ impl Update {
         // Append elements in the order of their indexes, and remove elements from the back. So each index means the
         // same element as before the update.
         writes.sort_by(|(a, _), (b, _)| a.steps.cmp(&b.steps));
-        let (writes, emptied): (Vec<_>, Vec<_>) = writes.into_iter().partition(|(_, value)| value.is_some());
+        let (writes, emptied): (Vec<_>, Vec<_>) =
+            writes.into_iter().partition(|(_, value)| value.is_some());
         for (path, value) in writes {
             write(&mut after, path, value)?;
         }
-        let mut removes: Vec<&Path> = self.removes.iter().chain(emptied.into_iter().map(|(path, _)| path)).collect();
+        let mut removes: Vec<&Path> = self
+            .removes
+            .iter()
+            .chain(emptied.into_iter().map(|(path, _)| path))
+            .collect();
         removes.sort_by(|a, b| b.steps.cmp(&a.steps));
         for path in removes {
             write(&mut after, path, None)?;
@@ -139,7 +153,9 @@ impl Term {
         };
         for term in terms {
             match term.as_ref() {
-                Self::Value(value) if value.kind() != kind => return Err(wrong_operand(operator, value)),
+                Self::Value(value) if value.kind() != kind => {
+                    return Err(wrong_operand(operator, value));
+                }
                 term => term.check()?,
             }
         }
@@ -167,9 +183,16 @@ impl Term {
 }
 
 fn sum_of_numbers(a: &Value, b: &Value, minus: bool) -> Result<Value> {
-    let (Value::N(a), Value::N(b)) = (a, b) else { return Err(mismatch()) };
-    let sum = if minus { a.plus(&b.negated()) } else { a.plus(b) };
-    sum.map(Value::N).map_err(|wrong| Error::invalid(wrong.sentence("")))
+    let (Value::N(a), Value::N(b)) = (a, b) else {
+        return Err(mismatch());
+    };
+    let sum = if minus {
+        a.plus(&b.negated())
+    } else {
+        a.plus(b)
+    };
+    sum.map(Value::N)
+        .map_err(|wrong| Error::invalid(wrong.sentence("")))
 }
 
 /// Returns the value of an attribute after `ADD`. `there` is its value before, if it has one.
@@ -223,9 +246,10 @@ fn set(map: &mut Item, name: &str, value: Option<Value>) {
 }
 
 fn along<'a>(value: &'a mut Value, way: &[Step]) -> Option<&'a mut Value> {
-    way.iter().try_fold(value, |value, step| match (step, value) {
-        (Step::Field(name), Value::M(map)) => map.get_mut(name),
-        (Step::Index(index), Value::L(list)) => list.get_mut(*index),
-        _ => None,
-    })
+    way.iter()
+        .try_fold(value, |value, step| match (step, value) {
+            (Step::Field(name), Value::M(map)) => map.get_mut(name),
+            (Step::Index(index), Value::L(list)) => list.get_mut(*index),
+            _ => None,
+        })
 }

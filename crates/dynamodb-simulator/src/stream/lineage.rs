@@ -11,12 +11,23 @@ impl Stream {
         let count = u64::from(count.min(options.max_open_shards.max(1)));
         let step = u64::MAX / count;
         for n in 0..count {
-            let to = if n + 1 == count { u64::MAX } else { (n + 1) * step - 1 };
+            let to = if n + 1 == count {
+                u64::MAX
+            } else {
+                (n + 1) * step - 1
+            };
             self.open(None, (n * step, to), now, options, rng);
         }
     }
 
-    fn open(&mut self, parent: Option<String>, range: (u64, u64), now: u64, options: &Options, rng: &mut Rng) {
+    fn open(
+        &mut self,
+        parent: Option<String>,
+        range: (u64, u64),
+        now: u64,
+        options: &Options,
+        rng: &mut Rng,
+    ) {
         let start = self.sequence(rng);
         // Shards that begin together end at different times.
         let life = options.rotate_every_seconds * 1000;
@@ -38,23 +49,35 @@ impl Stream {
 
     /// Returns when the next open shard reaches its age limit.
     pub fn next_end(&self) -> Option<u64> {
-        self.shards.iter().filter(|shard| shard.is_open()).filter_map(|shard| shard.ends).min()
+        self.shards
+            .iter()
+            .filter(|shard| shard.is_open())
+            .filter_map(|shard| shard.ends)
+            .min()
     }
 
     /// Ends the shards that have reached their age limit. Each gets one or two children.
     pub fn rotate_due(&mut self, now: u64, options: &Options, rng: &mut Rng) {
         let due = |shard: &&Shard| shard.is_open() && shard.ends.is_some_and(|ends| ends <= now);
-        let ids: Vec<String> = self.shards.iter().filter(due).map(|shard| shard.id.clone()).collect();
+        let ids: Vec<String> = self
+            .shards
+            .iter()
+            .filter(due)
+            .map(|shard| shard.id.clone())
+            .collect();
         for id in ids {
             let open = self.shards.iter().filter(|shard| shard.is_open()).count();
-            let split = open < options.max_open_shards as usize && rng.permille(options.split_permille);
+            let split =
+                open < options.max_open_shards as usize && rng.permille(options.split_permille);
             self.end_shard(&id, split, now, options, rng);
         }
     }
 
     /// Ends an open shard, and opens its children: two if `split` is set, otherwise one.
     pub fn end_shard(&mut self, id: &str, split: bool, now: u64, options: &Options, rng: &mut Rng) {
-        let Some((low, high)) = self.close(id, now, rng) else { return };
+        let Some((low, high)) = self.close(id, now, rng) else {
+            return;
+        };
         let parent = Some(id.to_owned());
         if split && low < high {
             let middle = low + (high - low) / 2;
@@ -74,8 +97,12 @@ impl Stream {
 
     /// Ends the stream: its open shards end without children.
     pub fn end(&mut self, now: u64, rng: &mut Rng) {
-        let open: Vec<String> =
-            self.shards.iter().filter(|shard| shard.is_open()).map(|shard| shard.id.clone()).collect();
+        let open: Vec<String> = self
+            .shards
+            .iter()
+            .filter(|shard| shard.is_open())
+            .map(|shard| shard.id.clone())
+            .collect();
         for id in open {
             self.close(&id, now, rng);
         }

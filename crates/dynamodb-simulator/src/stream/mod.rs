@@ -100,7 +100,8 @@ impl Stream {
 
     /// Whether the stream ended so long ago that DescribeStream and ListStreams no longer know it.
     pub fn is_gone(&self, now: u64, options: &Options) -> bool {
-        self.ended.is_some_and(|ended| ended + options.retention_seconds * 1000 <= now)
+        self.ended
+            .is_some_and(|ended| ended + options.retention_seconds * 1000 <= now)
     }
 
     /// Adds a record of a change to the shard of the item's key.
@@ -120,8 +121,12 @@ impl Stream {
         };
         let new = change.new.filter(|_| keeps_new);
         let old = change.old.filter(|_| keeps_old);
-        let size =
-            item_size(&change.keys) + [&new, &old].into_iter().flatten().map(|item| item_size(item)).sum::<usize>();
+        let size = item_size(&change.keys)
+            + [&new, &old]
+                .into_iter()
+                .flatten()
+                .map(|item| item_size(item))
+                .sum::<usize>();
         let id = (rng.next(), rng.next());
         let shard = self.open_shard(change.token);
         // Within a shard, records become visible in the order in which they were written.
@@ -143,7 +148,11 @@ impl Stream {
     }
 
     fn open_shard(&mut self, token: u64) -> &mut Shard {
-        let open = self.shards.iter_mut().rev().find(|shard| shard.is_open() && shard.holds(token));
+        let open = self
+            .shards
+            .iter_mut()
+            .rev()
+            .find(|shard| shard.is_open() && shard.holds(token));
         open.expect("open shards cover all hashes while the stream is on")
     }
 
@@ -165,10 +174,22 @@ impl Stream {
         }
         self.trimmed_at = now;
         let retention = options.retention_seconds * 1000;
-        self.shards.retain(|shard| shard.closed.is_none_or(|closed| closed.at + retention > now));
+        self.shards.retain(|shard| {
+            shard
+                .closed
+                .is_none_or(|closed| closed.at + retention > now)
+        });
         for shard in &mut self.shards {
-            while shard.records.front().is_some_and(|record| record.at + retention <= now) {
-                shard.trimmed = shard.records.pop_front().map(|record| record.sequence).or(shard.trimmed);
+            while shard
+                .records
+                .front()
+                .is_some_and(|record| record.at + retention <= now)
+            {
+                shard.trimmed = shard
+                    .records
+                    .pop_front()
+                    .map(|record| record.sequence)
+                    .or(shard.trimmed);
             }
         }
     }

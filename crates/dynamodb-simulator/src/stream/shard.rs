@@ -51,15 +51,25 @@ impl Readers {
     ///
     /// # Errors
     /// Says which limit is exceeded.
-    pub fn call(&mut self, reader: u64, now: u64, readers: u32, calls: u32) -> Result<(), &'static str> {
+    pub fn call(
+        &mut self,
+        reader: u64,
+        now: u64,
+        readers: u32,
+        calls: u32,
+    ) -> Result<(), &'static str> {
         while self.calls.front().is_some_and(|(at, _)| at + 1000 <= now) {
             self.calls.pop_front();
         }
         if calls > 0 && self.calls.len() >= calls as usize {
             return Err("Rate exceeded for shard");
         }
-        let others: BTreeSet<u64> =
-            self.calls.iter().map(|(_, other)| *other).filter(|other| *other != reader).collect();
+        let others: BTreeSet<u64> = self
+            .calls
+            .iter()
+            .map(|(_, other)| *other)
+            .filter(|other| *other != reader)
+            .collect();
         if readers > 0 && others.len() >= readers as usize {
             return Err("Too many readers read this shard at the same time");
         }
@@ -112,8 +122,12 @@ impl Shard {
     /// Returns the time of the last record whose sequence number is below `sequence`. If there is none, returns when
     /// the shard was opened.
     pub fn before(&self, sequence: u128) -> u64 {
-        let passed = self.records.partition_point(|record| record.sequence < sequence);
-        passed.checked_sub(1).map_or(self.opened, |at| self.records[at].at)
+        let passed = self
+            .records
+            .partition_point(|record| record.sequence < sequence);
+        passed
+            .checked_sub(1)
+            .map_or(self.opened, |at| self.records[at].at)
     }
 
     /// Returns the sequence number of the newest record that can be read or was deleted. If there is none, returns the

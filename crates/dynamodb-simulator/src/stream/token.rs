@@ -51,9 +51,16 @@ impl Token {
             From::At(sequence) => ("at", sequence),
             From::After(sequence) => ("after", sequence),
         };
-        let inner = format!("{}|{how}|{sequence}|{}|{}|{}", self.shard, self.looked, self.issued, self.reader);
+        let inner = format!(
+            "{}|{how}|{sequence}|{}|{}|{}",
+            self.shard, self.looked, self.issued, self.reader
+        );
         let sum = hash(format!("{}|{inner}", self.stream).as_bytes());
-        format!("{}|1|{}", self.stream, BASE64.encode(format!("{inner}|{sum:016x}")))
+        format!(
+            "{}|1|{}",
+            self.stream,
+            BASE64.encode(format!("{inner}|{sum:016x}"))
+        )
     }
 
     /// Decodes an iterator; `None` if `text` is not one.
@@ -68,9 +75,20 @@ impl Token {
         let shard = parts.next()?.to_owned();
         let how = parts.next()?;
         let sequence = parts.next()?.parse().ok()?;
-        let from = if how == "at" { From::At(sequence) } else { From::After(sequence) };
+        let from = if how == "at" {
+            From::At(sequence)
+        } else {
+            From::After(sequence)
+        };
         let (looked, issued) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
         let reader = parts.next()?.parse().ok()?;
-        Some(Self { stream: stream.to_owned(), shard, from, looked, issued, reader })
+        Some(Self {
+            stream: stream.to_owned(),
+            shard,
+            from,
+            looked,
+            issued,
+            reader,
+        })
     }
 }

@@ -37,19 +37,37 @@ fn seen(shard: &Shard, now: u64, options: &Options) -> Option<View> {
     if shard.closed.is_some_and(|closed| missing(closed.at)) {
         return None;
     }
-    let end = shard.closed.filter(|closed| now >= closed.at + lag(4)).map(|closed| closed.sequence);
-    Some(View { id: shard.id.clone(), parent: shard.parent.clone(), start: shard.start, end })
+    let end = shard
+        .closed
+        .filter(|closed| now >= closed.at + lag(4))
+        .map(|closed| closed.sequence);
+    Some(View {
+        id: shard.id.clone(),
+        parent: shard.parent.clone(),
+        start: shard.start,
+        end,
+    })
 }
 
 /// Returns the shards that DescribeStream lists at the time `now`, beginning after the shard `after`. If `parent` is
 /// set, returns only its children.
-pub fn listing(stream: &Stream, parent: Option<&str>, after: Option<&str>, now: u64, options: &Options) -> Vec<View> {
+pub fn listing(
+    stream: &Stream,
+    parent: Option<&str>,
+    after: Option<&str>,
+    now: u64,
+    options: &Options,
+) -> Vec<View> {
     let wanted = |shard: &&Shard| {
         parent.is_none_or(|parent| shard.parent.as_deref() == Some(parent))
             && after.is_none_or(|after| rank(&shard.id) > rank(after))
     };
-    let mut views: Vec<View> =
-        stream.shards.iter().filter(wanted).filter_map(|shard| seen(shard, now, options)).collect();
+    let mut views: Vec<View> = stream
+        .shards
+        .iter()
+        .filter(wanted)
+        .filter_map(|shard| seen(shard, now, options))
+        .collect();
     views.sort_by(|a, b| rank(&a.id).cmp(&rank(&b.id)));
     views
 }

@@ -17,7 +17,9 @@ const LOCAL: usize = 5;
 pub fn created(input: &Input<'_>) -> Result<Table> {
     let name = input.required_text("TableName")?;
     if !(3..=255).contains(&name.len())
-        || !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'))
+        || !name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'))
     {
         return Err(Error::invalid(
             "TableName must be at least 3 characters long and at most 255 characters long, of a-z, A-Z, 0-9, '_', '-' and '.'",
@@ -26,11 +28,15 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
     let definitions = definitions(input)?;
     let schema = schema(input.required("KeySchema")?, &definitions)?;
     let mut indexes = Vec::new();
-    for (parameter, local, limit) in [("GlobalSecondaryIndexes", false, GLOBAL), ("LocalSecondaryIndexes", true, LOCAL)]
-    {
+    for (parameter, local, limit) in [
+        ("GlobalSecondaryIndexes", false, GLOBAL),
+        ("LocalSecondaryIndexes", true, LOCAL),
+    ] {
         let list = input.list(parameter)?;
         if list.len() > limit {
-            return Err(Error::parameter(format!("{parameter} count exceeds the per-table limit of {limit}")));
+            return Err(Error::parameter(format!(
+                "{parameter} count exceeds the per-table limit of {limit}"
+            )));
         }
         for json in list {
             let index = index(&Input::new(json)?, local, &definitions)?;
@@ -42,12 +48,18 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
             indexes.push(index);
         }
     }
-    let used = |name: &String| schema.has(name) || indexes.iter().any(|index: &Index| index.schema.has(name));
+    let used = |name: &String| {
+        schema.has(name) || indexes.iter().any(|index: &Index| index.schema.has(name))
+    };
     if let Some(unused) = definitions.keys().find(|name| !used(name)) {
         return Err(Error::parameter(format!(
             "Some AttributeDefinitions are not used. AttributeDefinitions: [{}], keys: [{}], unused: {unused}",
             definitions.keys().cloned().collect::<Vec<_>>().join(", "),
-            schema.attributes().map(|a| a.name.as_str()).collect::<Vec<_>>().join(", "),
+            schema
+                .attributes()
+                .map(|a| a.name.as_str())
+                .collect::<Vec<_>>()
+                .join(", "),
         )));
     }
     Ok(Table {
@@ -76,11 +88,15 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
 /// Returns the view type of the stream that a request asks for. `Some(None)` means that the request switches the stream
 /// off, and `None` that it does not name a stream.
 pub fn view_type(input: &Input<'_>) -> Result<Option<Option<String>>> {
-    let Some(stream) = input.part("StreamSpecification")? else { return Ok(None) };
+    let Some(stream) = input.part("StreamSpecification")? else {
+        return Ok(None);
+    };
     if !stream.flag("StreamEnabled")? {
         return match stream.text("StreamViewType")? {
             None => Ok(Some(None)),
-            Some(_) => Err(Error::parameter("StreamViewType must not be set when StreamEnabled is false")),
+            Some(_) => Err(Error::parameter(
+                "StreamViewType must not be set when StreamEnabled is false",
+            )),
         };
     }
     let view = stream.text("StreamViewType")?.unwrap_or_default();
@@ -100,10 +116,22 @@ fn definitions(input: &Input<'_>) -> Result<BTreeMap<String, String>> {
         let kind = one.required_text("AttributeType")?;
         if !["S", "N", "B"].contains(&kind) {
             let name = "attributeDefinitions.member.attributeType";
-            return Err(Error::constraint(name, &format!("'{kind}'"), "satisfy enum value set: [B, N, S]"));
+            return Err(Error::constraint(
+                name,
+                &format!("'{kind}'"),
+                "satisfy enum value set: [B, N, S]",
+            ));
         }
-        if definitions.insert(one.required_text("AttributeName")?.to_owned(), kind.to_owned()).is_some() {
-            return Err(Error::parameter("Cannot have two attributes with the same name"));
+        if definitions
+            .insert(
+                one.required_text("AttributeName")?.to_owned(),
+                kind.to_owned(),
+            )
+            .is_some()
+        {
+            return Err(Error::parameter(
+                "Cannot have two attributes with the same name",
+            ));
         }
     }
     Ok(definitions)
@@ -112,10 +140,15 @@ fn definitions(input: &Input<'_>) -> Result<BTreeMap<String, String>> {
 fn schema(json: &Json, definitions: &BTreeMap<String, String>) -> Result<Schema> {
     let list = json.as_array().map(Vec::as_slice).unwrap_or_default();
     let attribute = |at: usize, role: &str| -> Result<Option<KeyAttribute>> {
-        let Some(json) = list.get(at) else { return Ok(None) };
+        let Some(json) = list.get(at) else {
+            return Ok(None);
+        };
         let one = Input::new(json)?;
         if one.required_text("KeyType")? != role {
-            return Err(Error::invalid(format!("Invalid KeySchema: element {} is not a {role} key type", at + 1)));
+            return Err(Error::invalid(format!(
+                "Invalid KeySchema: element {} is not a {role} key type",
+                at + 1
+            )));
         }
         let name = one.required_text("AttributeName")?;
         let kind = definitions.get(name).ok_or_else(|| {
@@ -124,19 +157,26 @@ fn schema(json: &Json, definitions: &BTreeMap<String, String>) -> Result<Schema>
                 definitions.keys().cloned().collect::<Vec<_>>().join(", ")
             ))
         })?;
-        Ok(Some(KeyAttribute { name: name.to_owned(), kind: kind.clone() }))
+        Ok(Some(KeyAttribute {
+            name: name.to_owned(),
+            kind: kind.clone(),
+        }))
     };
     let hash = attribute(0, "HASH")?.ok_or_else(|| Error::invalid("KeySchema has no HASH key"))?;
     let range = attribute(1, "RANGE")?;
     if list.len() > 2 || range.as_ref().is_some_and(|range| range.name == hash.name) {
-        return Err(Error::invalid("Invalid KeySchema: it has more than two members, or names one attribute twice"));
+        return Err(Error::invalid(
+            "Invalid KeySchema: it has more than two members, or names one attribute twice",
+        ));
     }
     Ok(Schema { hash, range })
 }
 
 fn index(input: &Input<'_>, local: bool, definitions: &BTreeMap<String, String>) -> Result<Index> {
     let projection = input.required("Projection")?.clone();
-    if !["ALL", "KEYS_ONLY", "INCLUDE"].contains(&projection["ProjectionType"].as_str().unwrap_or_default()) {
+    if !["ALL", "KEYS_ONLY", "INCLUDE"]
+        .contains(&projection["ProjectionType"].as_str().unwrap_or_default())
+    {
         return Err(Error::parameter("Unknown ProjectionType"));
     }
     Ok(Index {
@@ -150,16 +190,19 @@ fn index(input: &Input<'_>, local: bool, definitions: &BTreeMap<String, String>)
 
 fn throughput(input: &Input<'_>) -> Result<Option<Json>> {
     let provisioned = input.part("ProvisionedThroughput")?;
-    match (input.text("BillingMode")?.unwrap_or("PROVISIONED"), provisioned) {
+    match (
+        input.text("BillingMode")?.unwrap_or("PROVISIONED"),
+        provisioned,
+    ) {
         ("PAY_PER_REQUEST", None) => Ok(None),
         ("PAY_PER_REQUEST", Some(_)) => Err(Error::parameter(
             "Neither ReadCapacityUnits nor WriteCapacityUnits can be specified when BillingMode is PAY_PER_REQUEST",
         )),
         ("PROVISIONED", Some(units)) => {
             let units = |name| {
-                units
-                    .number(name, 1, u64::MAX)
-                    .and_then(|n| n.ok_or_else(|| Error::parameter(format!("{name} must be specified"))))
+                units.number(name, 1, u64::MAX).and_then(|n| {
+                    n.ok_or_else(|| Error::parameter(format!("{name} must be specified")))
+                })
             };
             Ok(Some(
                 json!({ "ReadCapacityUnits": units("ReadCapacityUnits")?, "WriteCapacityUnits": units("WriteCapacityUnits")? }),

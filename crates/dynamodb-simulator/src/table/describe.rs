@@ -9,7 +9,11 @@ use super::{Index, Table};
 /// Describes the key attributes of a table or an index.
 pub fn key_schema(schema: &Schema) -> Json {
     let roles = ["HASH", "RANGE"];
-    schema.attributes().zip(roles).map(|(key, role)| json!({ "AttributeName": key.name, "KeyType": role })).collect()
+    schema
+        .attributes()
+        .zip(roles)
+        .map(|(key, role)| json!({ "AttributeName": key.name, "KeyType": role }))
+        .collect()
 }
 
 /// Converts milliseconds to a time in the protocol, which is in seconds with a fraction.
@@ -20,7 +24,9 @@ pub fn seconds(milliseconds: u64) -> Json {
 
 /// Formats a time in milliseconds since 1970. `format` is that of `strftime`.
 pub fn utc(milliseconds: u64, format: &str) -> String {
-    let time = i64::try_from(milliseconds).ok().and_then(|time| Timestamp::from_millisecond(time).ok());
+    let time = i64::try_from(milliseconds)
+        .ok()
+        .and_then(|time| Timestamp::from_millisecond(time).ok());
     time.unwrap_or_default().strftime(format).to_string()
 }
 
@@ -34,7 +40,10 @@ fn throughput(units: Option<&Json>) -> Json {
 }
 
 fn index(table: &Table, index: &Index) -> Json {
-    let held = table.items().filter(|(_, item)| index.schema.index_key(item).is_some()).count();
+    let held = table
+        .items()
+        .filter(|(_, item)| index.schema.index_key(item).is_some())
+        .count();
     let mut json = json!({
         "IndexName": index.name,
         "IndexArn": format!("{}/index/{}", table.arn, index.name),
@@ -52,7 +61,11 @@ fn index(table: &Table, index: &Index) -> Json {
 
 /// Returns the description of a table. `view` is the view type of its stream, if a stream is on.
 pub fn describe(table: &Table, view: Option<&str>, now: u64) -> Json {
-    let status = if now < table.busy.0 { table.busy.1 } else { "ACTIVE" };
+    let status = if now < table.busy.0 {
+        table.busy.1
+    } else {
+        "ACTIVE"
+    };
     let mut json = json!({
         "TableName": table.name,
         "TableArn": table.arn,
@@ -82,8 +95,16 @@ pub fn describe(table: &Table, view: Option<&str>, now: u64) -> Json {
     if let Some(view) = view {
         json["StreamSpecification"] = json!({ "StreamEnabled": true, "StreamViewType": view });
     }
-    for (name, local) in [("GlobalSecondaryIndexes", false), ("LocalSecondaryIndexes", true)] {
-        let list: Vec<Json> = table.indexes.iter().filter(|i| i.local == local).map(|i| index(table, i)).collect();
+    for (name, local) in [
+        ("GlobalSecondaryIndexes", false),
+        ("LocalSecondaryIndexes", true),
+    ] {
+        let list: Vec<Json> = table
+            .indexes
+            .iter()
+            .filter(|i| i.local == local)
+            .map(|i| index(table, i))
+            .collect();
         if !list.is_empty() {
             json[name] = list.into();
         }

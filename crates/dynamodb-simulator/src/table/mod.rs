@@ -42,9 +42,19 @@ impl Index {
         if self.projection["ProjectionType"] == "ALL" {
             return None;
         }
-        let keys = self.schema.attributes().chain(table.attributes()).map(|attribute| attribute.name.clone());
-        let more = self.projection["NonKeyAttributes"].as_array().into_iter().flatten();
-        Some(keys.chain(more.filter_map(Json::as_str).map(str::to_owned)).collect())
+        let keys = self
+            .schema
+            .attributes()
+            .chain(table.attributes())
+            .map(|attribute| attribute.name.clone());
+        let more = self.projection["NonKeyAttributes"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        Some(
+            keys.chain(more.filter_map(Json::as_str).map(str::to_owned))
+                .collect(),
+        )
     }
 }
 
@@ -109,10 +119,15 @@ impl Table {
         // `BTreeMap::range` would panic if `from` is after `to`.
         let turned = match (from, to) {
             (Bound::Included(a), Bound::Included(b)) => a > b,
-            (Bound::Included(a) | Bound::Excluded(a), Bound::Excluded(b) | Bound::Included(b)) => a >= b,
+            (Bound::Included(a) | Bound::Excluded(a), Bound::Excluded(b) | Bound::Included(b)) => {
+                a >= b
+            }
             _ => false,
         };
-        (!turned).then(|| self.items.range((from, to))).into_iter().flatten()
+        (!turned)
+            .then(|| self.items.range((from, to)))
+            .into_iter()
+            .flatten()
     }
 
     /// Writes an item at a place, or deletes the item there. Returns the old item.
@@ -142,13 +157,18 @@ impl Table {
     /// Makes items expire by `attribute`, or never if it is `None`.
     pub fn expire_by(&mut self, attribute: Option<String>) {
         self.ttl = attribute;
-        self.expiring =
-            self.items.iter().filter_map(|(place, item)| Some((self.due(place, item)?, place.clone()))).collect();
+        self.expiring = self
+            .items
+            .iter()
+            .filter_map(|(place, item)| Some((self.due(place, item)?, place.clone())))
+            .collect();
     }
 
     /// Returns when an item will be deleted because it has expired; `None` if that never happens.
     fn due(&self, place: &Place, item: &Item) -> Option<u64> {
-        let Some(Value::N(seconds)) = item.get(self.ttl.as_ref()?) else { return None };
+        let Some(Value::N(seconds)) = item.get(self.ttl.as_ref()?) else {
+            return None;
+        };
         let expires = u64::try_from(seconds.whole()?).ok()?.checked_mul(1000)?;
         let (delay, seed) = self.ttl_delay;
         let random = mix(seed ^ place.key.shard_token() ^ hash(self.name.as_bytes()));
@@ -174,11 +194,15 @@ impl Table {
     /// If the item is too large, or has a value that the key of an index cannot hold.
     pub fn check(&self, item: &Item) -> Result<()> {
         if item_size(item) > LARGEST_ITEM {
-            return Err(Error::invalid("Item size has exceeded the maximum allowed size"));
+            return Err(Error::invalid(
+                "Item size has exceeded the maximum allowed size",
+            ));
         }
         for index in &self.indexes {
             for attribute in index.schema.attributes() {
-                let Some(value) = item.get(&attribute.name) else { continue };
+                let Some(value) = item.get(&attribute.name) else {
+                    continue;
+                };
                 if value.kind() != attribute.kind {
                     return Err(Error::parameter(format!(
                         "Type mismatch for Index Key {} Expected: {} Actual: {} IndexName: {}",
@@ -204,12 +228,22 @@ impl Table {
     /// Returns the index with this `name`.
     pub fn index(&self, name: &str) -> Result<&Index> {
         let found = self.indexes.iter().find(|index| index.name == name);
-        found.ok_or_else(|| Error::invalid(format!("The table does not have the specified index: {name}")))
+        found.ok_or_else(|| {
+            Error::invalid(format!(
+                "The table does not have the specified index: {name}"
+            ))
+        })
     }
 }
 
 /// Returns a schema whose key is one text attribute, for tests.
 #[cfg(test)]
 pub fn tests_schema(name: &str) -> Schema {
-    Schema { hash: schema::KeyAttribute { name: name.into(), kind: "S".into() }, range: None }
+    Schema {
+        hash: schema::KeyAttribute {
+            name: name.into(),
+            kind: "S".into(),
+        },
+        range: None,
+    }
 }

@@ -30,7 +30,10 @@ pub struct Place {
 impl Key {
     /// Returns the place of the item with this key.
     pub fn place(self) -> Place {
-        Place { token: hash(&bytes(&self.hash)), key: self }
+        Place {
+            token: hash(&bytes(&self.hash)),
+            key: self,
+        }
     }
 
     /// Returns the hash of the whole key, which selects the shard for the item's records.
@@ -86,8 +89,9 @@ impl Schema {
     pub fn key_of(&self, item: &Item) -> Result<Key> {
         for attribute in self.attributes() {
             let name = &attribute.name;
-            let value =
-                item.get(name).ok_or_else(|| Error::parameter(format!("Missing the key {name} in the item")))?;
+            let value = item
+                .get(name)
+                .ok_or_else(|| Error::parameter(format!("Missing the key {name} in the item")))?;
             if value.kind() != attribute.kind {
                 return Err(Error::parameter(format!(
                     "Type mismatch for key {name} expected: {} actual: {}",
@@ -101,10 +105,14 @@ impl Schema {
 
     /// Reads a key from a request. It must have the key attributes and no other.
     pub fn named(&self, key: &Item) -> Result<Key> {
-        let fits =
-            |attribute: &KeyAttribute| key.get(&attribute.name).is_some_and(|value| value.kind() == attribute.kind);
+        let fits = |attribute: &KeyAttribute| {
+            key.get(&attribute.name)
+                .is_some_and(|value| value.kind() == attribute.kind)
+        };
         if key.len() != self.attributes().count() || !self.attributes().all(fits) {
-            return Err(Error::invalid("The provided key element does not match the schema"));
+            return Err(Error::invalid(
+                "The provided key element does not match the schema",
+            ));
         }
         self.checked(key)
     }
@@ -113,7 +121,11 @@ impl Schema {
         let part = |attribute: &KeyAttribute, limit: usize, what: &str| {
             let value = &item[&attribute.name];
             if value.size() == 0 {
-                let kind = if attribute.kind == "S" { "string" } else { "binary" };
+                let kind = if attribute.kind == "S" {
+                    "string"
+                } else {
+                    "binary"
+                };
                 return Err(Error::invalid(format!(
                     "One or more parameter values are not valid. The AttributeValue for a key attribute cannot contain an \
                      empty {kind} value. Key: {}",
@@ -125,21 +137,37 @@ impl Schema {
             }
             Ok(value.clone())
         };
-        let hash = part(&self.hash, LONGEST_HASH, "Size of hashkey has exceeded the maximum size limit of")?;
+        let hash = part(
+            &self.hash,
+            LONGEST_HASH,
+            "Size of hashkey has exceeded the maximum size limit of",
+        )?;
         let range = self.range.as_ref().map(|range| {
-            part(range, LONGEST_RANGE, "Aggregated size of all range keys has exceeded the size limit of ")
+            part(
+                range,
+                LONGEST_RANGE,
+                "Aggregated size of all range keys has exceeded the size limit of ",
+            )
         });
-        Ok(Key { hash, range: range.transpose()? })
+        Ok(Key {
+            hash,
+            range: range.transpose()?,
+        })
     }
 
     /// Returns the key of an item in an index; `None` if the index does not hold the item.
     pub fn index_key(&self, item: &Item) -> Option<Key> {
         let part = |attribute: &KeyAttribute| {
-            item.get(&attribute.name).filter(|value| value.kind() == attribute.kind).cloned()
+            item.get(&attribute.name)
+                .filter(|value| value.kind() == attribute.kind)
+                .cloned()
         };
         let hash = part(&self.hash)?;
         match &self.range {
-            Some(range) => Some(Key { hash, range: Some(part(range)?) }),
+            Some(range) => Some(Key {
+                hash,
+                range: Some(part(range)?),
+            }),
             None => Some(Key { hash, range: None }),
         }
     }
@@ -147,6 +175,9 @@ impl Schema {
     /// Converts a key to the attributes of an item.
     pub fn item(&self, key: &Key) -> Item {
         let values = std::iter::once(&key.hash).chain(&key.range);
-        self.attributes().zip(values).map(|(attribute, value)| (attribute.name.clone(), value.clone())).collect()
+        self.attributes()
+            .zip(values)
+            .map(|(attribute, value)| (attribute.name.clone(), value.clone()))
+            .collect()
     }
 }

@@ -90,9 +90,17 @@ impl World {
     /// Answers a request that arrives at the time `now`, in milliseconds since 1970.
     pub fn handle(&mut self, now: u64, request: &Request<'_>) -> Answer {
         self.tick(now);
-        let operation = request.target.rsplit('.').next().unwrap_or_default().to_owned();
+        let operation = request
+            .target
+            .rsplit('.')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
         let known = calls::find(request.target);
-        let fault = known.and_then(|_| self.script.fault(&operation, &self.options.faults, &mut self.rng));
+        let fault = known.and_then(|_| {
+            self.script
+                .fault(&operation, &self.options.faults, &mut self.rng)
+        });
         self.fault = fault;
         let done = match (known, fault) {
             (None, _) => Err(Error::new(ErrorKind::UnknownOperation, "")),
@@ -103,7 +111,11 @@ impl World {
         if fault == Some(Fault::LostAnswer) {
             return Answer::Disconnect;
         }
-        let done = if fault == Some(Fault::InternalErrorDone) { Err(internal()) } else { done };
+        let done = if fault == Some(Fault::InternalErrorDone) {
+            Err(internal())
+        } else {
+            done
+        };
         let count = self.counts.entry(operation).or_default();
         count.0 += 1;
         count.1 += u64::from(done.is_err());
@@ -117,9 +129,17 @@ impl World {
                 "Request must contain either a valid (registered) AWS access key ID or X.509 certificate.",
             ));
         }
-        let json: Json = serde_json::from_slice(request.body)
-            .map_err(|error| Error::new(ErrorKind::Serialization, format!("The body is not JSON: {error}")))?;
-        crate::policy::authorize(&self.options, request.target.rsplit('.').next().unwrap_or_default(), &json)?;
+        let json: Json = serde_json::from_slice(request.body).map_err(|error| {
+            Error::new(
+                ErrorKind::Serialization,
+                format!("The body is not JSON: {error}"),
+            )
+        })?;
+        crate::policy::authorize(
+            &self.options,
+            request.target.rsplit('.').next().unwrap_or_default(),
+            &json,
+        )?;
         call(self, &Input::new(&json)?)
     }
 
@@ -129,17 +149,32 @@ impl World {
             Ok(json) => (200, json),
             Err(error) => (error.kind.wire().1, error.body()),
         };
-        Answer::Response { status, body: json.to_string().into_bytes(), id }
+        Answer::Response {
+            status,
+            body: json.to_string().into_bytes(),
+            id,
+        }
     }
 
     /// Moves the time on to `now`, and handles every event that is due by then.
     pub fn tick(&mut self, now: u64) {
         let now = (now + self.advanced).max(self.now);
         loop {
-            let end = self.streams.values().filter(|stream| stream.ended.is_none()).filter_map(Stream::next_end).min();
-            let expiry = self.tables.values().filter_map(|t| Some((t.next_expiry()?.0, t.name.clone()))).min();
+            let end = self
+                .streams
+                .values()
+                .filter(|stream| stream.ended.is_none())
+                .filter_map(Stream::next_end)
+                .min();
+            let expiry = self
+                .tables
+                .values()
+                .filter_map(|t| Some((t.next_expiry()?.0, t.name.clone())))
+                .min();
             match (end, expiry) {
-                (Some(end), expiry) if end <= now && expiry.as_ref().is_none_or(|(due, _)| end <= *due) => {
+                (Some(end), expiry)
+                    if end <= now && expiry.as_ref().is_none_or(|(due, _)| end <= *due) =>
+                {
                     self.now = self.now.max(end);
                     self.rotate();
                 }
@@ -155,12 +190,21 @@ impl World {
             stream.trim(now, &self.options);
         }
         let (options, tables) = (&self.options, &self.tables);
-        self.streams.retain(|_, stream| !stream.is_gone(now, options));
-        debug_assert!(tables.values().all(|t| t.stream.as_ref().is_none_or(|arn| self.streams.contains_key(arn))));
+        self.streams
+            .retain(|_, stream| !stream.is_gone(now, options));
+        debug_assert!(tables.values().all(|t| {
+            t.stream
+                .as_ref()
+                .is_none_or(|arn| self.streams.contains_key(arn))
+        }));
     }
 
     fn rotate(&mut self) {
-        for stream in self.streams.values_mut().filter(|stream| stream.ended.is_none()) {
+        for stream in self
+            .streams
+            .values_mut()
+            .filter(|stream| stream.ended.is_none())
+        {
             stream.rotate_due(self.now, &self.options, &mut self.rng);
             // During a long jump in time, old shards and records must not pile up.
             stream.trim(self.now, &self.options);
@@ -168,13 +212,28 @@ impl World {
     }
 
     fn expire(&mut self, table: &str) {
-        let Some(place) = self.tables.get_mut(table).and_then(|table| table.expire_first(self.now)) else { return };
+        let Some(place) = self
+            .tables
+            .get_mut(table)
+            .and_then(|table| table.expire_first(self.now))
+        else {
+            return;
+        };
         self.write(table, &place, None, true);
     }
 
     /// Writes or deletes an item. If that changes anything, adds a record to the table's stream.
-    pub(crate) fn write(&mut self, table: &str, place: &Place, new: Option<Item>, by_service: bool) {
-        let table = self.tables.get_mut(table).expect("the caller has looked up the table");
+    pub(crate) fn write(
+        &mut self,
+        table: &str,
+        place: &Place,
+        new: Option<Item>,
+        by_service: bool,
+    ) {
+        let table = self
+            .tables
+            .get_mut(table)
+            .expect("the caller has looked up the table");
         if table.get(place).map(Arc::as_ref) == new.as_ref() {
             return;
         }
@@ -184,7 +243,13 @@ impl World {
             && let Some(stream) = self.streams.get_mut(arn)
         {
             let keys = table.schema.item(&place.key);
-            let change = Change { token: place.key.shard_token(), keys, old, new, by_service };
+            let change = Change {
+                token: place.key.shard_token(),
+                keys,
+                old,
+                new,
+                by_service,
+            };
             stream.append(change, self.now, &self.options, &mut self.rng);
         }
     }
@@ -192,7 +257,10 @@ impl World {
     /// Returns the table that a request names, by its name or its ARN.
     pub(crate) fn table(&self, name: &str) -> Result<&Table> {
         let short = name.rsplit_once(":table/").map_or(name, |(_, short)| short);
-        let found = self.tables.get(short).filter(|table| table.busy.1 != "CREATING" || table.busy.0 <= self.now);
+        let found = self
+            .tables
+            .get(short)
+            .filter(|table| table.busy.1 != "CREATING" || table.busy.0 <= self.now);
         found.ok_or_else(|| Error::new(ErrorKind::ResourceNotFound, "Requested resource not found"))
     }
 
@@ -206,7 +274,11 @@ impl World {
     /// # Errors
     /// If fewer units are left in this second, or if a fault throttles the call.
     pub(crate) fn charge(&mut self, table: &str, units: u64, write: bool) -> Result<()> {
-        let limit = if write { self.options.write_units_per_second } else { self.options.read_units_per_second };
+        let limit = if write {
+            self.options.write_units_per_second
+        } else {
+            self.options.read_units_per_second
+        };
         let window = self.windows.entry(format!("{write} {table}")).or_default();
         if self.fault != Some(Fault::Throttle) && window.take(units, limit, self.now) {
             return Ok(());

@@ -85,7 +85,10 @@ pub(crate) enum ReadError {
 impl Streams {
     /// Creates a client for the stream of a table. Sends no request.
     pub(crate) fn new(access: &Access) -> Self {
-        Self { access: access.clone(), next: Arc::new(Mutex::new(Instant::now())) }
+        Self {
+            access: access.clone(),
+            next: Arc::new(Mutex::new(Instant::now())),
+        }
     }
 
     pub(crate) fn access(&self) -> &Access {
@@ -105,7 +108,9 @@ impl Streams {
             let is_on = page.stream_status == Some(StreamStatus::Enabled);
             for shard in page.shards.unwrap_or_default() {
                 let Some(id) = shard.shard_id else { continue };
-                let closed = shard.sequence_number_range.is_some_and(|range| range.ending_sequence_number.is_some());
+                let closed = shard
+                    .sequence_number_range
+                    .is_some_and(|range| range.ending_sequence_number.is_some());
                 let parent = shard.parent_shard_id.filter(|parent| !parent.is_empty());
                 shards.push(Listed { id, parent, closed });
             }
@@ -113,28 +118,53 @@ impl Streams {
             if after.is_none() {
                 let second = second.unwrap_or_else(local_time);
                 let created = page.creation_request_date_time.map(|at| at.secs());
-                return Ok(Listing { shards, asked, second, created, is_on });
+                return Ok(Listing {
+                    shards,
+                    asked,
+                    second,
+                    created,
+                    is_on,
+                });
             }
         }
-        Err(Error::transient("cannot list the shards of the table's stream: DynamoDB keeps sending more pages"))
+        Err(Error::transient(
+            "cannot list the shards of the table's stream: DynamoDB keeps sending more pages",
+        ))
     }
 
-    async fn describe(&self, stream: &str, after: Option<String>) -> Result<(StreamDescription, Option<i64>)> {
+    async fn describe(
+        &self,
+        stream: &str,
+        after: Option<String>,
+    ) -> Result<(StreamDescription, Option<i64>)> {
         const ATTEMPT: &str = "list the shards of the table's stream";
         let client = self.access.streams().await?;
         let attempt = || async {
             self.wait_for_turn().await;
             let (clock, asked) = (Clock::default(), Instant::now());
-            let request = client.describe_stream().stream_arn(stream).set_exclusive_start_shard_id(after.clone());
+            let request = client
+                .describe_stream()
+                .stream_arn(stream)
+                .set_exclusive_start_shard_id(after.clone());
             let answer = request.customize().interceptor(clock.clone()).send().await;
             let answer = answer.map_err(|error| self.translate(ATTEMPT, &error));
-            let should_give_up = self.access.should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
-            (answer.map(|answer| (answer, clock.second())), should_give_up)
+            let should_give_up = self
+                .access
+                .should_give_up(asked, matches!(answer, Err(ReadError::Transient(_))));
+            (
+                answer.map(|answer| (answer, clock.second())),
+                should_give_up,
+            )
         };
 
         let (answer, _) = Backoff::new(PAUSES.0, PAUSES.1)
             .tries(TRIES)
-            .retry(attempt, |outcome| matches!(outcome, (Err(ReadError::Throttled | ReadError::Transient(_)), false)))
+            .retry(attempt, |outcome| {
+                matches!(
+                    outcome,
+                    (Err(ReadError::Throttled | ReadError::Transient(_)), false)
+                )
+            })
             .await;
         let (answer, second) = answer.map_err(|failure| failure.error(ATTEMPT))?;
         let empty = || Error::corrupt(format!("cannot {ATTEMPT}: the answer is empty"));
@@ -157,13 +187,24 @@ impl Streams {
     ///
     /// # Errors
     /// PositionLost if the records after the position are gone.
-    pub(crate) async fn prove(&self, stream: &str, shard: &str, offset: Option<&Offset>) -> Result<String> {
+    pub(crate) async fn prove(
+        &self,
+        stream: &str,
+        shard: &str,
+        offset: Option<&Offset>,
+    ) -> Result<String> {
         let should_retry = |answer: &Result<String, ReadError>| {
-            matches!(answer, Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired))
+            matches!(
+                answer,
+                Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired)
+            )
         };
-        let answer =
-            Backoff::new(PAUSES.0, PAUSES.1).tries(TRIES).retry(|| self.iterator(stream, shard, offset), should_retry);
-        answer.await.map_err(|failure| failure.error("start to read a shard"))
+        let answer = Backoff::new(PAUSES.0, PAUSES.1)
+            .tries(TRIES)
+            .retry(|| self.iterator(stream, shard, offset), should_retry);
+        answer
+            .await
+            .map_err(|failure| failure.error("start to read a shard"))
     }
 
     /// Returns an iterator after `offset`, or without one after the shard's newest record. Does not retry.
@@ -179,10 +220,15 @@ impl Streams {
         let attempt = || format!("start to read shard {shard}");
         let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
         let client = self.access.streams().await.map_err(ReadError::of)?;
-        let asked = client.get_shard_iterator().stream_arn(stream).shard_id(shard);
+        let asked = client
+            .get_shard_iterator()
+            .stream_arn(stream)
+            .shard_id(shard);
         let number = offset.and_then(Offset::number);
         let asked = match &number {
-            Some(number) => asked.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).sequence_number(number),
+            Some(number) => asked
+                .shard_iterator_type(ShardIteratorType::AfterSequenceNumber)
+                .sequence_number(number),
             None if offset.is_none() => asked.shard_iterator_type(ShardIteratorType::Latest),
             None => asked.shard_iterator_type(ShardIteratorType::TrimHorizon),
         };
@@ -190,7 +236,10 @@ impl Streams {
             Ok(answer) => answer,
             // The shard does not have this sequence number, so the checkpoint belongs to another stream.
             Err(error) if cause(&error) == Cause::InvalidRequest && number.is_some() => {
-                return Err(ReadError::Lost(lost(&attempt(), "the shard does not have the checkpoint's record")));
+                return Err(ReadError::Lost(lost(
+                    &attempt(),
+                    "the shard does not have the checkpoint's record",
+                )));
             }
             // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
             Err(error) if cause(&error) == Cause::Missing && number.is_none() => {
@@ -198,7 +247,9 @@ impl Streams {
             }
             Err(error) => return Err(self.translate(&attempt(), &error)),
         };
-        answer.shard_iterator.ok_or_else(|| transient("DynamoDB sent no iterator"))
+        answer
+            .shard_iterator
+            .ok_or_else(|| transient("DynamoDB sent no iterator"))
     }
 
     /// Reads the page at `iterator`, with at most [`RECORDS`] records.
@@ -211,9 +262,12 @@ impl Streams {
         let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
         let answer = asked.customize().interceptor(clock.clone()).send().await;
         let answer = answer.or_else(|error| {
-            let body =
-                error.raw_response().filter(|answer| answer.status().is_success()).and_then(|raw| raw.body().bytes());
-            body.and_then(lenient::page).ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
+            let body = error
+                .raw_response()
+                .filter(|answer| answer.status().is_success())
+                .and_then(|raw| raw.body().bytes());
+            body.and_then(lenient::page)
+                .ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
         })?;
         Ok(Page {
             records: answer.records.unwrap_or_default(),
@@ -223,19 +277,28 @@ impl Streams {
     }
 
     /// Decides what an error means for the reader of a stream.
-    fn translate<E: ApiError, R: Debug + 'static>(&self, attempt: &str, error: &SdkError<E, R>) -> ReadError {
+    fn translate<E: ApiError, R: Debug + 'static>(
+        &self,
+        attempt: &str,
+        error: &SdkError<E, R>,
+    ) -> ReadError {
         let attempt = &self.access.at_stream(attempt);
         match (error.code().unwrap_or_default(), cause(error)) {
             ("ExpiredIteratorException", _) => ReadError::Expired,
-            ("TrimmedDataAccessException", _) => {
-                ReadError::Lost(lost(attempt, "the next records are older than a day, so DynamoDB has deleted them"))
+            ("TrimmedDataAccessException", _) => ReadError::Lost(lost(
+                attempt,
+                "the next records are older than a day, so DynamoDB has deleted them",
+            )),
+            (_, Cause::Missing) => {
+                ReadError::Lost(lost(attempt, "the stream or the shard no longer exists"))
             }
-            (_, Cause::Missing) => ReadError::Lost(lost(attempt, "the stream or the shard no longer exists")),
             (_, Cause::Throttled | Cause::Limit) => ReadError::Throttled,
             (_, Cause::Unsupported) => ReadError::Permanent(Error::config(format!(
                 "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
             ))),
-            (_, cause) if is_transient(cause) => ReadError::Transient(self.access.translate(attempt, error)),
+            (_, cause) if is_transient(cause) => {
+                ReadError::Transient(self.access.translate(attempt, error))
+            }
             _ => ReadError::Permanent(self.access.translate(attempt, error)),
         }
     }
@@ -243,7 +306,11 @@ impl Streams {
 
 impl ReadError {
     fn of(error: Error) -> Self {
-        if error.fault().is_transient() { Self::Transient(error) } else { Self::Permanent(error) }
+        if error.fault().is_transient() {
+            Self::Transient(error)
+        } else {
+            Self::Permanent(error)
+        }
     }
 
     /// Converts the failure to an error, for a caller that gives up.
@@ -252,9 +319,13 @@ impl ReadError {
             Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
             Self::Throttled => Error::new(
                 Fault::Throttled(Duration::from_secs(1)),
-                format!("cannot {attempt}: too many programs read the stream; a shard allows two readers"),
+                format!(
+                    "cannot {attempt}: too many programs read the stream; a shard allows two readers"
+                ),
             ),
-            Self::Expired => Error::transient(format!("cannot {attempt}: the iterator has expired")),
+            Self::Expired => {
+                Error::transient(format!("cannot {attempt}: the iterator has expired"))
+            }
         }
     }
 }
@@ -274,7 +345,9 @@ mod tests {
 
     #[test]
     fn endpoint_without_streams_is_a_config_error() {
-        let said = ErrorMetadata::builder().code("UnknownOperationException").build();
+        let said = ErrorMetadata::builder()
+            .code("UnknownOperationException")
+            .build();
         let error = SdkError::service_error(GetShardIteratorError::generic(said), ());
         assert_ne!(
             cause(&error),
@@ -285,6 +358,9 @@ mod tests {
         let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
             panic!("the error must be `Permanent`, because a retry does not help")
         };
-        assert!(error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"), "{error}");
+        assert!(
+            error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"),
+            "{error}"
+        );
     }
 }

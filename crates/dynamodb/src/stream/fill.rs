@@ -70,15 +70,23 @@ impl Filler {
     async fn leave_out_older(&self, batch: &Batch, snapshot: i64) -> Result<Batch> {
         let doubt = (snapshot - INEXACT) * 1_000_000..(snapshot + 2) * 1_000_000;
         let is_doubtful = |row: &Row<'_>| row.at == 0 || doubt.contains(&row.at);
-        let keys: Vec<_> = batch.rows().filter(is_doubtful).map(|row| row.key).collect();
-        let current = self.store.get(&self.table, &keys, Batch::unpooled()).await?;
+        let keys: Vec<_> = batch
+            .rows()
+            .filter(is_doubtful)
+            .map(|row| row.key)
+            .collect();
+        let current = self
+            .store
+            .get(&self.table, &keys, Batch::unpooled())
+            .await?;
         let current: HashMap<_, _> = current.rows().map(|row| (row.key, row.body)).collect();
         let mut kept = self.pool.take().await;
         kept.begin(&batch.partition, batch.base().clone(), Steps::Ordinal);
         let (table, mut rows) = (kept.table(&self.table), batch.rows().enumerate().peekable());
         for point in batch.resume_points() {
             while let Some((_, row)) = rows.next_if(|(index, _)| *index < point.changes) {
-                let is_current = current.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
+                let is_current =
+                    current.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
                 if row.at >= doubt.end || (is_doubtful(&row) && is_current) {
                     kept.push(row.op, false, table, row.key, row.body, row.at);
                 }
@@ -92,7 +100,12 @@ impl Filler {
     ///
     /// # Errors
     /// Stopped if the tail is gone.
-    pub(super) async fn resume_at(&self, shard: &str, from: Position, upto: Position) -> Result<()> {
+    pub(super) async fn resume_at(
+        &self,
+        shard: &str,
+        from: Position,
+        upto: Position,
+    ) -> Result<()> {
         let mut batch = self.batch(shard, from).await;
         batch.resume_at(upto);
         self.send(batch).await

@@ -132,13 +132,31 @@ impl Follower {
         head_requests: mpsc::UnboundedReceiver<HeadRequest>,
         out: mpsc::Sender<Result<Batch>>,
     ) -> Self {
-        let Opened { arn, created, keys, table, lineage, iterators, latest } = opened;
+        let Opened {
+            arn,
+            created,
+            keys,
+            table,
+            lineage,
+            iterators,
+            latest,
+        } = opened;
         let settle = streams.access().options().stream_settle;
         // These lookups cover two minutes of writes at most. Behind a slow snapshot, they would hold up the stream.
-        let lookups = Access::new(&Options { read_limit: Some(SHARED_UNITS), ..streams.access().options().clone() });
+        let lookups = Access::new(&Options {
+            read_limit: Some(SHARED_UNITS),
+            ..streams.access().options().clone()
+        });
         Self {
             pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
-            filler: Filler { pool: pool.clone(), out, store: DynamoStore::new(&lookups), arn, keys, table },
+            filler: Filler {
+                pool: pool.clone(),
+                out,
+                store: DynamoStore::new(&lookups),
+                arn,
+                keys,
+                table,
+            },
             streams: streams.clone(),
             shared: Arc::clone(shared),
             lineage,
@@ -173,10 +191,21 @@ impl Follower {
         // `end_pending` may have more children. So they wait for a listing, like shards that were just read to their
         // end.
         for shard in self.lineage.end_pending() {
-            let Some(offset) = self.lineage.offset(&shard).cloned() else { continue };
+            let Some(offset) = self.lineage.offset(&shard).cloned() else {
+                continue;
+            };
             self.lineage.drained(&shard);
             let (at, seen) = (Instant::now(), offset.seen());
-            self.drained.insert(shard, Drained { at, offset, seen, child_listed: None, listings: 0 });
+            self.drained.insert(
+                shard,
+                Drained {
+                    at,
+                    offset,
+                    seen,
+                    child_listed: None,
+                    listings: 0,
+                },
+            );
             self.list_at = Some(at);
         }
         loop {
@@ -224,10 +253,19 @@ impl Follower {
 
     fn report_feed(&self) {
         let (others, now) = (self.shared.readers.lock(), Instant::now());
-        let way = others.paused_until(now).map_or(Way::Stream, |_| Way::Paused);
-        let (options, may_pause) = (self.streams.access().options(), others.is_wary(now) || way == Way::Paused);
+        let way = others
+            .paused_until(now)
+            .map_or(Way::Stream, |_| Way::Paused);
+        let (options, may_pause) = (
+            self.streams.access().options(),
+            others.is_wary(now) || way == Way::Paused,
+        );
         let usual = cost::stream(options, self.readers.len(), others.is_crowded(), may_pause);
-        *self.shared.feed.lock() = Some(Feed { way, evidence: self.evidence, ..usual });
+        *self.shared.feed.lock() = Some(Feed {
+            way,
+            evidence: self.evidence,
+            ..usual
+        });
     }
 
     /// Sends the first position of each late shard (see [`Lineage::late`]). Then begins to read the shards that are
@@ -245,7 +283,11 @@ impl Follower {
         let options = self.streams.access().options();
         let (least, quiet) = (options.reader_pause, options.timing.periods.quiet_shard);
         for (id, offset) in ready {
-            let (latest, proven, seen) = (self.latest.remove(&id), self.iterators.remove(&id), offset.seen());
+            let (latest, proven, seen) = (
+                self.latest.remove(&id),
+                self.iterators.remove(&id),
+                offset.seen(),
+            );
             let is_exact = latest.is_some();
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`. The auth servers are about to move there, too.
@@ -253,9 +295,16 @@ impl Follower {
             if proven.is_none() {
                 self.shared.readers.lock().give_way(Instant::now());
             }
-            let empty_pages =
-                if is_resumed { EmptyPages::after(&offset, self.created) } else { EmptyPages::since(seen) };
-            let reach = if is_exact { Reach(seen) } else { Reach::after(&offset, &id, self.created) };
+            let empty_pages = if is_resumed {
+                EmptyPages::after(&offset, self.created)
+            } else {
+                EmptyPages::since(seen)
+            };
+            let reach = if is_exact {
+                Reach(seen)
+            } else {
+                Reach::after(&offset, &id, self.created)
+            };
             let iterator = latest.or(proven);
             let schedule = Schedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
@@ -280,7 +329,9 @@ impl Follower {
     }
 
     async fn announce(&mut self, shard: &str, offset: Offset) -> Result<()> {
-        self.filler.resume_at(shard, Position::Start, offset.position()).await?;
+        self.filler
+            .resume_at(shard, Position::Start, offset.position())
+            .await?;
         self.lineage.announce(shard, offset);
         Ok(())
     }
@@ -302,56 +353,96 @@ impl Follower {
             .collect();
         due.sort_unstable();
         for (_, id) in due.into_iter().take(self.pages.room()) {
-            let Some(reader) = self.readers.get_mut(&id) else { continue };
+            let Some(reader) = self.readers.get_mut(&id) else {
+                continue;
+            };
             reader.is_asked = true;
-            self.pages.ask(id, now, reader.offset.clone(), reader.iterator.take());
+            self.pages
+                .ask(id, now, reader.offset.clone(), reader.iterator.take());
         }
     }
 
     /// Returns when a shard's next page is due. The page may be due sooner if a request for the head waits for this
     /// shard.
     fn page_due(&self, shard: &str, reader: &ShardReader) -> Instant {
-        let waits = self.pending_heads.iter().map(|(pending, _)| pending).filter(|pending| !pending.has_passed(shard));
+        let waits = self
+            .pending_heads
+            .iter()
+            .map(|(pending, _)| pending)
+            .filter(|pending| !pending.has_passed(shard));
         let since = waits.map(PendingHead::from).min();
-        let due = since.map_or(reader.schedule.due(), |since| reader.schedule.due_for(since));
+        let due = since.map_or(reader.schedule.due(), |since| {
+            reader.schedule.due_for(since)
+        });
         self.shared.readers.lock().paused_until(due).unwrap_or(due)
     }
 
     /// Returns when the task has to act next.
     fn due(&self) -> Instant {
         let room = self.pages.room() > 0;
-        let pages = self.readers.iter().filter(|(_, reader)| room && !reader.is_asked);
+        let pages = self
+            .readers
+            .iter()
+            .filter(|(_, reader)| room && !reader.is_asked);
         let pages = pages.map(|(id, reader)| self.page_due(id, reader));
         let look = self.list_at.filter(|_| self.next_listing.is_none());
         let far = Instant::now() + Duration::from_secs(60);
-        let servers = self.finding_servers.is_none().then_some(self.find_servers_at);
-        pages.chain(look).chain(servers).chain([far]).min().unwrap_or(far)
+        let servers = self
+            .finding_servers
+            .is_none()
+            .then_some(self.find_servers_at);
+        pages
+            .chain(look)
+            .chain(servers)
+            .chain([far])
+            .min()
+            .unwrap_or(far)
     }
 
     async fn answered(&mut self, answer: Answer) -> Result<()> {
-        let Answer { shard, asked, iterator, page } = answer;
+        let Answer {
+            shard,
+            asked,
+            iterator,
+            page,
+        } = answer;
         let now = Instant::now();
-        let Some(reader) = self.readers.get_mut(&shard) else { return Ok(()) };
+        let Some(reader) = self.readers.get_mut(&shard) else {
+            return Ok(());
+        };
         reader.is_asked = false;
-        reader.schedule.least = self.streams.access().options().shard_pause(self.shared.readers.lock().is_crowded());
+        reader.schedule.least = self
+            .streams
+            .access()
+            .options()
+            .shard_pause(self.shared.readers.lock().is_crowded());
         let page = match page {
             Ok(page) => page,
             Err(ReadError::Expired) => {
-                tracing::debug!(shard, "an iterator has expired; driftless requests a new one");
+                tracing::debug!(
+                    shard,
+                    "an iterator has expired; driftless requests a new one"
+                );
                 reader.failures += 1;
                 if reader.failures >= FAILURES {
-                    let what = format!("{FAILURES} iterators in a row expired before they were used");
+                    let what =
+                        format!("{FAILURES} iterators in a row expired before they were used");
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
                 reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
-                (reader.reach, reader.is_exact) = (Reach::after(&reader.offset, &shard, self.created), false);
+                (reader.reach, reader.is_exact) =
+                    (Reach::after(&reader.offset, &shard, self.created), false);
                 reader.schedule.renewed(now);
                 return Ok(());
             }
             Err(ReadError::Throttled) => {
                 let pipeline = &self.streams.access().options().pipeline;
-                metrics::counter!(names::STREAM_REFUSED, "pipeline" => pipeline.clone()).increment(1);
-                tracing::debug!(pipeline, "a shard throttled a request; reading it less often for a while");
+                metrics::counter!(names::STREAM_REFUSED, "pipeline" => pipeline.clone())
+                    .increment(1);
+                tracing::debug!(
+                    pipeline,
+                    "a shard throttled a request; reading it less often for a while"
+                );
                 let since = *reader.throttled.get_or_insert(now);
                 if now >= since + REPORT_THROTTLING {
                     self.shared.set_problem(Some(format!(
@@ -379,13 +470,23 @@ impl Follower {
         reader.failures = 0;
         self.shared.readers.lock().served(now);
         let has_key = |prefix: &[u8]| page.records.iter().any(|one| record::is_under(one, prefix));
-        if self.streams.access().options().heartbeat_prefix.is_some_and(has_key) {
+        if self
+            .streams
+            .access()
+            .options()
+            .heartbeat_prefix
+            .is_some_and(has_key)
+        {
             self.find_servers_at = now;
         }
         if matches!(self.shared.start_lock.get(), Some(Some(lock)) if has_key(lock.as_bytes())) {
             self.shared.readers.lock().starting(now);
         }
-        if reader.throttled.take().is_some_and(|since| now >= since + REPORT_THROTTLING) {
+        if reader
+            .throttled
+            .take()
+            .is_some_and(|since| now >= since + REPORT_THROTTLING)
+        {
             self.shared.set_problem(None);
         }
         if let Some(second) = page.second {
@@ -397,10 +498,21 @@ impl Follower {
 
     /// Sends the records of a page to the tail, and updates the state of its shard. `asked` is when the page was
     /// requested, and `now` when it arrived.
-    async fn send_page(&mut self, shard: &str, (asked, now): (Instant, Instant), page: Page) -> Result<()> {
-        let Some(reader) = self.readers.get_mut(shard) else { return Ok(()) };
+    async fn send_page(
+        &mut self,
+        shard: &str,
+        (asked, now): (Instant, Instant),
+        page: Page,
+    ) -> Result<()> {
+        let Some(reader) = self.readers.get_mut(shard) else {
+            return Ok(());
+        };
         let count = page.records.len();
-        let quiet = if count == 0 { reader.empty_pages.page(asked, page.second) } else { None };
+        let quiet = if count == 0 {
+            reader.empty_pages.page(asked, page.second)
+        } else {
+            None
+        };
         let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
         reader.iterator = page.next;
         let second = page.second.unwrap_or_else(local_time);
@@ -413,40 +525,74 @@ impl Follower {
         reader.schedule.answered(now, size);
         // This page takes memory until it is sent, and so does the next one. So request the next one now only if there
         // is room for two.
-        if count >= PLENTY && !is_last && reader.schedule.due() <= now + SOON && self.pages.room() > 1 {
+        if count >= PLENTY
+            && !is_last
+            && reader.schedule.due() <= now + SOON
+            && self.pages.room() > 1
+        {
             reader.is_asked = true;
-            self.pages.ask(shard.to_owned(), reader.schedule.due(), reader.offset.clone(), reader.iterator.take());
+            self.pages.ask(
+                shard.to_owned(),
+                reader.schedule.due(),
+                reader.offset.clone(),
+                reader.iterator.take(),
+            );
             // Tokio queues a new task on the thread that spawned it. Without `yield_now`, the request would wait until
             // this page is sent.
             yield_now().await;
         }
-        reader.offset = self.filler.records(shard, &reader.offset, reader.is_exact, page.records).await?;
+        reader.offset = self
+            .filler
+            .records(shard, &reader.offset, reader.is_exact, page.records)
+            .await?;
         let newest = (count > 0).then(|| reader.offset.seen());
         if newest.is_some() {
             reader.reach.page(newest, second, reader.schedule.least);
         }
         reader.empty_pages = newest.map_or(reader.empty_pages, EmptyPages::since);
-        reader.seen = reader.seen.max(newest.map_or(0, |newest| newest - MAX_SKEW));
+        reader.seen = reader
+            .seen
+            .max(newest.map_or(0, |newest| newest - MAX_SKEW));
         if let (Some(second), Some(_)) = (page.second, quiet) {
             let settle = i64::try_from(self.settle.as_secs()).unwrap_or(MAX_SKEW);
             reader.seen = reader.seen.max(second - settle - MAX_SKEW);
         }
         if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
             let fresh = Offset::begin(reader.seen).with_snapshot(reader.offset.snapshot());
-            self.filler.resume_at(shard, reader.offset.position(), fresh.position()).await?;
+            self.filler
+                .resume_at(shard, reader.offset.position(), fresh.position())
+                .await?;
             reader.offset = fresh;
         }
         self.lineage.moved(shard, &reader.offset);
-        let times = PageTimes { asked, second: page.second, newest, quiet, is_current };
+        let times = PageTimes {
+            asked,
+            second: page.second,
+            newest,
+            quiet,
+            is_current,
+        };
         for (pending, _) in &mut self.pending_heads {
             pending.page(shard, &times);
         }
         if is_last {
             let (offset, seen) = (reader.offset.clone(), reader.seen);
-            tracing::debug!(shard, "a shard was read to its end; looking for its children");
+            tracing::debug!(
+                shard,
+                "a shard was read to its end; looking for its children"
+            );
             self.lineage.drained(shard);
             self.readers.remove(shard);
-            self.drained.insert(shard.to_owned(), Drained { at: now, offset, seen, child_listed: None, listings: 0 });
+            self.drained.insert(
+                shard.to_owned(),
+                Drained {
+                    at: now,
+                    offset,
+                    seen,
+                    child_listed: None,
+                    listings: 0,
+                },
+            );
             self.list_at = Some(now);
             self.report_readers();
         }
@@ -458,13 +604,27 @@ impl Follower {
         self.pending_heads.retain(|(_, answer)| !answer.is_closed());
         let shards: Vec<&str> = self.lineage.open_shards().map(|(id, _)| id).collect();
         let is_ready = |pending: &PendingHead| shards.iter().all(|shard| pending.has_passed(shard));
-        let ready: Vec<_> = self.pending_heads.extract_if(.., |(pending, _)| is_ready(pending)).collect();
-        self.evidence = ready.last().map_or(self.evidence, |(pending, _)| pending.evidence);
+        let ready: Vec<_> = self
+            .pending_heads
+            .extract_if(.., |(pending, _)| is_ready(pending))
+            .collect();
+        self.evidence = ready
+            .last()
+            .map_or(self.evidence, |(pending, _)| pending.evidence);
         self.report_feed();
         for (_, answer) in ready {
-            let open = self.lineage.open_shards().map(|(id, at)| (id, at.position()));
-            let all = self.lineage.ended().map(|id| (id, Position::End)).chain(open);
-            let head = all.map(|(id, at)| (offset::partition(&self.filler.arn, id), at)).collect();
+            let open = self
+                .lineage
+                .open_shards()
+                .map(|(id, at)| (id, at.position()));
+            let all = self
+                .lineage
+                .ended()
+                .map(|id| (id, Position::End))
+                .chain(open);
+            let head = all
+                .map(|(id, at)| (offset::partition(&self.filler.arn, id), at))
+                .collect();
             // The caller may be gone.
             drop(answer.send(head));
         }

@@ -63,16 +63,28 @@ impl Reach {
     /// Returns the reach of a new iterator after `offset`. The name of a `shard` has the time of its beginning, in
     /// milliseconds. No shard is older than its stream, which was `created` at that time.
     pub(crate) fn after(offset: &Offset, shard: &str, created: Option<i64>) -> Self {
-        let began = shard.split('-').nth(1).and_then(|millis| millis.parse::<i64>().ok()).map(|millis| millis / 1000);
-        Self(if offset.is_begin() { began.max(created).unwrap_or(0) } else { offset.seen() })
+        let began = shard
+            .split('-')
+            .nth(1)
+            .and_then(|millis| millis.parse::<i64>().ok())
+            .map(|millis| millis / 1000);
+        Self(if offset.is_begin() {
+            began.max(created).unwrap_or(0)
+        } else {
+            offset.seen()
+        })
     }
 
     /// Notes a page whose last record, if any, has the time `newest`. Returns whether the reader has reached `now`. One
     /// that keeps its `pause` between two pages does not fall behind.
     pub(crate) fn page(&mut self, newest: Option<i64>, now: i64, pause: Duration) -> bool {
-        let searched = (self.0.max(now - 24 * 3600) + PAGE_SECONDS.max(2 * pause.as_secs().cast_signed())).min(now);
+        let searched = (self.0.max(now - 24 * 3600)
+            + PAGE_SECONDS.max(2 * pause.as_secs().cast_signed()))
+        .min(now);
         // The time of a record may be rounded to a minute.
-        self.0 = newest.filter(|newest| searched < now || *newest < now - 60 - PAGE_SECONDS).unwrap_or(searched);
+        self.0 = newest
+            .filter(|newest| searched < now || *newest < now - 60 - PAGE_SECONDS)
+            .unwrap_or(searched);
         self.0 >= now
     }
 }
@@ -97,14 +109,22 @@ impl EmptyPages {
     /// Starts a count of empty pages. `second` is the Unix time of the shard's last record, or of the shard's
     /// beginning.
     pub(crate) fn since(second: i64) -> Self {
-        Self { since: second, pages: 0, last: None }
+        Self {
+            since: second,
+            pages: 0,
+            last: None,
+        }
     }
 
     /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard may
     /// be as old as its stream, which was `created` at that Unix time. If that is unknown too, the shard counts as idle
     /// only after [`MAX_EMPTY_PAGES`] empty pages.
     pub(crate) fn after(offset: &Offset, created: Option<i64>) -> Self {
-        Self::since(if offset.is_begin() { created.unwrap_or(0) } else { offset.seen() })
+        Self::since(if offset.is_begin() {
+            created.unwrap_or(0)
+        } else {
+            offset.seen()
+        })
     }
 
     /// Counts an empty page that was requested at `asked`. If the shard now seems idle (see [`EmptyPages::is_enough`]),
@@ -118,8 +138,13 @@ impl EmptyPages {
     /// Whether enough pages in a row were empty: two, and one more for each minute since the last record, up to
     /// [`MAX_EMPTY_PAGES`]. `second` is the service's time.
     pub(crate) fn is_enough(&self, second: Option<i64>) -> bool {
-        let minutes = second.map_or(i64::MAX, |second| second.saturating_sub(self.since).max(0) / 60);
-        let run = u32::try_from(minutes).unwrap_or(MAX_EMPTY_PAGES).saturating_add(2).min(MAX_EMPTY_PAGES);
+        let minutes = second.map_or(i64::MAX, |second| {
+            second.saturating_sub(self.since).max(0) / 60
+        });
+        let run = u32::try_from(minutes)
+            .unwrap_or(MAX_EMPTY_PAGES)
+            .saturating_add(2)
+            .min(MAX_EMPTY_PAGES);
         self.pages >= run
     }
 }
@@ -127,7 +152,13 @@ impl EmptyPages {
 impl PendingHead {
     /// Starts to track a request for the head, made at the time `asked`. Records take `settle` to become readable.
     pub(crate) fn new(asked: Instant, settle: Duration) -> Self {
-        Self { from: asked + settle, settle, second: None, passed: BTreeSet::new(), evidence: Evidence::Observed }
+        Self {
+            from: asked + settle,
+            settle,
+            second: None,
+            passed: BTreeSet::new(),
+            evidence: Evidence::Observed,
+        }
     }
 
     /// Returns the time of the request for the head, plus `settle`. By then, all older records are readable. An empty
@@ -143,13 +174,20 @@ impl PendingHead {
             self.second = times.second;
         }
         let is_quiet = times.quiet.is_some_and(|before| before >= self.from);
-        let settle = i64::try_from(self.settle.as_secs()).unwrap_or(i64::MAX).saturating_add(1);
-        let is_later =
-            self.second.zip(times.newest).is_some_and(|(asked, newest)| newest > asked.saturating_add(settle));
+        let settle = i64::try_from(self.settle.as_secs())
+            .unwrap_or(i64::MAX)
+            .saturating_add(1);
+        let is_later = self
+            .second
+            .zip(times.newest)
+            .is_some_and(|(asked, newest)| newest > asked.saturating_add(settle));
         let is_new = (is_quiet || is_later) && self.passed.insert(shard.to_owned());
         if is_new && !is_later {
-            self.evidence =
-                self.evidence.max(if times.is_current { Evidence::Estimated } else { Evidence::Unconfirmed });
+            self.evidence = self.evidence.max(if times.is_current {
+                Evidence::Estimated
+            } else {
+                Evidence::Unconfirmed
+            });
         }
     }
 
@@ -173,8 +211,19 @@ mod tests {
 
     const SETTLE: Duration = Duration::from_secs(2);
 
-    fn times(asked: Instant, second: i64, newest: Option<i64>, quiet: Option<Instant>) -> PageTimes {
-        PageTimes { asked, second: Some(second), newest, quiet, is_current: true }
+    fn times(
+        asked: Instant,
+        second: i64,
+        newest: Option<i64>,
+        quiet: Option<Instant>,
+    ) -> PageTimes {
+        PageTimes {
+            asked,
+            second: Some(second),
+            newest,
+            quiet,
+            is_current: true,
+        }
     }
 
     #[test]
@@ -198,16 +247,37 @@ mod tests {
             (1..100).find(page).unwrap()
         };
         let record = |second| EmptyPages::after(&Offset::after("17", second).unwrap(), None);
-        for (ago, expected) in
-            [(0, 2), (59, 2), (60, 3), (600, 12), (3_600, MAX_EMPTY_PAGES), (90_000, MAX_EMPTY_PAGES)]
-        {
-            assert_eq!(pages(record(100_000 - ago), Some(100_000)), expected, "{ago}");
+        for (ago, expected) in [
+            (0, 2),
+            (59, 2),
+            (60, 3),
+            (600, 12),
+            (3_600, MAX_EMPTY_PAGES),
+            (90_000, MAX_EMPTY_PAGES),
+        ] {
+            assert_eq!(
+                pages(record(100_000 - ago), Some(100_000)),
+                expected,
+                "{ago}"
+            );
         }
-        assert_eq!(pages(record(100_001), Some(100_000)), 2, "two pages must be enough after a record from the future");
+        assert_eq!(
+            pages(record(100_001), Some(100_000)),
+            2,
+            "two pages must be enough after a record from the future"
+        );
         assert_eq!(pages(record(100_000), None), MAX_EMPTY_PAGES);
         // A shard's first record may lie anywhere after its beginning.
-        let unread = |created| pages(EmptyPages::after(&Offset::begin(100_000), created), Some(100_000));
-        assert_eq!([None, Some(90_000), Some(99_820)].map(unread), [MAX_EMPTY_PAGES, MAX_EMPTY_PAGES, 5]);
+        let unread = |created| {
+            pages(
+                EmptyPages::after(&Offset::begin(100_000), created),
+                Some(100_000),
+            )
+        };
+        assert_eq!(
+            [None, Some(90_000), Some(99_820)].map(unread),
+            [MAX_EMPTY_PAGES, MAX_EMPTY_PAGES, 5]
+        );
         assert_eq!(pages(EmptyPages::since(100_000), Some(100_000)), 2);
     }
 

@@ -15,9 +15,18 @@ use serde_json::Value;
 /// Parses the answer to `GetRecords`; `None` if `answer` is not valid.
 pub(crate) fn page(answer: &[u8]) -> Option<GetRecordsOutput> {
     let answer: Value = serde_json::from_slice(answer).ok()?;
-    let records = answer["Records"].as_array()?.iter().map(record).collect::<Option<_>>()?;
+    let records = answer["Records"]
+        .as_array()?
+        .iter()
+        .map(record)
+        .collect::<Option<_>>()?;
     let next = answer["NextShardIterator"].as_str().map(str::to_owned);
-    Some(GetRecordsOutput::builder().set_records(Some(records)).set_next_shard_iterator(next).build())
+    Some(
+        GetRecordsOutput::builder()
+            .set_records(Some(records))
+            .set_next_shard_iterator(next)
+            .build(),
+    )
 }
 
 fn record(record: &Value) -> Option<Record> {
@@ -27,21 +36,33 @@ fn record(record: &Value) -> Option<Record> {
         image => Some(members(image)?),
     };
     let item = StreamRecord::builder()
-        .set_approximate_creation_date_time(change["ApproximateCreationDateTime"].as_f64().map(DateTime::from_secs_f64))
+        .set_approximate_creation_date_time(
+            change["ApproximateCreationDateTime"]
+                .as_f64()
+                .map(DateTime::from_secs_f64),
+        )
         .set_keys(Some(members(&change["Keys"])?))
         .set_new_image(image)
         .sequence_number(change["SequenceNumber"].as_str()?);
     Some(
-        Record::builder().event_name(OperationType::from(record["eventName"].as_str()?)).dynamodb(item.build()).build(),
+        Record::builder()
+            .event_name(OperationType::from(record["eventName"].as_str()?))
+            .dynamodb(item.build())
+            .build(),
     )
 }
 
 fn members(all: &Value) -> Option<HashMap<String, AttributeValue>> {
-    all.as_object()?.iter().map(|(name, value)| Some((name.clone(), attribute(value)?))).collect()
+    all.as_object()?
+        .iter()
+        .map(|(name, value)| Some((name.clone(), attribute(value)?)))
+        .collect()
 }
 
 fn attribute(value: &Value) -> Option<AttributeValue> {
-    let Some((kind, value)) = value.as_object()?.iter().next() else { return Some(AttributeValue::M(HashMap::new())) };
+    let Some((kind, value)) = value.as_object()?.iter().next() else {
+        return Some(AttributeValue::M(HashMap::new()));
+    };
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let bytes = |value: &Value| STANDARD.decode(value.as_str()?).ok().map(Blob::new);
     Some(match kind.as_str() {
@@ -53,7 +74,13 @@ fn attribute(value: &Value) -> Option<AttributeValue> {
         "SS" => AttributeValue::Ss(value.as_array()?.iter().map(text).collect::<Option<_>>()?),
         "NS" => AttributeValue::Ns(value.as_array()?.iter().map(text).collect::<Option<_>>()?),
         "BS" => AttributeValue::Bs(value.as_array()?.iter().map(bytes).collect::<Option<_>>()?),
-        "L" => AttributeValue::L(value.as_array()?.iter().map(attribute).collect::<Option<_>>()?),
+        "L" => AttributeValue::L(
+            value
+                .as_array()?
+                .iter()
+                .map(attribute)
+                .collect::<Option<_>>()?,
+        ),
         "M" => AttributeValue::M(members(value)?),
         _ => return None,
     })
@@ -82,7 +109,10 @@ mod tests {
             AttributeValue::Bool(false),
         ];
         assert_eq!(change.new_image().unwrap()["list"], AttributeValue::L(list));
-        assert_eq!(change.approximate_creation_date_time().unwrap().as_nanos(), 1_798_061_940_500_000_000);
+        assert_eq!(
+            change.approximate_creation_date_time().unwrap().as_nanos(),
+            1_798_061_940_500_000_000
+        );
     }
 
     #[test]

@@ -81,7 +81,14 @@ struct Node {
 
 impl Node {
     fn new(parent: Option<String>, offset: Offset, stage: Stage) -> Self {
-        Self { parent, offset, stage, keep_end: false, is_ours: false, gone: None }
+        Self {
+            parent,
+            offset,
+            stage,
+            keep_end: false,
+            is_ours: false,
+            gone: None,
+        }
     }
 }
 
@@ -103,14 +110,20 @@ impl Lineage {
     ///
     /// # Errors
     /// A [`Gap`] if unread records may be missing.
-    pub(crate) fn open(known: &BTreeMap<String, Progress>, listing: &[Listed], now: i64) -> Result<Self, Gap> {
+    pub(crate) fn open(
+        known: &BTreeMap<String, Progress>,
+        listing: &[Listed],
+        now: i64,
+    ) -> Result<Self, Gap> {
         let parents = parents_of(listing);
         let passed = passed(known, &parents);
         let mut lineage = Self::default();
         for (id, known) in known {
             let has_ended = *known == Progress::Ended || passed.contains(id.as_str());
             if !has_ended && !parents.contains_key(id.as_str()) {
-                return Err(Gap(format!("DynamoDB no longer lists shard {id}, and driftless has not read all of it")));
+                return Err(Gap(format!(
+                    "DynamoDB no longer lists shard {id}, and driftless has not read all of it"
+                )));
             }
             let (offset, stage) = match known {
                 Progress::At(offset) if has_ended => (offset.clone(), Stage::EndPending),
@@ -119,8 +132,18 @@ impl Lineage {
                 // `add_listing` adds this shard below, like a new one.
                 Progress::InSomeLanes => continue,
             };
-            let parent = parents.get(id.as_str()).copied().flatten().map(str::to_owned);
-            lineage.0.insert(id.clone(), Node { keep_end: stage == Stage::Ended, ..Node::new(parent, offset, stage) });
+            let parent = parents
+                .get(id.as_str())
+                .copied()
+                .flatten()
+                .map(str::to_owned);
+            lineage.0.insert(
+                id.clone(),
+                Node {
+                    keep_end: stage == Stage::Ended,
+                    ..Node::new(parent, offset, stage)
+                },
+            );
         }
         lineage.add_listing(listing, now, |id| known.contains_key(id))?;
         Ok(lineage)
@@ -135,10 +158,19 @@ impl Lineage {
         self.add_listing(listing, now, |_| false)
     }
 
-    fn add_listing(&mut self, listing: &[Listed], now: i64, is_known: impl Fn(&str) -> bool) -> Result<(), Gap> {
+    fn add_listing(
+        &mut self,
+        listing: &[Listed],
+        now: i64,
+        is_known: impl Fn(&str) -> bool,
+    ) -> Result<(), Gap> {
         let parents = parents_of(listing);
         for (id, node) in &mut self.0 {
-            node.gone = if parents.contains_key(id.as_str()) { None } else { node.gone.or(Some(now)) };
+            node.gone = if parents.contains_key(id.as_str()) {
+                None
+            } else {
+                node.gone.or(Some(now))
+            };
         }
         let mut missing = None;
         let before = self.before_known(&parents);
@@ -146,18 +178,29 @@ impl Lineage {
             if let Some(node) = self.0.get_mut(&shard.id) {
                 node.parent.clone_from(&shard.parent);
             } else if before.contains(shard.id.as_str()) {
-                let node = Node::new(shard.parent.clone(), Offset::begin(now - OPEN), Stage::Ended);
+                let node = Node::new(
+                    shard.parent.clone(),
+                    Offset::begin(now - OPEN),
+                    Stage::Ended,
+                );
                 self.0.insert(shard.id.clone(), node);
             }
         }
-        let new: Vec<&Listed> = listing.iter().filter(|shard| !self.0.contains_key(&shard.id)).collect();
+        let new: Vec<&Listed> = listing
+            .iter()
+            .filter(|shard| !self.0.contains_key(&shard.id))
+            .collect();
         let mut refused = BTreeSet::new();
         for shard in &new {
             let may_be_new = is_known(&shard.id) || !shard.closed;
             let found = self.descends(shard, &parents);
-            if let Err(gap) =
-                found.and_then(|()| if may_be_new { Ok(()) } else { self.refuse_forgotten(shard, &parents) })
-            {
+            if let Err(gap) = found.and_then(|()| {
+                if may_be_new {
+                    Ok(())
+                } else {
+                    self.refuse_forgotten(shard, &parents)
+                }
+            }) {
                 refused.insert(shard.id.as_str());
                 missing = Some(gap);
             }
@@ -201,7 +244,11 @@ impl Lineage {
             match self.0.get(ancestor) {
                 // The parent ended before this child was found. If the service no longer lists the parent, it may have
                 // deleted the child's first records, too.
-                Some(node) if node.stage == Stage::Ended && ancestor == first && !parents.contains_key(first) => {
+                Some(node)
+                    if node.stage == Stage::Ended
+                        && ancestor == first
+                        && !parents.contains_key(first) =>
+                {
                     return Err(Gap(format!(
                         "the first records of shard {} may be gone: when driftless found the shard, DynamoDB no longer \
                          listed its parent {first}",
@@ -213,7 +260,10 @@ impl Lineage {
                 None => break,
             }
         }
-        Err(Gap(format!("shard {} follows {first}, which driftless has not read", shard.id)))
+        Err(Gap(format!(
+            "shard {} follows {first}, which driftless has not read",
+            shard.id
+        )))
     }
 
     /// Fails if driftless may already have read and forgotten the closed `shard`. That is possible if an earlier
@@ -221,11 +271,15 @@ impl Lineage {
     /// was only listed late.
     fn refuse_forgotten(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
         let known = |id: &str| self.0.get(id).filter(|node| node.stage != Stage::Found);
-        let before = ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
+        let before =
+            ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
         match before {
             Some((before, node)) if node.stage == Stage::Ended && !node.is_ours => {
                 let what = format!("a closed shard that follows {before}");
-                Err(Gap(format!("driftless does not know whether it has read shard {}, {what}", shard.id)))
+                Err(Gap(format!(
+                    "driftless does not know whether it has read shard {}, {what}",
+                    shard.id
+                )))
             }
             _ => Ok(()),
         }
@@ -234,8 +288,12 @@ impl Lineage {
     /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
     /// was sent and its parent has ended.
     pub(crate) fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
-        let ready = move |node: &Node| node.stage == Stage::Announced && self.parent_has_ended(node);
-        self.0.iter().filter(move |(_, node)| ready(node)).map(|(id, node)| (id.as_str(), &node.offset))
+        let ready =
+            move |node: &Node| node.stage == Stage::Announced && self.parent_has_ended(node);
+        self.0
+            .iter()
+            .filter(move |(_, node)| ready(node))
+            .map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     fn parent_has_ended(&self, node: &Node) -> bool {
@@ -260,12 +318,18 @@ impl Lineage {
 
     /// Returns the children of a shard that listings have shown so far.
     pub(crate) fn children(&self, id: &str) -> Vec<String> {
-        self.0.iter().filter(|(_, node)| node.parent.as_deref() == Some(id)).map(|(id, _)| id.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, node)| node.parent.as_deref() == Some(id))
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     /// Whether the shard `id` was listed, but its first position was not sent yet.
     pub(crate) fn is_found(&self, id: &str) -> bool {
-        self.0.get(id).is_some_and(|node| node.stage == Stage::Found)
+        self.0
+            .get(id)
+            .is_some_and(|node| node.stage == Stage::Found)
     }
 
     /// Returns the *late* shards, each with its first position. A shard is late if it first appeared in a listing after
@@ -273,7 +337,10 @@ impl Lineage {
     pub(crate) fn late(&self) -> Vec<(String, Offset)> {
         let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
         let late = |(id, node): (&String, &Node)| {
-            let parent = self.0.get(node.parent.as_ref()?).filter(|parent| parent.stage == Stage::Ended)?;
+            let parent = self
+                .0
+                .get(node.parent.as_ref()?)
+                .filter(|parent| parent.stage == Stage::Ended)?;
             Some((id.clone(), Offset::begin(parent.offset.seen())))
         };
         found.filter_map(late).collect()
@@ -282,7 +349,11 @@ impl Lineage {
     /// Returns the shards whose end must still be sent: all lanes remember a descendant, but some lanes lack the
     /// shard's end.
     pub(crate) fn end_pending(&self) -> Vec<String> {
-        self.0.iter().filter(|(_, node)| node.stage == Stage::EndPending).map(|(id, _)| id.clone()).collect()
+        self.0
+            .iter()
+            .filter(|(_, node)| node.stage == Stage::EndPending)
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     /// Records that `offset` was sent as the first position of a shard.
@@ -304,9 +375,13 @@ impl Lineage {
     /// time of the service's clock, in seconds.
     pub(crate) fn forget_old_ends(&mut self, now: i64, long: i64) {
         let is_gone = |node: &Node, long: i64| {
-            node.stage == Stage::Ended && node.gone.is_some_and(|gone| now.saturating_sub(gone) >= long)
+            node.stage == Stage::Ended
+                && node
+                    .gone
+                    .is_some_and(|gone| now.saturating_sub(gone) >= long)
         };
-        self.0.retain(|_, node| !is_gone(node, long.saturating_add(KEPT)));
+        self.0
+            .retain(|_, node| !is_gone(node, long.saturating_add(KEPT)));
         for node in self.0.values_mut() {
             node.keep_end &= !is_gone(node, long);
         }
@@ -314,12 +389,18 @@ impl Lineage {
 
     /// Returns the shards whose ends the lanes must remember.
     pub(crate) fn ended(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(|(_, node)| node.stage == Stage::Ended && node.keep_end).map(|(id, _)| id.as_str())
+        self.0
+            .iter()
+            .filter(|(_, node)| node.stage == Stage::Ended && node.keep_end)
+            .map(|(id, _)| id.as_str())
     }
 
     /// Returns the shards that have not ended, with their positions.
     pub(crate) fn open_shards(&self) -> impl Iterator<Item = (&str, &Offset)> {
-        self.0.iter().filter(|(_, node)| node.stage != Stage::Ended).map(|(id, node)| (id.as_str(), &node.offset))
+        self.0
+            .iter()
+            .filter(|(_, node)| node.stage != Stage::Ended)
+            .map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     /// Returns the position of a shard; `None` if the shard is unknown.
@@ -329,13 +410,20 @@ impl Lineage {
 }
 
 fn parents_of(listing: &[Listed]) -> Parents<'_> {
-    listing.iter().map(|shard| (shard.id.as_str(), shard.parent.as_deref())).collect()
+    listing
+        .iter()
+        .map(|shard| (shard.id.as_str(), shard.parent.as_deref()))
+        .collect()
 }
 
 /// Returns the ancestors of each shard that is in the checkpoints of all lanes. These ancestors have ended.
 fn passed<'a>(known: &'a BTreeMap<String, Progress>, parents: &Parents<'a>) -> BTreeSet<&'a str> {
-    let by_all = known.iter().filter(|(_, known)| **known != Progress::InSomeLanes);
-    by_all.flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents)).collect()
+    let by_all = known
+        .iter()
+        .filter(|(_, known)| **known != Progress::InSomeLanes);
+    by_all
+        .flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents))
+        .collect()
 }
 
 /// Returns the shard `first`, its parent, its grandparent, and so on. Stops after a shard that has no parent or is not
@@ -348,8 +436,15 @@ fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator
 /// Returns the shards that have no child in `listing`. A new pipeline begins to read at these shards, because all new
 /// records go to them or to their future children.
 pub(crate) fn leaves(listing: &[Listed]) -> Vec<&str> {
-    let followed: BTreeSet<&str> = listing.iter().filter_map(|shard| shard.parent.as_deref()).collect();
-    listing.iter().map(|shard| shard.id.as_str()).filter(|id| !followed.contains(id)).collect()
+    let followed: BTreeSet<&str> = listing
+        .iter()
+        .filter_map(|shard| shard.parent.as_deref())
+        .collect();
+    listing
+        .iter()
+        .map(|shard| shard.id.as_str())
+        .filter(|id| !followed.contains(id))
+        .collect()
 }
 
 #[cfg(test)]

@@ -6,11 +6,19 @@ use super::*;
 fn list(all: &[(&str, &str)]) -> Vec<Listed> {
     let parent = |parent: &str| (!parent.is_empty()).then(|| parent.to_owned());
     let closed = |id: &str| all.iter().any(|(_, above)| *above == id);
-    all.iter().map(|(id, above)| Listed { id: (*id).to_owned(), parent: parent(above), closed: closed(id) }).collect()
+    all.iter()
+        .map(|(id, above)| Listed {
+            id: (*id).to_owned(),
+            parent: parent(above),
+            closed: closed(id),
+        })
+        .collect()
 }
 
 fn known(all: &[(&str, Progress)]) -> BTreeMap<String, Progress> {
-    all.iter().map(|(id, known)| ((*id).to_owned(), known.clone())).collect()
+    all.iter()
+        .map(|(id, known)| ((*id).to_owned(), known.clone()))
+        .collect()
 }
 
 fn at(number: u64) -> Progress {
@@ -18,7 +26,11 @@ fn at(number: u64) -> Progress {
 }
 
 fn offset(number: u64) -> Offset {
-    if number == 0 { Offset::begin(1) } else { Offset::after(&number.to_string(), 1).unwrap() }
+    if number == 0 {
+        Offset::begin(1)
+    } else {
+        Offset::after(&number.to_string(), 1).unwrap()
+    }
 }
 
 fn late(lineage: &Lineage) -> Vec<String> {
@@ -40,10 +52,16 @@ fn child_shard_is_ready_only_after_its_parent_ended() {
     assert!(ready(&lineage).is_empty());
     assert_eq!(lineage.children("a"), ["b"]);
     lineage.announce("b", offset(0));
-    assert!(ready(&lineage).is_empty(), "a child must wait until its parent's end was sent");
+    assert!(
+        ready(&lineage).is_empty(),
+        "a child must wait until its parent's end was sent"
+    );
     lineage.end("a", NOW);
     assert_eq!(ready(&lineage), ["b"]);
-    assert_eq!(lineage.open_shards().map(|(id, _)| id).collect::<Vec<_>>(), ["b", "c"]);
+    assert_eq!(
+        lineage.open_shards().map(|(id, _)| id).collect::<Vec<_>>(),
+        ["b", "c"]
+    );
 }
 
 #[test]
@@ -56,16 +74,32 @@ fn shard_with_a_known_descendant_counts_as_ended() {
     let lineage = Lineage::open(&known(&[("a", at(5)), ("b", at(0))]), &listing[..2], NOW).unwrap();
     assert_eq!(lineage.end_pending(), ["a"]);
     // If only some lanes know the child, `a` may not have ended.
-    let lineage = Lineage::open(&known(&[("a", at(5)), ("b", Progress::InSomeLanes)]), &listing[..2], NOW).unwrap();
-    assert_eq!((ready(&lineage), lineage.end_pending().len()), (vec!["a"], 0));
+    let lineage = Lineage::open(
+        &known(&[("a", at(5)), ("b", Progress::InSomeLanes)]),
+        &listing[..2],
+        NOW,
+    )
+    .unwrap();
+    assert_eq!(
+        (ready(&lineage), lineage.end_pending().len()),
+        (vec!["a"], 0)
+    );
 }
 
 #[test]
 fn unlisted_shard_that_has_not_ended_is_a_gap() {
     let gap = Lineage::open(&known(&[("a", at(5))]), &list(&[("b", "a")]), NOW).unwrap_err();
-    assert!(gap.0.contains("DynamoDB no longer lists shard a"), "{gap:?}");
+    assert!(
+        gap.0.contains("DynamoDB no longer lists shard a"),
+        "{gap:?}"
+    );
     // A shard that has ended need not be listed.
-    let lineage = Lineage::open(&known(&[("a", Progress::Ended), ("b", at(0))]), &list(&[("b", "a")]), NOW).unwrap();
+    let lineage = Lineage::open(
+        &known(&[("a", Progress::Ended), ("b", at(0))]),
+        &list(&[("b", "a")]),
+        NOW,
+    )
+    .unwrap();
     assert_eq!(ready(&lineage), ["b"]);
 }
 
@@ -73,15 +107,32 @@ fn unlisted_shard_that_has_not_ended_is_a_gap() {
 fn shard_with_unknown_parents_is_a_gap() {
     // `a` has ended, and its child `b` was trimmed before driftless read it. So `c` must not start as if nothing were
     // missing.
-    let gap = Lineage::open(&known(&[("a", Progress::Ended)]), &list(&[("a", ""), ("c", "b")]), NOW).unwrap_err();
-    assert!(gap.0.contains("shard c follows b, which driftless has not read"), "{gap:?}");
-    let gap = Lineage::open(&known(&[("a", at(1))]), &list(&[("a", ""), ("x", "")]), NOW).unwrap_err();
-    assert!(gap.0.contains("changes before shard x may be missing"), "{gap:?}");
+    let gap = Lineage::open(
+        &known(&[("a", Progress::Ended)]),
+        &list(&[("a", ""), ("c", "b")]),
+        NOW,
+    )
+    .unwrap_err();
+    assert!(
+        gap.0
+            .contains("shard c follows b, which driftless has not read"),
+        "{gap:?}"
+    );
+    let gap =
+        Lineage::open(&known(&[("a", at(1))]), &list(&[("a", ""), ("x", "")]), NOW).unwrap_err();
+    assert!(
+        gap.0.contains("changes before shard x may be missing"),
+        "{gap:?}"
+    );
     // `x` never started, and its parent is no longer listed. So the first records of `x` may be trimmed, too.
     let one = known(&[("a", Progress::Ended), ("b", at(1))]);
     assert!(Lineage::open(&one, &list(&[("b", "a"), ("x", "a")]), NOW).is_err());
     let late = Lineage::open(&one, &list(&[("a", ""), ("b", "a"), ("x", "a")]), NOW).unwrap();
-    assert_eq!(self::late(&late), ["x"], "`x` must be read, because its parent is still listed");
+    assert_eq!(
+        self::late(&late),
+        ["x"],
+        "`x` must be read, because its parent is still listed"
+    );
 }
 
 #[test]
@@ -90,14 +141,23 @@ fn later_listings_add_shards_but_never_remove_them() {
     lineage.listed(&list(&[]), NOW).unwrap();
     assert_eq!(ready(&lineage), ["a"]);
     assert!(
-        lineage.listed(&list(&[("a", ""), ("c", "b")]), NOW).is_err(),
+        lineage
+            .listed(&list(&[("a", ""), ("c", "b")]), NOW)
+            .is_err(),
         "a listing without the parent of `c` must be a gap"
     );
-    lineage.listed(&list(&[("a", ""), ("b", "a"), ("c", "b")]), NOW).unwrap();
+    lineage
+        .listed(&list(&[("a", ""), ("b", "a"), ("c", "b")]), NOW)
+        .unwrap();
     lineage.drained("a");
     lineage.announce("b", offset(0));
     lineage.end("a", NOW);
-    lineage.listed(&list(&[("a", ""), ("b", "a"), ("c", "b"), ("b2", "a")]), NOW).unwrap();
+    lineage
+        .listed(
+            &list(&[("a", ""), ("b", "a"), ("c", "b"), ("b2", "a")]),
+            NOW,
+        )
+        .unwrap();
     assert_eq!(late(&lineage), ["b2"]);
     lineage.announce("b2", offset(0));
     assert_eq!(ready(&lineage), ["b", "b2"]);
@@ -117,14 +177,23 @@ fn ended_shard_is_named_until_listings_lack_it_for_long() {
     lineage.forget_old_ends(149, 50);
     lineage.listed(&whole[1..], 198).unwrap();
     lineage.forget_old_ends(198, 50);
-    assert_eq!(named(&lineage), ["a", "b"], "`a` must stay, because the listing at 140 had it again");
+    assert_eq!(
+        named(&lineage),
+        ["a", "b"],
+        "`a` must stay, because the listing at 140 had it again"
+    );
     lineage.listed(&whole[1..], 199).unwrap();
     lineage.forget_old_ends(199, 50);
     assert_eq!(named(&lineage), ["b"]);
     // A later listing has `a` again, but not `b`. Then `a` is neither read again nor listed as ended.
-    lineage.listed(&[whole[0].clone(), whole[2].clone()], 300).unwrap();
+    lineage
+        .listed(&[whole[0].clone(), whole[2].clone()], 300)
+        .unwrap();
     lineage.forget_old_ends(300, 50);
-    assert_eq!((named(&lineage), ready(&lineage), lineage.late().len()), (vec!["b".to_owned()], vec!["c"], 0));
+    assert_eq!(
+        (named(&lineage), ready(&lineage), lineage.late().len()),
+        (vec!["b".to_owned()], vec!["c"], 0)
+    );
     lineage.listed(&whole[2..], 400).unwrap();
     lineage.forget_old_ends(400 + 50 + KEPT, 50);
     assert_eq!(lineage.0.len(), 1, "ended shards must be forgotten at last");
@@ -138,9 +207,14 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
     let mut closed = listing.clone();
     closed[1].closed = true;
     let gap = Lineage::open(&from, &closed, NOW).unwrap_err();
-    assert!(gap.0.contains("whether it has read shard s, a closed shard that follows p"), "{gap:?}");
+    assert!(
+        gap.0
+            .contains("whether it has read shard s, a closed shard that follows p"),
+        "{gap:?}"
+    );
     // The same if the first listing lacked `s`.
-    let mut lineage = Lineage::open(&from, &list(&[("p", ""), ("t", "p"), ("d", "")]), NOW).unwrap();
+    let mut lineage =
+        Lineage::open(&from, &list(&[("p", ""), ("t", "p"), ("d", "")]), NOW).unwrap();
     assert!(lineage.listed(&closed, NOW).is_err());
     assert!(lineage.late().is_empty());
     // `s` cannot have been forgotten if it is open, or if its parent ended in this process. Then it is only late.
@@ -152,7 +226,12 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
     lineage.listed(&over, NOW).unwrap();
     assert_eq!(late(&lineage), ["s"]);
     // A shard that any lane still knows was not forgotten.
-    let from = known(&[("p", Progress::Ended), ("s", Progress::InSomeLanes), ("t", at(1)), ("d", at(1))]);
+    let from = known(&[
+        ("p", Progress::Ended),
+        ("s", Progress::InSomeLanes),
+        ("t", at(1)),
+        ("d", at(1)),
+    ]);
     assert_eq!(late(&Lineage::open(&from, &closed, NOW).unwrap()), ["s"]);
 }
 
@@ -165,7 +244,11 @@ fn shards_after_a_gap_are_not_started() {
     let listing = list(&[("c", "p"), ("g", ""), ("p", "g"), ("p2", "g")]);
     for _ in 0..2 {
         let gap = lineage.listed(&listing, NOW).unwrap_err();
-        assert!(gap.0.contains("whether it has read shard p, a closed shard that follows g"), "{gap:?}");
+        assert!(
+            gap.0
+                .contains("whether it has read shard p, a closed shard that follows g"),
+            "{gap:?}"
+        );
         for (id, offset) in lineage.late() {
             lineage.announce(&id, offset);
         }
@@ -177,26 +260,35 @@ fn shards_after_a_gap_are_not_started() {
 fn late_shard_is_dated_back_to_its_parents_end() {
     let mut lineage = Lineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
     lineage.end("a", 7);
-    lineage.listed(&list(&[("a", ""), ("b", "a")]), 20_000).unwrap();
+    lineage
+        .listed(&list(&[("a", ""), ("b", "a")]), 20_000)
+        .unwrap();
     assert_eq!(lineage.late(), [("b".to_owned(), Offset::begin(7))]);
     // If the parent ended in an earlier process, the time of its end is unknown.
     let now = 1_000_000;
     let from = known(&[("a", Progress::Ended), ("b", at(1))]);
     let lineage = Lineage::open(&from, &list(&[("a", ""), ("b", "a"), ("x", "a")]), now).unwrap();
-    assert_eq!(lineage.late(), [("x".to_owned(), Offset::begin(now - OPEN))]);
+    assert_eq!(
+        lineage.late(),
+        [("x".to_owned(), Offset::begin(now - OPEN))]
+    );
 }
 
 #[test]
 fn cyclic_listing_does_not_hang() {
     let listing = list(&[("a", "b"), ("b", "a"), ("c", "c")]);
-    let mut lineage = Lineage::open(&known(&[("a", at(1))]), &listing[..2], NOW).unwrap_or_default();
+    let mut lineage =
+        Lineage::open(&known(&[("a", at(1))]), &listing[..2], NOW).unwrap_or_default();
     drop(lineage.listed(&listing, NOW));
     assert!(ready(&lineage).len() + leaves(&listing).len() <= 2 * listing.len());
 }
 
 #[test]
 fn new_stream_starts_at_shards_without_children() {
-    assert_eq!(leaves(&list(&[("a", ""), ("b", "a"), ("c", "a"), ("d", "")])), ["b", "c", "d"]);
+    assert_eq!(
+        leaves(&list(&[("a", ""), ("b", "a"), ("c", "a"), ("d", "")])),
+        ["b", "c", "d"]
+    );
     // A shard that has ended and has no child in the listing yet is read from its beginning.
     assert_eq!(leaves(&list(&[("a", "gone")])), ["a"]);
 }
@@ -228,7 +320,10 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut world = Self { shards: Vec::new(), dice: Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1) };
+        let mut world = Self {
+            shards: Vec::new(),
+            dice: Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
+        };
         for _ in 0..=world.dice.below(3) {
             world.grow(None);
         }
@@ -237,7 +332,12 @@ impl World {
 
     fn grow(&mut self, parent: Option<usize>) {
         let id = format!("shard-{:03}", self.shards.len());
-        self.shards.push(Shard { id, parent, records: 0, open: true });
+        self.shards.push(Shard {
+            id,
+            parent,
+            records: 0,
+            open: true,
+        });
     }
 
     fn step(&mut self) {
@@ -261,7 +361,11 @@ impl World {
             if right || self.dice.below(5) > 0 {
                 let shard = &self.shards[at];
                 let parent = shard.parent.map(|parent| self.shards[parent].id.clone());
-                all.push(Listed { id: shard.id.clone(), parent, closed: !shard.open });
+                all.push(Listed {
+                    id: shard.id.clone(),
+                    parent,
+                    closed: !shard.open,
+                });
             }
         }
         all
@@ -311,8 +415,10 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
             log.push((id.clone(), at(0)));
             lineage.announce(&id, offset(0));
         }
-        let ready: Vec<(String, Offset)> =
-            lineage.ready().map(|(id, offset)| (id.to_owned(), offset.clone())).collect();
+        let ready: Vec<(String, Offset)> = lineage
+            .ready()
+            .map(|(id, offset)| (id.to_owned(), offset.clone()))
+            .collect();
         if !ready.is_empty() {
             let (id, from) = ready[world.dice.below(ready.len())].clone();
             let shard = &world.shards[world.find(&id)];
@@ -335,7 +441,12 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
             let right = world.listing(true);
             lineage.listed(&right, NOW).unwrap();
             for id in std::mem::take(&mut drained) {
-                for child in lineage.children(&id).into_iter().filter(|id| lineage.is_found(id)).collect::<Vec<_>>() {
+                for child in lineage
+                    .children(&id)
+                    .into_iter()
+                    .filter(|id| lineage.is_found(id))
+                    .collect::<Vec<_>>()
+                {
                     log.push((child.clone(), at(0)));
                     lineage.announce(&child, offset(0));
                 }
@@ -349,7 +460,10 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
 #[test]
 fn kills_never_break_shard_order_or_lose_records() {
     let gaps: usize = (0..200).map(|seed| killed(seed, false)).sum();
-    assert_eq!(gaps, 0, "there must be no gap once listings are right again");
+    assert_eq!(
+        gaps, 0,
+        "there must be no gap once listings are right again"
+    );
 }
 
 /// Each shard that has ended in all lanes is forgotten at once, listed or not. New processes begin with wrong listings
@@ -370,7 +484,10 @@ fn killed(seed: u64, forgets: bool) -> usize {
         world.step();
     }
     let right = world.listing(true);
-    let begin: BTreeMap<String, Progress> = leaves(&right).into_iter().map(|id| (id.to_owned(), at(0))).collect();
+    let begin: BTreeMap<String, Progress> = leaves(&right)
+        .into_iter()
+        .map(|id| (id.to_owned(), at(0)))
+        .collect();
     let first = world.shards.len();
     let mut lanes = vec![begin.clone(); 3];
     // What each lane has received, over all attempts.
@@ -379,24 +496,37 @@ fn killed(seed: u64, forgets: bool) -> usize {
         let from = met(&lanes);
         if forgets {
             let over = |id: &String| from.get(id) == Some(&Progress::Ended);
-            lanes.iter_mut().for_each(|lane| lane.retain(|id, _| !over(id)));
+            lanes
+                .iter_mut()
+                .for_each(|lane| lane.retain(|id, _| !over(id)));
         }
         let from = met(&lanes);
-        let wrong = forgets.then(|| world.listing(false)).map(|wrong| Lineage::open(&from, &wrong, NOW));
+        let wrong = forgets
+            .then(|| world.listing(false))
+            .map(|wrong| Lineage::open(&from, &wrong, NOW));
         gaps += usize::from(matches!(wrong, Some(Err(_))));
         let mut lineage = match wrong {
             Some(Ok(lineage)) => lineage,
             _ => {
                 let listing = world.listing(true);
-                Lineage::open(&from, &listing, NOW).unwrap_or_else(|gap| panic!("seed {seed}: {gap:?}"))
+                Lineage::open(&from, &listing, NOW)
+                    .unwrap_or_else(|gap| panic!("seed {seed}: {gap:?}"))
             }
         };
         let mut log = Vec::new();
-        let steps = if attempt == 11 { 300 } else { world.dice.below(60) };
+        let steps = if attempt == 11 {
+            300
+        } else {
+            world.dice.below(60)
+        };
         read(&mut world, &mut lineage, &mut log, steps);
         for (lane, taken) in lanes.iter_mut().zip(&mut taken) {
             // The process is killed: each lane has received a prefix of what was sent.
-            let passed = if attempt == 11 { log.len() } else { world.dice.below(log.len() + 1) };
+            let passed = if attempt == 11 {
+                log.len()
+            } else {
+                world.dice.below(log.len() + 1)
+            };
             for (id, known) in &log[..passed] {
                 let old = lane.get(id).cloned();
                 let further = match (&old, known) {
@@ -434,7 +564,10 @@ fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Progre
                         ended.contains(parent.id.as_str())
                             || (world.find(&parent.id) < first && !begin.contains_key(&parent.id))
                     });
-                    assert!(over, "seed {seed}: shard {id} must not begin before its parent has ended");
+                    assert!(
+                        over,
+                        "seed {seed}: shard {id} must not begin before its parent has ended"
+                    );
                     let before = reached.insert(id, number).unwrap_or(0);
                     assert_eq!(number, before + 1, "seed {seed}: {id}");
                 }
@@ -449,7 +582,11 @@ fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Progre
         let got = reached.get(shard.id.as_str()).copied().unwrap_or(0);
         // The last records may not have been read.
         let whole = !ended.contains(shard.id.as_str()) || got == shard.records;
-        assert!(whole, "seed {seed}: {} must not end after {got} of {} records", shard.id, shard.records);
+        assert!(
+            whole,
+            "seed {seed}: {} must not end after {got} of {} records",
+            shard.id, shard.records
+        );
     }
     let ends = ended.len();
     assert!(seed > 0 || ends > 0, "at least one shard must end");

@@ -44,7 +44,11 @@ impl Offset {
     /// Returns the offset before the first record. `seen` is a Unix time in seconds: the reader has read everything
     /// that was written before that time.
     pub(crate) fn begin(seen: i64) -> Self {
-        Self { number: [b'0'; DIGITS], seen: seen.clamp(0, LATEST), snapshot: None }
+        Self {
+            number: [b'0'; DIGITS],
+            seen: seen.clamp(0, LATEST),
+            snapshot: None,
+        }
     }
 
     pub(crate) fn with_snapshot(self, snapshot: Option<i64>) -> Self {
@@ -64,7 +68,9 @@ impl Offset {
     pub(crate) fn after(number: &str, seen: i64) -> Result<Self> {
         let digits = number.trim_start_matches('0').as_bytes();
         if digits.is_empty() || digits.len() > DIGITS || !digits.iter().all(u8::is_ascii_digit) {
-            return Err(Error::corrupt("cannot read a record of the table's stream: its sequence number is not valid"));
+            return Err(Error::corrupt(
+                "cannot read a record of the table's stream: its sequence number is not valid",
+            ));
         }
         let mut offset = Self::begin(seen);
         offset.number[DIGITS - digits.len()..].copy_from_slice(digits);
@@ -98,8 +104,15 @@ impl Offset {
 
     /// Converts the offset to a position of a checkpoint.
     pub(crate) fn position(&self) -> Position {
-        let snapshot = self.snapshot.map(|second| format!("/{second}")).unwrap_or_default();
-        Position::at(format!("{}/{:0SECONDS$}{snapshot}", self.digits(), self.seen))
+        let snapshot = self
+            .snapshot
+            .map(|second| format!("/{second}"))
+            .unwrap_or_default();
+        Position::at(format!(
+            "{}/{:0SECONDS$}{snapshot}",
+            self.digits(),
+            self.seen
+        ))
     }
 
     /// Parses a position of a checkpoint. Returns `None` for [`Position::Start`], which means that some lane has no
@@ -108,21 +121,28 @@ impl Offset {
     /// # Errors
     /// Corrupt if the position does not belong to a shard.
     pub(crate) fn read(position: &Position) -> Result<Option<Self>> {
-        let broken = || Error::corrupt("cannot read the checkpoint of a shard: its format is unknown");
+        let broken =
+            || Error::corrupt("cannot read the checkpoint of a shard: its format is unknown");
         let boundary = position.boundary().ok_or_else(broken)?;
         if boundary.is_empty() {
             return Ok(None);
         }
         let text = std::str::from_utf8(boundary).map_err(|_| broken())?;
         let (number, seen) = text.split_once('/').ok_or_else(broken)?;
-        let (seen, snapshot) = seen.split_once('/').map_or((seen, None), |(seen, snapshot)| (seen, Some(snapshot)));
+        let (seen, snapshot) = seen
+            .split_once('/')
+            .map_or((seen, None), |(seen, snapshot)| (seen, Some(snapshot)));
         let snapshot = snapshot.map(str::parse).transpose().map_err(|_| broken())?;
         let are_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
         if seen.len() != SECONDS || !are_digits(number) || !are_digits(seen) {
             return Err(broken());
         }
         let number = number.as_bytes().try_into().map_err(|_| broken())?;
-        Ok(Some(Self { number, seen: seen.parse().map_err(|_| broken())?, snapshot }))
+        Ok(Some(Self {
+            number,
+            seen: seen.parse().map_err(|_| broken())?,
+            snapshot,
+        }))
     }
 }
 
@@ -142,12 +162,16 @@ mod tests {
 
     use super::*;
 
-    const ARN: &str = "arn:aws:dynamodb:us-east-1:000000000000:table/teleport/stream/2026-04-01T12:00:00.000";
+    const ARN: &str =
+        "arn:aws:dynamodb:us-east-1:000000000000:table/teleport/stream/2026-04-01T12:00:00.000";
 
     #[test]
     fn only_shard_partitions_are_parsed() {
         let partition = partition(ARN, "shardId-00000001775044800000-0a1b2c3d");
-        assert_eq!(shard_of(&partition), Some((ARN, "shardId-00000001775044800000-0a1b2c3d")));
+        assert_eq!(
+            shard_of(&partition),
+            Some((ARN, "shardId-00000001775044800000-0a1b2c3d"))
+        );
         for other in ["etcd/1", "pg/1/2/slot", "dynamodb", "dynamodb/none"] {
             assert_eq!(shard_of(&PartitionId::new(other)), None, "{other}");
         }
@@ -165,11 +189,26 @@ mod tests {
 
     #[test]
     fn sequence_numbers_keep_the_services_format() {
-        for text in ["100000000003498069978", "9999999999999999999999999999999999999999", "000000000000000000017"] {
-            assert_eq!(Offset::after(text, 0).unwrap().number().as_deref(), Some(text));
+        for text in [
+            "100000000003498069978",
+            "9999999999999999999999999999999999999999",
+            "000000000000000000017",
+        ] {
+            assert_eq!(
+                Offset::after(text, 0).unwrap().number().as_deref(),
+                Some(text)
+            );
         }
         assert_eq!(Offset::begin(7).number(), None);
-        for broken in ["", "0", "00", "-1", "1e3", "99999999999999999999999999999999999999999", "١"] {
+        for broken in [
+            "",
+            "0",
+            "00",
+            "-1",
+            "1e3",
+            "99999999999999999999999999999999999999999",
+            "١",
+        ] {
             assert!(Offset::after(broken, 0).is_err(), "{broken}");
         }
     }
@@ -178,7 +217,10 @@ mod tests {
     fn foreign_positions_are_refused() {
         assert_eq!(Offset::read(&Position::Start).unwrap(), None);
         for broken in ["", "1", "0/0", "00000000/0153B248", "\u{ff}"] {
-            assert!(broken.is_empty() || Offset::read(&Position::at(broken)).is_err(), "{broken}");
+            assert!(
+                broken.is_empty() || Offset::read(&Position::at(broken)).is_err(),
+                "{broken}"
+            );
         }
         assert!(Offset::read(&Position::End).is_err());
     }

@@ -68,7 +68,9 @@ pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String
     match followable(access.options(), &table) {
         Ok(None) => turn_on_stream(access).await,
         Ok(Some(arn)) => Ok(arn),
-        Err(_) if followed && table.shape.stream.is_none() => Err(Error::transient(no_stream(access.options()))),
+        Err(_) if followed && table.shape.stream.is_none() => {
+            Err(Error::transient(no_stream(access.options())))
+        }
         Err(error) => Err(error),
     }
 }
@@ -88,19 +90,33 @@ pub(crate) fn followable(options: &Options, table: &Described) -> Result<Option<
 async fn turn_on_stream(access: &Access) -> Result<String> {
     let name = access.table();
     let attempt = format!("turn on the stream of table {name}");
-    let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
-    let stream = stream.build().map_err(|_| Error::bug(format!("cannot {attempt}: the request is incomplete")))?;
-    let update = |client: Client| client.update_table().table_name(name).stream_specification(stream.clone()).send();
+    let stream = StreamSpecification::builder()
+        .stream_enabled(true)
+        .stream_view_type(StreamViewType::NewImage);
+    let stream = stream
+        .build()
+        .map_err(|_| Error::bug(format!("cannot {attempt}: the request is incomplete")))?;
+    let update = |client: Client| {
+        client
+            .update_table()
+            .table_name(name)
+            .stream_specification(stream.clone())
+            .send()
+    };
     let done = access.send(&attempt, update).await;
     // If another process has just turned the stream on, the service refused our request. So look at the table anyway.
     match stream_of(access.options(), &present(access).await?) {
         Ok(arn) => {
-            tracing::info!(table = name, stream = arn, "the table's stream was turned on, with new images");
+            tracing::info!(
+                table = name,
+                stream = arn,
+                "the table's stream was turned on, with new images"
+            );
             Ok(arn)
         }
-        Err(_) => Err(done
-            .err()
-            .unwrap_or_else(|| Error::transient(format!("cannot {attempt}: the stream is not enabled yet")))),
+        Err(_) => Err(done.err().unwrap_or_else(|| {
+            Error::transient(format!("cannot {attempt}: the stream is not enabled yet"))
+        })),
     }
 }
 
@@ -131,7 +147,11 @@ fn stream_of(options: &Options, table: &Described) -> Result<String> {
 }
 
 fn no_stream(options: &Options) -> String {
-    format!("cannot follow table {}: it has no stream; {}", options.table, advice(options))
+    format!(
+        "cannot follow table {}: it has no stream; {}",
+        options.table,
+        advice(options)
+    )
 }
 
 /// Returns where a new pipeline begins to read: after the newest record of every shard without children. Returns
@@ -145,32 +165,52 @@ pub(crate) async fn snapshot_position(
     shared: &StreamState,
     again: bool,
 ) -> Result<Option<Checkpoint>> {
-    let (arn, table) = (stream_arn(streams.access(), again).await?, streams.access().table());
+    let (arn, table) = (
+        stream_arn(streams.access(), again).await?,
+        streams.access().table(),
+    );
     let first = streams.list(&arn).await?;
     if !first.is_on {
-        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream is being turned on")));
+        return Err(Error::transient(format!(
+            "cannot begin to follow table {table}: its stream is being turned on"
+        )));
     }
     // After this pause, the listing has every shard that existed before the pause.
     sleep(streams.access().options().stream_settle).await;
     let listing = streams.list(&arn).await?;
     if listing.shards.is_empty() {
-        return Err(Error::transient(format!("cannot begin to follow table {table}: its stream has no shard yet")));
+        return Err(Error::transient(format!(
+            "cannot begin to follow table {table}: its stream has no shard yet"
+        )));
     }
-    let leaves = leaves(&listing.shards).into_iter().map(|id| (id.to_owned(), None)).collect();
+    let leaves = leaves(&listing.shards)
+        .into_iter()
+        .map(|id| (id.to_owned(), None))
+        .collect();
     let latest = iterators(streams, &arn, leaves).await?;
     if let Some((shard, iterator)) = latest.first_key_value()
         && !has_room(streams, shared, shard, iterator).await?
     {
         return Ok(None);
     }
-    let begin = Offset::begin(first.second).with_snapshot(Some(listing.second)).position();
-    let position: Checkpoint = latest.keys().map(|id| (offset::partition(&arn, id), begin.clone())).collect();
+    let begin = Offset::begin(first.second)
+        .with_snapshot(Some(listing.second))
+        .position();
+    let position: Checkpoint = latest
+        .keys()
+        .map(|id| (offset::partition(&arn, id), begin.clone()))
+        .collect();
     *shared.latest.lock() = Some((position.clone(), latest));
     Ok(Some(position))
 }
 
 /// Tries to read a shard beside two auth servers, if there is a choice. That saves a resync right after the snapshot.
-async fn has_room(streams: &Streams, shared: &StreamState, shard: &str, iterator: &str) -> Result<bool> {
+async fn has_room(
+    streams: &Streams,
+    shared: &StreamState,
+    shard: &str,
+    iterator: &str,
+) -> Result<bool> {
     let options = streams.access().options();
     if options.changes != Changes::Auto || shared.is_running() {
         return Ok(true);
@@ -180,7 +220,9 @@ async fn has_room(streams: &Streams, shared: &StreamState, shard: &str, iterator
         if shared.readers.lock().has_no_room() {
             return Ok(false);
         }
-        let Err(ReadError::Throttled) = streams.page(shard, iterator).await else { break };
+        let Err(ReadError::Throttled) = streams.page(shard, iterator).await else {
+            break;
+        };
         shared.readers.lock().refused(Instant::now());
         sleep(options.shard_pause(true)).await;
     }
@@ -203,14 +245,23 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
         known = leaves(&listing.shards).into_iter().map(begin).collect();
     }
     // If a shard was read less than `stale` seconds ago, it exists, even if a listing lacks it.
-    let seen_of = |progress: &Progress| if let Progress::At(offset) = progress { Some(offset.seen()) } else { None };
+    let seen_of = |progress: &Progress| {
+        if let Progress::At(offset) = progress {
+            Some(offset.seen())
+        } else {
+            None
+        }
+    };
     let seen = known.values().filter_map(seen_of).max();
     let (mut pause, mut looks) = (access.options().stream_settle, 0);
     let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
     let lineage = loop {
         match Lineage::open(&known, &listing.shards, listing.second) {
             Ok(lineage) => break lineage,
-            Err(gap) if looks > 0 && seen.is_none_or(|seen| listing.second.saturating_sub(seen) > stale) => {
+            Err(gap)
+                if looks > 0
+                    && seen.is_none_or(|seen| listing.second.saturating_sub(seen) > stale) =>
+            {
                 return Err(lost(&attempt, &gap.0));
             }
             Err(_) => {}
@@ -220,21 +271,38 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
         listing = streams.list(&arn).await?;
     };
     for (id, offset) in lineage.open_shards() {
-        refuse_if_trimmed(offset, listing.second).map_err(|error| error.during(format!("{attempt}, shard {id}")))?;
+        refuse_if_trimmed(offset, listing.second)
+            .map_err(|error| error.during(format!("{attempt}, shard {id}")))?;
     }
-    let ready = lineage.ready().map(|(id, offset)| (id.to_owned(), Some(offset.clone()))).collect();
+    let ready = lineage
+        .ready()
+        .map(|(id, offset)| (id.to_owned(), Some(offset.clone())))
+        .collect();
     let iterators = iterators(streams, &arn, ready).await?;
     let table = DynamoStore::new(access).tables().await?.into_iter().next();
-    let table = table.ok_or_else(|| Error::transient(format!("cannot {attempt}: the table has just been deleted")))?;
+    let table = table.ok_or_else(|| {
+        Error::transient(format!("cannot {attempt}: the table has just been deleted"))
+    })?;
     let keys = Keys::of(access.options().layout, &table)?;
-    Ok(Opened { arn, created: listing.created, keys, table, lineage, iterators, latest: BTreeMap::new() })
+    Ok(Opened {
+        arn,
+        created: listing.created,
+        keys,
+        table,
+        lineage,
+        iterators,
+        latest: BTreeMap::new(),
+    })
 }
 
 /// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
 /// service's time.
 pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
     if offset.is_begin() && second.saturating_sub(offset.seen()) > DAY - SLACK {
-        return Err(lost("read the shard's first record", "DynamoDB keeps records for a day, and may have deleted it"));
+        return Err(lost(
+            "read the shard's first record",
+            "DynamoDB keeps records for a day, and may have deleted it",
+        ));
     }
     Ok(())
 }
@@ -248,7 +316,10 @@ async fn iterators(
         let iterator = Box::pin(streams.prove(arn, &id, offset.as_ref())).await?;
         Ok((id, iterator))
     };
-    stream::iter(ready.into_iter().map(prove)).buffer_unordered(AT_ONCE).try_collect().await
+    stream::iter(ready.into_iter().map(prove))
+        .buffer_unordered(AT_ONCE)
+        .try_collect()
+        .await
 }
 
 /// Reads from a checkpoint how far each shard of the stream `arn` was read.
@@ -280,7 +351,8 @@ mod tests {
 
     use super::*;
 
-    const ARN: &str = "arn:aws:dynamodb:us-east-1:000000000000:table/t/stream/2026-04-01T12:00:00.000";
+    const ARN: &str =
+        "arn:aws:dynamodb:us-east-1:000000000000:table/t/stream/2026-04-01T12:00:00.000";
 
     #[test]
     fn checkpoint_of_another_stream_is_a_lost_position() {
@@ -288,10 +360,19 @@ mod tests {
         let walk = of(PartitionId::new("!snapshot/1"), Position::End);
         assert!(known(&walk, ARN).unwrap().is_empty());
         let ours = of(offset::partition(ARN, "s"), Offset::begin(5).position());
-        assert_eq!(known(&ours, ARN).unwrap()["s"], Progress::At(Offset::begin(5)));
-        assert_eq!(known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"], Progress::InSomeLanes);
+        assert_eq!(
+            known(&ours, ARN).unwrap()["s"],
+            Progress::At(Offset::begin(5))
+        );
+        assert_eq!(
+            known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"],
+            Progress::InSomeLanes
+        );
         for other in [offset::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
-            assert_eq!(known(&of(other, Position::Start), ARN).unwrap_err().fault(), Fault::PositionLost);
+            assert_eq!(
+                known(&of(other, Position::Start), ARN).unwrap_err().fault(),
+                Fault::PositionLost
+            );
         }
     }
 
@@ -299,7 +380,12 @@ mod tests {
     fn shard_not_started_within_a_day_is_a_lost_position() {
         let begin = Offset::begin(1_000);
         assert!(refuse_if_trimmed(&begin, 1_000 + DAY - SLACK).is_ok());
-        assert_eq!(refuse_if_trimmed(&begin, 1_001 + DAY - SLACK).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(
+            refuse_if_trimmed(&begin, 1_001 + DAY - SLACK)
+                .unwrap_err()
+                .fault(),
+            Fault::PositionLost
+        );
         assert!(refuse_if_trimmed(&Offset::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok());
     }
 }

@@ -41,7 +41,12 @@ impl Pages {
     /// Creates an empty set of requests. The pages in flight may take about `memory` bytes.
     pub(super) fn new(streams: &Streams, arn: &str, memory: usize) -> Self {
         let at_once = (memory / PAGE_BYTES).clamp(1, AT_ONCE);
-        Self { streams: streams.clone(), arn: arn.to_owned(), at_once, asked: JoinSet::new() }
+        Self {
+            streams: streams.clone(),
+            arn: arn.to_owned(),
+            at_once,
+            asked: JoinSet::new(),
+        }
     }
 
     /// Returns how many more pages may be requested.
@@ -51,7 +56,13 @@ impl Pages {
 
     /// Requests the next page of a shard at the time `due`. If there is no `iterator`, first requests a new one after
     /// `offset`.
-    pub(super) fn ask(&mut self, shard: String, due: Instant, offset: Offset, iterator: Option<String>) {
+    pub(super) fn ask(
+        &mut self,
+        shard: String,
+        due: Instant,
+        offset: Offset,
+        iterator: Option<String>,
+    ) {
         let (streams, arn) = (self.streams.clone(), self.arn.clone());
         self.asked.spawn(async move {
             if due > Instant::now() + TICK {
@@ -61,18 +72,32 @@ impl Pages {
                 Some(iterator) => iterator,
                 None => match streams.iterator(&arn, &shard, Some(&offset)).await {
                     Ok(iterator) => iterator,
-                    Err(failure) => return Answer { shard, asked: due, iterator: None, page: Err(failure) },
+                    Err(failure) => {
+                        return Answer {
+                            shard,
+                            asked: due,
+                            iterator: None,
+                            page: Err(failure),
+                        };
+                    }
                 },
             };
             let asked = Instant::now();
             let page = streams.page(&shard, &iterator).await;
-            Answer { shard, asked, iterator: Some(iterator), page }
+            Answer {
+                shard,
+                asked,
+                iterator: Some(iterator),
+                page,
+            }
         });
     }
 
     /// Waits for the next answer; `None` if no page was requested. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Result<Answer>> {
         let answer = self.asked.join_next().await?;
-        Some(answer.map_err(|_| Error::bug("cannot read a shard: the task that requests its pages has failed")))
+        Some(answer.map_err(|_| {
+            Error::bug("cannot read a shard: the task that requests its pages has failed")
+        }))
     }
 }

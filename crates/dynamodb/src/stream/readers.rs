@@ -37,12 +37,17 @@ pub(crate) struct Readers {
 
 impl Readers {
     pub(crate) fn new(pause: Duration) -> Self {
-        Self { pause, ..Self::default() }
+        Self {
+            pause,
+            ..Self::default()
+        }
     }
 
     /// Whether auth servers take both places of a shard.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.servers.as_ref().is_some_and(|servers| servers.len() >= 2)
+        self.servers
+            .as_ref()
+            .is_some_and(|servers| servers.len() >= 2)
     }
 
     /// Whether nothing has changed for the time `long`.
@@ -67,13 +72,19 @@ impl Readers {
 
     /// Returns until when driftless gives way, if it does.
     pub(crate) fn paused_until(&self, now: Instant) -> Option<Instant> {
-        self.paused_until.max(self.starting_until).filter(|until| now < *until)
+        self.paused_until
+            .max(self.starting_until)
+            .filter(|until| now < *until)
     }
 
     /// Notes the servers that are alive. Any new heartbeat may be that of a restart.
     pub(crate) fn set_servers(&mut self, now: Instant, servers: Servers) {
         let known = self.servers.as_ref();
-        let has_news = known.is_some_and(|known| servers.iter().any(|(id, until)| known.get(id) != Some(until)));
+        let has_news = known.is_some_and(|known| {
+            servers
+                .iter()
+                .any(|(id, until)| known.get(id) != Some(until))
+        });
         if known.is_none_or(|known| known.keys().ne(servers.keys())) {
             self.steady_since = Some(now);
         }
@@ -120,7 +131,11 @@ mod tests {
     /// Plays one event a minute. A letter is a server's heartbeat, its capital the end of that server, `-` a refusal and
     /// `+` a page. Returns `p` for each event that pauses, and `n` while there is no room.
     fn play(events: &str) -> String {
-        let (mut readers, mut servers, start) = (Readers::new(Duration::from_secs(12)), Servers::new(), Instant::now());
+        let (mut readers, mut servers, start) = (
+            Readers::new(Duration::from_secs(12)),
+            Servers::new(),
+            Instant::now(),
+        );
         let outcome = |(minute, event): (u32, char)| {
             let now = start + Duration::from_secs(60) * minute;
             match event {
@@ -130,7 +145,11 @@ mod tests {
                 _ => drop(servers.remove(&event.to_lowercase().to_string())),
             }
             readers.set_servers(now, servers.clone());
-            if readers.has_no_room() { 'n' } else { readers.paused_until(now).map_or('.', |_| 'p') }
+            if readers.has_no_room() {
+                'n'
+            } else {
+                readers.paused_until(now).map_or('.', |_| 'p')
+            }
         };
         (0..).zip(events.chars()).map(outcome).collect()
     }

@@ -24,15 +24,25 @@ const USUAL_BODY: usize = 2 << 10;
 ///
 /// # Errors
 /// Corrupt if the record is invalid, or if it does not come after the previous record.
-pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Batch, table: u16) -> Result<Offset> {
+pub(crate) fn push(
+    record: Record,
+    keys: &Keys,
+    before: &Offset,
+    batch: &mut Batch,
+    table: u16,
+) -> Result<Offset> {
     let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
-    let number = change.sequence_number.ok_or_else(|| broken("it has no sequence number"))?;
+    let number = change
+        .sequence_number
+        .ok_or_else(|| broken("it has no sequence number"))?;
     let made = change.approximate_creation_date_time;
     let second = made.as_ref().map_or(before.seen(), |made| made.secs());
-    let offset =
-        Offset::after(&number, second)?.with_snapshot(before.snapshot().filter(|snapshot| second <= snapshot + 1));
+    let offset = Offset::after(&number, second)?
+        .with_snapshot(before.snapshot().filter(|snapshot| second <= snapshot + 1));
     if !offset.follows(before) {
-        return Err(broken("its sequence number does not follow that of the record before it"));
+        return Err(broken(
+            "its sequence number does not follow that of the record before it",
+        ));
     }
     let at = made.map_or(0, |made| micros(made.secs(), made.subsec_nanos()));
     let key = change.keys.ok_or_else(|| broken("it has no key"))?;
@@ -52,7 +62,14 @@ pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Bat
             if let Some(key) = keys.key(&item)? {
                 let mut bytes = Vec::with_capacity(USUAL_BODY);
                 body::encode(&item, &keys.names(), &mut bytes)?;
-                batch.push(Op::Put, event == Some(OperationType::Insert), table, &key, &bytes, at);
+                batch.push(
+                    Op::Put,
+                    event == Some(OperationType::Insert),
+                    table,
+                    &key,
+                    &bytes,
+                    at,
+                );
             }
         }
     }
@@ -62,23 +79,33 @@ pub(crate) fn push(record: Record, keys: &Keys, before: &Offset, batch: &mut Bat
 
 /// Whether `record` is about one of Teleport's items whose key begins with `prefix`.
 pub(crate) fn is_under(record: &Record, prefix: &[u8]) -> bool {
-    let path = record.dynamodb.as_ref().and_then(|change| change.keys.as_ref()?.get(PATH)?.as_s().ok());
-    path.and_then(|path| path.strip_prefix(TELEPORT)).is_some_and(|key| key.as_bytes().starts_with(prefix))
+    let path = record
+        .dynamodb
+        .as_ref()
+        .and_then(|change| change.keys.as_ref()?.get(PATH)?.as_s().ok());
+    path.and_then(|path| path.strip_prefix(TELEPORT))
+        .is_some_and(|key| key.as_bytes().starts_with(prefix))
 }
 
 fn micros(seconds: i64, nanos: u32) -> Micros {
-    seconds.saturating_mul(1_000_000).saturating_add(i64::from(nanos / 1_000))
+    seconds
+        .saturating_mul(1_000_000)
+        .saturating_add(i64::from(nanos / 1_000))
 }
 
 fn converted(all: std::collections::HashMap<String, Streamed>, depth: u32) -> Result<Attributes> {
-    all.into_iter().map(|(name, value)| Ok((name, convert(value, depth)?))).collect()
+    all.into_iter()
+        .map(|(name, value)| Ok((name, convert(value, depth)?)))
+        .collect()
 }
 
 /// Converts a value to the type that the table's client uses. The client for streams has a separate type with the same
 /// variants.
 fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
     if depth > DEPTH {
-        return Err(broken("its maps and lists are nested deeper than DynamoDB allows"));
+        return Err(broken(
+            "its maps and lists are nested deeper than DynamoDB allows",
+        ));
     }
     Ok(match value {
         Streamed::S(text) => AttributeValue::S(text),
@@ -89,16 +116,24 @@ fn convert(value: Streamed, depth: u32) -> Result<AttributeValue> {
         Streamed::Ss(all) => AttributeValue::Ss(all),
         Streamed::Ns(all) => AttributeValue::Ns(all),
         Streamed::Bs(all) => AttributeValue::Bs(all),
-        Streamed::L(all) => {
-            AttributeValue::L(all.into_iter().map(|value| convert(value, depth + 1)).collect::<Result<_>>()?)
-        }
+        Streamed::L(all) => AttributeValue::L(
+            all.into_iter()
+                .map(|value| convert(value, depth + 1))
+                .collect::<Result<_>>()?,
+        ),
         Streamed::M(all) => AttributeValue::M(converted(all, depth + 1)?),
-        _ => return Err(broken("an attribute has a type that driftless does not know")),
+        _ => {
+            return Err(broken(
+                "an attribute has a type that driftless does not know",
+            ));
+        }
     })
 }
 
 fn broken(what: &str) -> Error {
-    Error::corrupt(format!("cannot read a record of the table's stream: {what}"))
+    Error::corrupt(format!(
+        "cannot read a record of the table's stream: {what}"
+    ))
 }
 
 #[cfg(test)]

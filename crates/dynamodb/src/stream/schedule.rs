@@ -74,7 +74,9 @@ impl Schedule {
     /// Like [`Schedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
     /// after `since`. The earlier time still respects the minimum pause and any backoff.
     pub(crate) fn due_for(&self, since: Instant) -> Instant {
-        let soonest = self.answered.map_or(since, |answered| (answered + SOON.max(self.min_pause())).max(since));
+        let soonest = self.answered.map_or(since, |answered| {
+            (answered + SOON.max(self.min_pause())).max(since)
+        });
         self.due.min(soonest.max(self.not_before))
     }
 
@@ -98,7 +100,8 @@ impl Schedule {
 
     /// Backs off after DynamoDB has throttled a request.
     pub(crate) fn throttled(&mut self, now: Instant) {
-        (self.backoff, self.backoff_changed) = ((self.min_pause() * 2).clamp(THROTTLED, LONGEST), now);
+        (self.backoff, self.backoff_changed) =
+            ((self.min_pause() * 2).clamp(THROTTLED, LONGEST), now);
         self.delay_until(now + self.min_pause());
     }
 
@@ -124,7 +127,12 @@ mod tests {
 
     const QUIET: Duration = Duration::from_secs(1);
 
-    fn pauses(schedule: &mut Schedule, now: &mut Instant, size: PageSize, times: usize) -> Vec<u128> {
+    fn pauses(
+        schedule: &mut Schedule,
+        now: &mut Instant,
+        size: PageSize,
+        times: usize,
+    ) -> Vec<u128> {
         let mut pauses = Vec::new();
         for _ in 0..times {
             schedule.answered(*now, size);
@@ -138,7 +146,10 @@ mod tests {
     fn quiet_shard_is_polled_less_often_than_a_busy_one() {
         let mut now = Instant::now();
         let mut schedule = Schedule::new(now, Duration::from_millis(1), QUIET);
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Nothing, 6), [100, 200, 400, 800, 1000, 1000]);
+        assert_eq!(
+            pauses(&mut schedule, &mut now, PageSize::Nothing, 6),
+            [100, 200, 400, 800, 1000, 1000]
+        );
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Some, 2), [50, 50]);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Plenty, 2), [1, 1]);
         assert_eq!(pauses(&mut schedule, &mut now, PageSize::Nothing, 1), [100]);
@@ -148,7 +159,10 @@ mod tests {
     fn shards_are_never_polled_faster_than_configured() {
         let mut now = Instant::now();
         let mut schedule = Schedule::new(now, Duration::from_millis(250), QUIET);
-        assert_eq!(pauses(&mut schedule, &mut now, PageSize::Plenty, 2), [250, 250]);
+        assert_eq!(
+            pauses(&mut schedule, &mut now, PageSize::Plenty, 2),
+            [250, 250]
+        );
         schedule.answered(now, PageSize::Nothing);
         assert_eq!(schedule.due_for(now) - now, Duration::from_millis(250));
         schedule.renewed(now);
@@ -202,7 +216,10 @@ mod tests {
             schedule.throttled(now);
             asked += 1;
         }
-        assert!(asked < 20, "a throttled shard must be read less often, not {asked} times a minute");
+        assert!(
+            asked < 20,
+            "a throttled shard must be read less often, not {asked} times a minute"
+        );
         schedule.failed(now, 4);
         assert_eq!(schedule.due_for(begun), schedule.due());
     }

@@ -61,7 +61,8 @@ impl StreamState {
     /// Notes whether this process will open a tail.
     pub(crate) fn expect(&self, is_expected: bool) {
         // ORDERING: Relaxed: the channel's lock orders it.
-        self.running.send_modify(|_| self.expected.store(is_expected, Ordering::Relaxed));
+        self.running
+            .send_modify(|_| self.expected.store(is_expected, Ordering::Relaxed));
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -74,7 +75,9 @@ impl StreamState {
         let is_live = !servers.is_empty();
         self.readers.lock().set_servers(Instant::now(), servers);
         if is_live {
-            self.start_lock.get_or_try_init(|| self.table.start_lock()).await?;
+            self.start_lock
+                .get_or_try_init(|| self.table.start_lock())
+                .await?;
         }
         Ok(())
     }
@@ -84,12 +87,19 @@ impl StreamState {
         self.expect(true);
         // ORDERING: Relaxed: each tail only needs a number of its own.
         let number = self.tails.fetch_add(1, Ordering::Relaxed);
-        self.running.send_replace(Some(Running { number, head_requests }));
+        self.running.send_replace(Some(Running {
+            number,
+            head_requests,
+        }));
         number
     }
 
     pub(super) fn end(&self, number: u64) {
-        self.running.send_if_modified(|running| running.take_if(|running| running.number == number).is_some());
+        self.running.send_if_modified(|running| {
+            running
+                .take_if(|running| running.number == number)
+                .is_some()
+        });
         self.set_problem(None);
     }
 
@@ -113,10 +123,9 @@ impl StreamState {
                 }
             }
             // This cannot fail, because `self` holds the sender.
-            running
-                .changed()
-                .await
-                .map_err(|_| Error::bug("cannot ask for the newest position: the source is gone"))?;
+            running.changed().await.map_err(|_| {
+                Error::bug("cannot ask for the newest position: the source is gone")
+            })?;
         }
     }
 

@@ -24,7 +24,11 @@ pub(crate) async fn open(
         drop(shared.find_servers().await);
         Ok(())
     })?;
-    if let Some((_, latest)) = shared.latest.lock().take_if(|(position, _)| *position == from.tail()) {
+    if let Some((_, latest)) = shared
+        .latest
+        .lock()
+        .take_if(|(position, _)| *position == from.tail())
+    {
         opened.latest = latest;
     }
     let (ask, head_requests) = mpsc::unbounded_channel();

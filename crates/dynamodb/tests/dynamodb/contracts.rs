@@ -22,7 +22,10 @@ async fn rig() -> Rig {
         pipeline: pipeline(),
         write: Box::new(move |all| {
             let text = |key: &Vec<u8>| String::from_utf8(key.clone()).unwrap();
-            let all: Vec<_> = all.iter().map(|(key, bytes)| (text(key), bytes.as_deref().map(value))).collect();
+            let all: Vec<_> = all
+                .iter()
+                .map(|(key, bytes)| (text(key), bytes.as_deref().map(value)))
+                .collect();
             for part in all.chunks(100) {
                 server.write(&from, part);
             }

@@ -34,7 +34,12 @@ async fn fail(server: &'static Dynamo, operation: &'static str, fault: &'static 
 }
 
 async fn resync(server: &'static Dynamo) {
-    blocking(move || server.service.simulate("script", &json!({"rules": [], "clear": true}))).await;
+    blocking(move || {
+        server
+            .service
+            .simulate("script", &json!({"rules": [], "clear": true}))
+    })
+    .await;
 }
 
 /// The events of the table's own stream, in order, such as `INSERT teleport/k`.
@@ -42,9 +47,15 @@ async fn history(server: &'static Dynamo, table: &str) -> Vec<String> {
     let look = json!({"table": table, "records": true});
     let world = blocking(move || server.service.simulate("world", &look)).await;
     let shards = world["streams"][0]["shards"].as_array().unwrap().clone();
-    let records = shards.iter().flat_map(|shard| shard["content"].as_array().unwrap().clone());
+    let records = shards
+        .iter()
+        .flat_map(|shard| shard["content"].as_array().unwrap().clone());
     let say = |record: serde_json::Value| {
-        format!("{} {}", record["event"].as_str().unwrap(), record["keys"]["FullPath"]["S"].as_str().unwrap())
+        format!(
+            "{} {}",
+            record["event"].as_str().unwrap(),
+            record["keys"]["FullPath"]["S"].as_str().unwrap()
+        )
     };
     records.map(say).collect()
 }
@@ -67,9 +78,16 @@ async fn commits_survive_temporary_faults_and_apply_once() {
         fail(server, "TransactWriteItems", fault, times).await;
         let path = format!("/{fault}");
         let put = [(Op::Put, path.as_str(), row(fault.as_bytes(), None))];
-        writer.commit(commit(number, &put)).await.unwrap_or_else(|error| panic!("{fault}: {error}"));
+        writer
+            .commit(commit(number, &put))
+            .await
+            .unwrap_or_else(|error| panic!("{fault}: {error}"));
         wanted.push(format!("INSERT teleport{path}"));
-        let record = sink.inspect(&PipelineId::new("through")).await.unwrap().unwrap();
+        let record = sink
+            .inspect(&PipelineId::new("through"))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(record.lanes[0].number, number, "{fault}");
         let world = blocking(move || server.service.simulate("world", &json!({}))).await;
         assert_eq!(world["rules"], 0, "{fault}: the fault must have occurred");
@@ -85,7 +103,13 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     let (_, mut writer) = sink.claim(&claim("unknown", None)).await.unwrap();
     let number = async || sink.inspect(&stream).await.unwrap().unwrap().lanes[0].number;
     // The commit lands, but its response never arrives.
-    let first = commit(1, &[(Op::Put, "/k", row(b"1", None)), (Op::Put, "/gone", row(b"1", None))]);
+    let first = commit(
+        1,
+        &[
+            (Op::Put, "/k", row(b"1", None)),
+            (Op::Put, "/gone", row(b"1", None)),
+        ],
+    );
     fail(server, "TransactWriteItems", "lost_answer", 1_000).await;
     let sent = tokio::spawn(writer.commit(Arc::clone(&first)));
     while number().await == 0 {
@@ -95,7 +119,16 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     resync(server).await;
     writer.commit(first).await.expect("the commit was applied");
     // The next commit is applied once.
-    writer.commit(commit(2, &[(Op::Put, "/k", row(b"2", None)), (Op::Delete, "/gone", vec![])])).await.unwrap();
+    writer
+        .commit(commit(
+            2,
+            &[
+                (Op::Put, "/k", row(b"2", None)),
+                (Op::Delete, "/gone", vec![]),
+            ],
+        ))
+        .await
+        .unwrap();
     // The request of this commit never arrives, so it is sent again.
     fail(server, "TransactWriteItems", "lost_request", 1_000).await;
     let third = commit(3, &[(Op::Put, "/third", row(b"3", None))]);
@@ -128,10 +161,16 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     }
     sent.abort();
     let (taken, mut newer) = sink.claim(&claim("unknown", Some(1))).await.unwrap();
-    newer.commit(commit(taken.number + 1, &[(Op::Delete, "/k", vec![])])).await.unwrap();
+    newer
+        .commit(commit(taken.number + 1, &[(Op::Delete, "/k", vec![])]))
+        .await
+        .unwrap();
     let fenced = writer.commit(fourth).await.unwrap_err();
     assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
-    assert_eq!(history(server, &table).await.last().unwrap(), "REMOVE teleport/k");
+    assert_eq!(
+        history(server, &table).await.last().unwrap(),
+        "REMOVE teleport/k"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +183,10 @@ async fn unprocessed_keys_are_requested_again() {
     blocking(move || {
         server.teleport(&filled);
         for part in keys.chunks(100) {
-            let puts: Vec<_> = part.iter().map(|key| (key.clone(), Some(value(key.as_bytes())))).collect();
+            let puts: Vec<_> = part
+                .iter()
+                .map(|key| (key.clone(), Some(value(key.as_bytes()))))
+                .collect();
             server.write(&filled, &puts);
         }
     })
@@ -157,7 +199,10 @@ async fn unprocessed_keys_are_requested_again() {
     let mut found: Vec<&[u8]> = found.rows().map(|row| row.key).collect();
     found.sort_unstable();
     assert_eq!(found, asked);
-    assert_eq!(blocking(move || server.service.simulate("world", &json!({}))).await["rules"], 0);
+    assert_eq!(
+        blocking(move || server.service.simulate("world", &json!({}))).await["rules"],
+        0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,11 +213,17 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
     blocking(move || {
         server.teleport(&filled);
         for part in (0..500).collect::<Vec<_>>().chunks(100) {
-            let puts: Vec<_> = part.iter().map(|n| (format!("/k/{n:03}"), Some(value(b"x")))).collect();
+            let puts: Vec<_> = part
+                .iter()
+                .map(|n| (format!("/k/{n:03}"), Some(value(b"x"))))
+                .collect();
             server.write(&filled, &puts);
         }
-        let faults = json!({"throttle": 200, "short_page": 400, "internal_error": 50, "lost_answer": 30});
-        server.service.simulate("options", &json!({ "faults": faults }));
+        let faults =
+            json!({"throttle": 200, "short_page": 400, "internal_error": 50, "lost_answer": 30});
+        server
+            .service
+            .simulate("options", &json!({ "faults": faults }));
     })
     .await;
     let store = store(server, Role::Source, &table);
@@ -183,11 +234,17 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
             let mut page = Batch::unpooled();
             page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
             let page = store.scan(&range, &after, page, 2_000).await.unwrap();
-            seen.extend(page.rows().map(|row| String::from_utf8(row.key.to_vec()).unwrap()));
+            seen.extend(
+                page.rows()
+                    .map(|row| String::from_utf8(row.key.to_vec()).unwrap()),
+            );
             after = page.upto().clone();
         }
     }
-    assert_eq!(seen, (0..500).map(|n| format!("/k/{n:03}")).collect::<Vec<_>>());
+    assert_eq!(
+        seen,
+        (0..500).map(|n| format!("/k/{n:03}")).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -195,12 +252,21 @@ async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
     let (server, table) = (simulator().await, name("namespaces"));
     let mut options = options_at(server, Role::Sink, &name("beside"));
     options.checkpoints = format!("{table}_driftless");
-    let sinks = [sink(server, &table), DynamoSink::new(&Access::new(&options))];
+    let sinks = [
+        sink(server, &table),
+        DynamoSink::new(&Access::new(&options)),
+    ];
     for (sink, (name, last)) in sinks.iter().zip([("first", 3), ("second", 1)]) {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
-        assert!(record.checkpoint.is_empty(), "{name} must not use the checkpoint of the other stream");
+        assert!(
+            record.checkpoint.is_empty(),
+            "{name} must not use the checkpoint of the other stream"
+        );
         for number in 1..=last {
-            writer.commit(commit(number, &[(Op::Put, "/k", row(b"1", None))])).await.unwrap();
+            writer
+                .commit(commit(number, &[(Op::Put, "/k", row(b"1", None))]))
+                .await
+                .unwrap();
         }
     }
     for (sink, (name, last)) in sinks.iter().zip([("first", 3), ("second", 1)]) {
@@ -219,12 +285,20 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     let ours = format!("{table}_driftless");
     let mut options = options_at(server, Role::Sink, &name("beside"));
     options.checkpoints.clone_from(&ours);
-    let (one, other) = (sink(server, &table), DynamoSink::new(&Access::new(&options)));
+    let (one, other) = (
+        sink(server, &table),
+        DynamoSink::new(&Access::new(&options)),
+    );
     let (first, second) = (PipelineId::new("first"), PipelineId::new("second"));
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
-        writer.commit(commit(1, &[(Op::Put, "/k", row(b"1", None))])).await.unwrap();
-        sink.keepalive(&PipelineId::new(name), 0, record.epoch).await.unwrap();
+        writer
+            .commit(commit(1, &[(Op::Put, "/k", row(b"1", None))]))
+            .await
+            .unwrap();
+        sink.keepalive(&PipelineId::new(name), 0, record.epoch)
+            .await
+            .unwrap();
     }
     let left = async || {
         let ours = ours.clone();
@@ -236,7 +310,10 @@ async fn forgetting_a_stream_removes_only_its_own_records() {
     };
     let seen = one.inspect(&first).await.unwrap().unwrap();
     one.forget(&first, &seen).await.unwrap();
-    assert_eq!(left().await.into_iter().collect::<Vec<_>>(), ["!held", "second"]);
+    assert_eq!(
+        left().await.into_iter().collect::<Vec<_>>(),
+        ["!held", "second"]
+    );
     let seen = other.inspect(&second).await.unwrap().unwrap();
     other.forget(&second, &seen).await.unwrap();
     assert!(left().await.is_empty());

@@ -18,9 +18,15 @@ async fn commit_limits_shrink_after_the_table_was_created() {
     let made = from.clone();
     blocking(move || audit(&made)).await;
     let side = |role, table: &str| {
-        Access::new(&driftless_dynamodb::Options { layout: Layout::Raw, ..options_at(server(), role, table) })
+        Access::new(&driftless_dynamodb::Options {
+            layout: Layout::Raw,
+            ..options_at(server(), role, table)
+        })
     };
-    let tables = DynamoStore::new(&side(Role::Source, &from)).tables().await.unwrap();
+    let tables = DynamoStore::new(&side(Role::Source, &from))
+        .tables()
+        .await
+        .unwrap();
     let sink = DynamoSink::new(&side(Role::Sink, &to));
     drop(sink.claim(&claim("fitting", None)).await.unwrap());
     let before = sink.limits();
@@ -29,7 +35,10 @@ async fn commit_limits_shrink_after_the_table_was_created() {
     // After a new claim, `prepare` succeeds.
     drop(sink.claim(&claim("fitting", Some(1))).await.unwrap());
     let after = sink.limits();
-    assert!(after.changes < before.changes && after.bytes < before.bytes, "{after:?}");
+    assert!(
+        after.changes < before.changes && after.bytes < before.bytes,
+        "{after:?}"
+    );
     sink.prepare(&tables, true).await.unwrap();
 }
 
@@ -42,7 +51,10 @@ async fn a_segmented_scan_resumes_after_any_row_without_repeats() {
     options.layout = Layout::Raw;
     let mut seen = std::collections::BTreeSet::new();
     // A new store for each page simulates a restarted process.
-    let ranges = DynamoStore::new(&Access::new(&options)).ranges(4).await.unwrap();
+    let ranges = DynamoStore::new(&Access::new(&options))
+        .ranges(4)
+        .await
+        .unwrap();
     for range in ranges {
         let mut after = Position::Start;
         while after != Position::End {

@@ -22,12 +22,17 @@ async fn filled(table: &'static str) -> (&'static Dynamo, DynamoStore) {
         let server = simulated(&json!({}));
         server.teleport(table);
         let item = |number: usize| vec![7; if number % 100 == 50 { 20_000 } else { 300 }];
-        let all: Vec<_> = (0..COUNT).map(|number| (key(number), Some(value(&item(number))))).collect();
+        let all: Vec<_> = (0..COUNT)
+            .map(|number| (key(number), Some(value(&item(number)))))
+            .collect();
         all.chunks(100).for_each(|part| server.write(table, part));
         server
     })
     .await;
-    (server, DynamoStore::new(&Access::new(&options_at(server, Role::Source, table))))
+    (
+        server,
+        DynamoStore::new(&Access::new(&options_at(server, Role::Source, table))),
+    )
 }
 
 /// How often a call was made so far.
@@ -42,7 +47,8 @@ async fn a_page_takes_at_most_two_queries() {
     const BYTES: usize = 128 << 10;
     let (server, store) = filled("pages").await;
     let range = store.ranges(1).await.unwrap().remove(0);
-    let (before, mut pages, mut rows, mut after) = (calls(server, "Query").await, 0, 0, Position::Start);
+    let (before, mut pages, mut rows, mut after) =
+        (calls(server, "Query").await, 0, 0, Position::Start);
     while after != Position::End {
         let mut page = Batch::unpooled();
         page.begin(&PartitionId::new("p"), after.clone(), Steps::Key);
@@ -52,7 +58,10 @@ async fn a_page_takes_at_most_two_queries() {
     }
     let questions = calls(server, "Query").await - before;
     assert_eq!(rows, COUNT);
-    assert!(pages > 4 && questions <= 2 * pages, "{questions} requests for {pages} pages");
+    assert!(
+        pages > 4 && questions <= 2 * pages,
+        "{questions} requests for {pages} pages"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,20 +73,33 @@ async fn adjacent_small_items_are_read_by_query_and_scattered_ones_by_key() {
         let keys: Vec<String> = numbers.iter().map(|&number| key(number)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(String::as_bytes).collect();
         let rows = store.get(&table, &keys, Batch::unpooled()).await.unwrap();
-        let mut found: Vec<String> = rows.rows().map(|row| String::from_utf8(row.key.to_vec()).unwrap()).collect();
+        let mut found: Vec<String> = rows
+            .rows()
+            .map(|row| String::from_utf8(row.key.to_vec()).unwrap())
+            .collect();
         found.sort_unstable();
         found
     };
     let there = |numbers: &[usize]| -> Vec<String> {
-        numbers.iter().filter(|&&number| number < COUNT).map(|&number| key(number)).collect()
+        numbers
+            .iter()
+            .filter(|&&number| number < COUNT)
+            .map(|&number| key(number))
+            .collect()
     };
     // Every key, every second key, and keys after the last item.
-    for numbers in [(0..COUNT + 50).collect::<Vec<_>>(), (0..COUNT).step_by(2).collect(), (COUNT..COUNT + 50).collect()]
-    {
+    for numbers in [
+        (0..COUNT + 50).collect::<Vec<_>>(),
+        (0..COUNT).step_by(2).collect(),
+        (COUNT..COUNT + 50).collect(),
+    ] {
         assert_eq!(found(&numbers).await, there(&numbers));
     }
     assert_eq!(calls(server, "BatchGetItem").await, 0);
     let scattered: Vec<usize> = (0..COUNT).step_by(60).collect();
     assert_eq!(found(&scattered).await, there(&scattered));
-    assert!(calls(server, "BatchGetItem").await > 0, "thirty scattered items must be read by key");
+    assert!(
+        calls(server, "BatchGetItem").await > 0,
+        "thirty scattered items must be read by key"
+    );
 }

@@ -17,9 +17,15 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     blocking(move || server().teleport(&made)).await;
     let side = |role, table: &str| {
         let options = options_at(server(), role, table);
-        Access::new(&driftless_dynamodb::Options { layout: Layout::Raw, ..options })
+        Access::new(&driftless_dynamodb::Options {
+            layout: Layout::Raw,
+            ..options
+        })
     };
-    let tables = DynamoStore::new(&side(Role::Source, &from)).tables().await.unwrap();
+    let tables = DynamoStore::new(&side(Role::Source, &from))
+        .tables()
+        .await
+        .unwrap();
     let sink = DynamoSink::new(&side(Role::Sink, &to));
     let (_, mut writer) = sink.claim(&claim("raw", None)).await.unwrap();
     sink.prepare(&tables, true).await.unwrap();
@@ -27,7 +33,11 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     let replaced = async |seen: u64| {
         let (record, _) = sink.claim(&claim("raw", Some(seen))).await.unwrap();
         let is_replaced = record.checkpoint.names(&CheckpointEntry::Replaced.id());
-        assert_ne!(record.checkpoint.names(&PartitionId::new("p")), is_replaced, "positions go with their table");
+        assert_ne!(
+            record.checkpoint.names(&PartitionId::new("p")),
+            is_replaced,
+            "positions go with their table"
+        );
         is_replaced
     };
     assert!(!replaced(1).await);

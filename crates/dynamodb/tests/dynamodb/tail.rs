@@ -31,7 +31,9 @@ fn options(source: &Simulated) -> Options {
 /// A simulator with a stopped clock, and with no rate limits unless a test sets them.
 pub fn simulator(more: Value) -> Simulated {
     let mut all = json!({"get_records_per_second": 0, "describe_stream_per_second": 0, "rotate_every_seconds": 0});
-    all.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    all.as_object_mut()
+        .unwrap()
+        .extend(more.as_object().unwrap().clone());
     Simulated::start(&all, 0)
 }
 
@@ -60,12 +62,22 @@ impl Reading {
         Self::open(source, snapshot_position).await.unwrap()
     }
 
-    async fn open(source: DynamoSource, ledger: Checkpoint) -> Result<Self, driftless_core::error::Error> {
+    async fn open(
+        source: DynamoSource,
+        ledger: Checkpoint,
+    ) -> Result<Self, driftless_core::error::Error> {
         let pool = Pool::for_memory(64 << 20);
         // While the clock stands still, a reader that misses records would wait for them forever.
-        let tail =
-            tokio::time::timeout(PATIENCE, source.tail(&ledger, &pool)).await.expect("the stream opens in time")?;
-        Ok(Self { source, tail, ledger, got: BTreeMap::new(), order: Vec::new() })
+        let tail = tokio::time::timeout(PATIENCE, source.tail(&ledger, &pool))
+            .await
+            .expect("the stream opens in time")?;
+        Ok(Self {
+            source,
+            tail,
+            ledger,
+            got: BTreeMap::new(),
+            order: Vec::new(),
+        })
     }
 
     /// Simulates a kill, and starts again at the checkpoint.
@@ -81,13 +93,18 @@ impl Reading {
     }
 
     async fn step(&mut self) -> Result<(), driftless_core::error::Error> {
-        let batch = tokio::time::timeout(PATIENCE, self.tail.next()).await.expect("a batch arrives in time")?;
+        let batch = tokio::time::timeout(PATIENCE, self.tail.next())
+            .await
+            .expect("a batch arrives in time")?;
         for row in batch.rows() {
             let value = (row.op == Op::Put).then(|| {
                 let item = driftless_dynamodb::item::to_item(row.body).unwrap();
                 String::from_utf8(item.value).unwrap()
             });
-            self.got.entry(String::from_utf8(row.key.to_vec()).unwrap()).or_default().push(value);
+            self.got
+                .entry(String::from_utf8(row.key.to_vec()).unwrap())
+                .or_default()
+                .push(value);
         }
         let end = *batch.upto() == Position::End;
         if end || !batch.is_empty() {
@@ -138,7 +155,10 @@ impl Reading {
     }
 
     fn values(&self, key: &str) -> Vec<&str> {
-        self.got[key].iter().map(|value| value.as_deref().unwrap_or("-")).collect()
+        self.got[key]
+            .iter()
+            .map(|value| value.as_deref().unwrap_or("-"))
+            .collect()
     }
 }
 
@@ -159,7 +179,9 @@ fn end_shards(source: &Simulated, how: &str) {
 }
 
 fn script(source: &Simulated, rules: Value) {
-    source.service.simulate("script", &json!({ "rules": rules }));
+    source
+        .service
+        .simulate("script", &json!({ "rules": rules }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +197,10 @@ async fn redpanda_4687_a_late_child_shard_is_read_from_its_first_record() {
     end_shards(&source, "rotate");
     source.put("/a", b"last", None);
     reading.until("/a", "last").await;
-    assert_eq!(reading.values("/a"), ["1", "2", "3", "4", "5", "6", "7", "8", "9", "last"]);
+    assert_eq!(
+        reading.values("/a"),
+        ["1", "2", "3", "4", "5", "6", "7", "8", "9", "last"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +211,11 @@ async fn data_prepper_3614_children_of_an_ended_shard_are_found_after_a_restart(
     end_shards(&source, "split");
     reading.ends(1).await;
     // Killed right after the parent's end. The checkpoint already contains the children.
-    let known = reading.ledger.iter().filter(|(_, at)| **at != Position::End).count();
+    let known = reading
+        .ledger
+        .iter()
+        .filter(|(_, at)| **at != Position::End)
+        .count();
     assert_eq!(known, 2, "{}", reading.ledger);
     for n in 0..20 {
         source.put(&format!("/{n}"), b"2", None);
@@ -213,16 +242,25 @@ async fn flink_151_a_child_shard_starts_after_the_end_of_its_parent() {
     }
     for n in 0..30 {
         reading.until(&format!("/{n}"), "last").await;
-        assert_eq!(reading.values(&format!("/{n}")), ["0", "1", "2", "3", "4", "5", "last"]);
+        assert_eq!(
+            reading.values(&format!("/{n}")),
+            ["0", "1", "2", "3", "4", "5", "last"]
+        );
     }
     let world = source.world();
     let shards = world["streams"][0]["shards"].as_array().unwrap();
-    let parent: BTreeMap<&str, &str> =
-        shards.iter().filter_map(|shard| Some((shard["id"].as_str()?, shard["parent"].as_str()?))).collect();
+    let parent: BTreeMap<&str, &str> = shards
+        .iter()
+        .filter_map(|shard| Some((shard["id"].as_str()?, shard["parent"].as_str()?)))
+        .collect();
     for (at, (partition, _)) in reading.order.iter().enumerate() {
         let shard = partition.as_str().rsplit('/').next().unwrap();
-        let Some(parent) = parent.get(shard) else { continue };
-        let ended = reading.order[..at].iter().any(|(other, end)| *end && other.as_str().ends_with(parent));
+        let Some(parent) = parent.get(shard) else {
+            continue;
+        };
+        let ended = reading.order[..at]
+            .iter()
+            .any(|(other, end)| *end && other.as_str().ends_with(parent));
         assert!(ended, "{shard} began before {parent} ended");
     }
 }
@@ -239,17 +277,27 @@ async fn redpanda_4545_an_expired_iterator_resumes_after_the_last_record() {
     source.put("/a", b"3", None);
     reading.until("/a", "3").await;
     assert_eq!(reading.values("/a"), ["1", "2", "3"]);
-    script(&source, json!([{"operation": "GetRecords", "times": 5, "fault": "expired_iterator"}]));
+    script(
+        &source,
+        json!([{"operation": "GetRecords", "times": 5, "fault": "expired_iterator"}]),
+    );
     source.put("/a", b"4", None);
     reading.until("/a", "4").await;
-    assert_eq!(reading.values("/a"), ["1", "2", "3", "4"], "each record is returned once");
+    assert_eq!(
+        reading.values("/a"),
+        ["1", "2", "3", "4"],
+        "each record is returned once"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_an_empty_page_is_not_the_end_of_a_shard() {
     let source = simulator(json!({}));
     let mut reading = Reading::begin(&source).await;
-    script(&source, json!([{"operation": "GetRecords", "times": 6, "fault": "empty_page"}]));
+    script(
+        &source,
+        json!([{"operation": "GetRecords", "times": 6, "fault": "empty_page"}]),
+    );
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
     source.put("/a", b"2", None);
@@ -266,10 +314,14 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     let ledger = reading.stop();
     source.service.advance(3 * HOUR);
     source.put("/a", b"2", None);
-    let mut reading = Reading::open(DynamoSource::new(&Access::new(&options(&source))), ledger).await.unwrap();
+    let mut reading = Reading::open(DynamoSource::new(&Access::new(&options(&source))), ledger)
+        .await
+        .unwrap();
     let head = reading.head().await;
     // The head is decided. To judge it, the test needs the record's position, and not the remaining empty pages.
-    source.service.simulate("options", &json!({"page_seconds": 0}));
+    source
+        .service
+        .simulate("options", &json!({"page_seconds": 0}));
     reading.until("/a", "2").await;
     head.covers(&reading.ledger)
 }
@@ -277,7 +329,10 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
 /// After a longer run, the head is a guess, and says so: see `tests/it/dynamodb/quiet.rs`.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_a_run_of_few_empty_pages_is_not_the_head() {
-    assert!(head_is_behind_empty_pages(12).await, "the head must include the record behind the empty pages");
+    assert!(
+        head_is_behind_empty_pages(12).await,
+        "the head must include the record behind the empty pages"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -300,7 +355,11 @@ async fn camel_24861_every_page_of_a_listing_is_read() {
     // A page has a hundred shards. Only all pages together show which shard has no child.
     (0..250).for_each(|_| end_shards(&source, "rotate"));
     let mut reading = Reading::begin(&source).await;
-    let begun: Vec<_> = reading.ledger.iter().map(|(shard, _)| shard.as_str().rsplit('/').next().unwrap()).collect();
+    let begun: Vec<_> = reading
+        .ledger
+        .iter()
+        .map(|(shard, _)| shard.as_str().rsplit('/').next().unwrap())
+        .collect();
     assert_eq!(begun, source.open_shards());
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
@@ -335,8 +394,11 @@ async fn camel_24861_shards_missing_from_stale_listings_are_read_completely() {
     // For up to a minute, a listing lacks shards, or lists them without their parents.
     let source = simulator(json!({"shards": 4, "tree_lag_milliseconds": 60_000, "seed": 3}));
     // The loop below lets that minute pass within `stream_settle`, as the configuration promises.
-    let mut reading =
-        Reading::begin_as(&Options { stream_settle: Duration::from_millis(500), ..options(&source) }).await;
+    let mut reading = Reading::begin_as(&Options {
+        stream_settle: Duration::from_millis(500),
+        ..options(&source)
+    })
+    .await;
     for round in 0..5 {
         for n in 0..40 {
             source.put(&format!("/{n}"), format!("{round}").as_bytes(), None);
@@ -365,7 +427,10 @@ async fn kcl_164_a_closed_shard_without_listed_children_is_checked_again() {
     let before = calls(&source, "DescribeStream");
     let begun = std::time::Instant::now();
     while calls(&source, "DescribeStream") < before + 4 {
-        assert!(begun.elapsed() < PATIENCE, "the reader must look for child shards");
+        assert!(
+            begun.elapsed() < PATIENCE,
+            "the reader must look for child shards"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     source.service.advance(600);
@@ -376,23 +441,46 @@ async fn kcl_164_a_closed_shard_without_listed_children_is_checked_again() {
 async fn a_child_shard_listed_long_after_its_sibling_is_read() {
     let source = simulator(json!({"tree_lag_milliseconds": 600_000, "seed": 1}));
     // The reader trusts a listing after this time, which is far shorter than the simulator's ten minutes.
-    let late = Options { stream_settle: Duration::from_millis(300), ..options(&source) };
-    let opened = Reading::open(DynamoSource::new(&Access::new(&late)), Checkpoint::default()).await;
+    let late = Options {
+        stream_settle: Duration::from_millis(300),
+        ..options(&source)
+    };
+    let opened = Reading::open(
+        DynamoSource::new(&Access::new(&late)),
+        Checkpoint::default(),
+    )
+    .await;
     let mut reading = opened.unwrap();
     let write = |value: &[u8]| (0..40).for_each(|n| source.put(&format!("/{n}"), value, None));
     write(b"1");
     end_shards(&source, "split");
     write(b"2");
-    let arn = source.world()["streams"][0]["arn"].as_str().unwrap().to_owned();
+    let arn = source.world()["streams"][0]["arn"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let children = || {
-        let listed = source.service.call("DescribeStream", &json!({"StreamArn": arn})).body;
-        let shards = listed["StreamDescription"]["Shards"].as_array().unwrap().clone();
-        shards.iter().filter(|shard| !shard["ParentShardId"].is_null()).count()
+        let listed = source
+            .service
+            .call("DescribeStream", &json!({"StreamArn": arn}))
+            .body;
+        let shards = listed["StreamDescription"]["Shards"]
+            .as_array()
+            .unwrap()
+            .clone();
+        shards
+            .iter()
+            .filter(|shard| !shard["ParentShardId"].is_null())
+            .count()
     };
     while children() == 0 {
         source.service.advance(1);
     }
-    assert_eq!(children(), 1, "the two shards must appear in separate listings; choose another seed");
+    assert_eq!(
+        children(),
+        1,
+        "the two shards must appear in separate listings; choose another seed"
+    );
     reading.ends(1).await;
     source.service.advance(600);
     for n in 0..40 {
@@ -411,19 +499,30 @@ async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() 
     reading.head().await;
     let begun = std::time::Instant::now();
     while calls(&source, "DescribeStream") < before {
-        assert!(begun.elapsed() < PATIENCE, "the reader must list the shards again");
+        assert!(
+            begun.elapsed() < PATIENCE,
+            "the reader must list the shards again"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for _ in 0..3 {
         reading.head().await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    assert_eq!(calls(&source, "DescribeStream"), before, "no shard has ended, so none are listed");
+    assert_eq!(
+        calls(&source, "DescribeStream"),
+        before,
+        "no shard has ended, so none are listed"
+    );
     end_shards(&source, "rotate");
     let begun = std::time::Instant::now();
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
-    figure("6.8", "dynamodb-new-shard", format!("its first record is read after {:?}", begun.elapsed()));
+    figure(
+        "6.8",
+        "dynamodb-new-shard",
+        format!("its first record is read after {:?}", begun.elapsed()),
+    );
     assert!(!full() || begun.elapsed() < Duration::from_secs(5));
 }
 
@@ -477,7 +576,10 @@ async fn a_record_trimmed_before_it_is_read_is_a_gap() {
     let mut reading = Reading::begin(&source).await;
     source.put("/a", b"4", None);
     reading.until("/a", "4").await;
-    script(&source, json!([{"operation": "GetRecords", "times": 1, "fault": "trimmed_data"}]));
+    script(
+        &source,
+        json!([{"operation": "GetRecords", "times": 1, "fault": "trimmed_data"}]),
+    );
     let (fault, said) = reading.fails().await;
     assert_eq!(fault, Fault::PositionLost, "{said}");
 }
@@ -489,7 +591,10 @@ async fn ironsource_8_a_shard_that_no_longer_exists_is_a_gap() {
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     // Throttling keeps the reader from reading for a long time.
-    script(&source, json!([{"operation": "GetRecords", "times": 3, "fault": "throttle"}]));
+    script(
+        &source,
+        json!([{"operation": "GetRecords", "times": 3, "fault": "throttle"}]),
+    );
     source.put("/a", b"2", None);
     end_shards(&source, "rotate");
     source.service.advance(26 * HOUR);
@@ -535,25 +640,44 @@ async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
     };
     update(false);
     let (fault, said) = reading.fails().await;
-    assert_eq!(fault, Fault::Transient, "driftless waits for the stream: {said}");
-    assert!(said.contains("it has no stream") && said.contains("update-table"), "{said}");
+    assert_eq!(
+        fault,
+        Fault::Transient,
+        "driftless waits for the stream: {said}"
+    );
+    assert!(
+        said.contains("it has no stream") && said.contains("update-table"),
+        "{said}"
+    );
     source.service.advance(5);
     update(true);
     let error = reading.again(&source).await.map(drop).unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
-    assert!(error.to_string().contains("turned off and on again"), "{error}");
+    assert!(
+        error.to_string().contains("turned off and on again"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spiceai_10755_temporary_errors_do_not_end_the_stream() {
     let source = simulator(json!({"shards": 2}));
     let mut reading = Reading::begin(&source).await;
-    let faults =
-        ["throttle", "internal_error", "internal_error_done", "lost_request", "lost_answer", "expired_iterator"];
+    let faults = [
+        "throttle",
+        "internal_error",
+        "internal_error_done",
+        "lost_request",
+        "lost_answer",
+        "expired_iterator",
+    ];
     for (round, fault) in faults.into_iter().enumerate() {
         for call in ["GetRecords", "GetShardIterator", "DescribeStream"] {
             if fault != "expired_iterator" || call == "GetRecords" {
-                script(&source, json!([{"operation": call, "times": 1, "fault": fault}]));
+                script(
+                    &source,
+                    json!([{"operation": call, "times": 1, "fault": fault}]),
+                );
             }
         }
         source.put("/a", format!("{round}").as_bytes(), None);
@@ -574,12 +698,20 @@ async fn the_head_covers_all_existing_records_without_extra_iterators() {
     let iterators = calls(&source, "GetShardIterator");
     let head = reading.head().await;
     assert!(reading.ledger.covers(&head));
-    assert_eq!(reading.got.len(), 200, "the reader has all changes up to the head");
+    assert_eq!(
+        reading.got.len(),
+        200,
+        "the reader has all changes up to the head"
+    );
     assert_eq!(calls(&source, "GetShardIterator"), iterators);
     // The head contains every shard that has not ended, also after a split.
     end_shards(&source, "split");
     let head = reading.head().await;
-    assert_eq!(head.iter().filter(|(_, at)| **at != Position::End).count(), 6, "{head}");
+    assert_eq!(
+        head.iter().filter(|(_, at)| **at != Position::End).count(),
+        6,
+        "{head}"
+    );
     assert!(reading.ledger.covers(&head));
 }
 
@@ -603,12 +735,20 @@ async fn teleport_25170_one_auth_server_is_not_throttled_beside_our_reader() {
     // Virtual time runs at real speed, with the service's limits. A slow machine only makes the requests rarer.
     let source = Simulated::start(&json!({}), 1);
     let reader_pause = Options::new("test", Role::Source, TABLE).reader_pause;
-    let mut reading = Reading::begin_as(&Options { reader_pause, ..options(&source) }).await;
+    let mut reading = Reading::begin_as(&Options {
+        reader_pause,
+        ..options(&source)
+    })
+    .await;
     let mut auth = OtherReader::of(&source);
     for count in 0..40 {
         source.put("/a", count.to_string().as_bytes(), None);
         // An auth server reads one page a second.
-        assert!(count % 10 != 9 || auth.is_served(), "{}", source.world()["calls"]["GetRecords"]);
+        assert!(
+            count % 10 != 9 || auth.is_served(),
+            "{}",
+            source.world()["calls"]["GetRecords"]
+        );
         let pause = tokio::time::Instant::now() + Duration::from_millis(100);
         while let Ok(stepped) = tokio::time::timeout_at(pause, reading.step()).await {
             stepped.unwrap();
@@ -628,14 +768,22 @@ async fn a_refused_third_reader_backs_off_and_catches_up_later() {
         source.service.advance(1);
     }
     source.put("/a", b"1", None);
-    let refused = || source.world()["calls"]["GetRecords"]["refused"].as_u64().unwrap();
+    let refused = || {
+        source.world()["calls"]["GetRecords"]["refused"]
+            .as_u64()
+            .unwrap()
+    };
     let (begun, before) = (std::time::Instant::now(), refused());
     while refused() < before + 3 {
         assert!(begun.elapsed() < PATIENCE, "the reader must try again");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Without backing off, the reader would pause for a millisecond.
-    assert!(begun.elapsed() > Duration::from_millis(500), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() > Duration::from_millis(500),
+        "{:?}",
+        begun.elapsed()
+    );
     source.service.advance(1);
     reading.until("/a", "1").await;
 }

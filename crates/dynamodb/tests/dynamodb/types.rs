@@ -25,7 +25,12 @@ async fn told(store: &DynamoStore, key: &[u8], number: u64) -> Arc<Commit> {
     let (batch, mut changes) = (Arc::new(batch), Changes::default());
     let held = changes.hold(&batch);
     changes.pick(held, 0);
-    Arc::new(Commit { number, changes, forget: vec![], upto: [].into_iter().collect() })
+    Arc::new(Commit {
+        number,
+        changes,
+        forget: vec![],
+        upto: [].into_iter().collect(),
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,16 +42,26 @@ async fn every_update_is_copied_as_the_whole_item() {
             options.layout = Layout::Raw;
             Access::new(&options)
         };
-        let (made, key) = (from.clone(), json!({"h": {"N": "1.50"}, "r": {"B": {"bytes": "AP8="}}}));
+        let (made, key) = (
+            from.clone(),
+            json!({"h": {"N": "1.50"}, "r": {"B": {"bytes": "AP8="}}}),
+        );
         let whole = item(&key["h"], &key["r"], 1);
         blocking(move || {
             table(server, &made, "N", "B");
             put_at(server, &made, &[whole]);
         })
         .await;
-        let (store, sink) =
-            (DynamoStore::new(&options(Role::Source, &from)), DynamoSink::new(&options(Role::Sink, &to)));
-        let scope = Scope { layout: "raw".into(), extent: String::new(), lanes: 1, history: None };
+        let (store, sink) = (
+            DynamoStore::new(&options(Role::Source, &from)),
+            DynamoSink::new(&options(Role::Sink, &to)),
+        );
+        let scope = Scope {
+            layout: "raw".into(),
+            extent: String::new(),
+            lanes: 1,
+            history: None,
+        };
         let claim = Claim {
             pipeline: PipelineId::new("changed"),
             lane: 0,
@@ -60,7 +75,10 @@ async fn every_update_is_copied_as_the_whole_item() {
         let tables = store.tables().await.unwrap();
         // The first call creates the table and then fails, because the table takes only smaller commits than
         // announced before.
-        assert_eq!(sink.prepare(&tables, true).await.unwrap_err().fault(), Fault::Transient);
+        assert_eq!(
+            sink.prepare(&tables, true).await.unwrap_err().fault(),
+            Fault::Transient
+        );
         sink.prepare(&tables, true).await.unwrap();
         let mut key_bytes = Vec::new();
         let updates = [
@@ -85,16 +103,26 @@ async fn every_update_is_copied_as_the_whole_item() {
                 key_bytes = first_key(&store).await;
             }
             number += 1;
-            writer.commit(told(&store, &key_bytes, number).await).await.unwrap();
+            writer
+                .commit(told(&store, &key_bytes, number).await)
+                .await
+                .unwrap();
             let (one, other) = (from.clone(), to.clone());
-            let (source, copy) = blocking(move || (sorted_at(server, &one), sorted_at(server, &other))).await;
+            let (source, copy) =
+                blocking(move || (sorted_at(server, &one), sorted_at(server, &other))).await;
             assert_eq!(source, copy, "{at}, change {number}");
             assert_eq!(copy.len(), 1);
         }
         let gone = json!({"TableName": from, "Key": key});
         blocking(move || server.call("delete_item", &gone)).await;
-        writer.commit(told(&store, &key_bytes, number + 1).await).await.unwrap();
-        assert!(blocking(move || sorted_at(server, &to)).await.is_empty(), "{at}");
+        writer
+            .commit(told(&store, &key_bytes, number + 1).await)
+            .await
+            .unwrap();
+        assert!(
+            blocking(move || sorted_at(server, &to)).await.is_empty(),
+            "{at}"
+        );
     }
 }
 
@@ -106,6 +134,14 @@ async fn first_key(store: &DynamoStore) -> Vec<u8> {
         driftless_core::model::Position::Start,
         driftless_core::model::Steps::Key,
     );
-    let page = store.scan(&range, &driftless_core::model::Position::Start, page, 1 << 20).await.unwrap();
+    let page = store
+        .scan(
+            &range,
+            &driftless_core::model::Position::Start,
+            page,
+            1 << 20,
+        )
+        .await
+        .unwrap();
     page.row(0).key.to_vec()
 }

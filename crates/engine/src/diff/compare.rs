@@ -37,7 +37,9 @@ pub(crate) fn against_sink(
         match there {
             None if !expired => differences.push((index, Difference::Missing)),
             Some(_) if expired => differences.push((index, Difference::Extra)),
-            Some(there) if !converter.same(row, there)? => differences.push((index, Difference::Different)),
+            Some(there) if !converter.same(row, there)? => {
+                differences.push((index, Difference::Different))
+            }
             None | Some(_) => {}
         }
     }
@@ -57,7 +59,9 @@ pub(crate) fn extras(
     let held = by_key(source);
     let mut extras = Vec::new();
     for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
-        let is_absent = held.get(row.key).map_or(Ok(true), |&at| converter.expired(source.row(at), false, now))?;
+        let is_absent = held.get(row.key).map_or(Ok(true), |&at| {
+            converter.expired(source.row(at), false, now)
+        })?;
         if is_absent {
             extras.push((index, converter.expired(row, true, now)?));
         }
@@ -67,7 +71,13 @@ pub(crate) fn extras(
 
 /// Returns the index of each row of a batch, by key. All rows must be of one table.
 pub(crate) fn by_key(batch: &Batch) -> HashMap<&[u8], usize, FixedState> {
-    let mut rows = HashMap::with_capacity_and_hasher(batch.len(), FixedState::with_seed(0x6b65_7973));
-    rows.extend(batch.rows().enumerate().map(|(index, row)| (row.key, index)));
+    let mut rows =
+        HashMap::with_capacity_and_hasher(batch.len(), FixedState::with_seed(0x6b65_7973));
+    rows.extend(
+        batch
+            .rows()
+            .enumerate()
+            .map(|(index, row)| (row.key, index)),
+    );
     rows
 }

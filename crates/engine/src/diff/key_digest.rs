@@ -17,7 +17,12 @@ pub struct KeyDigest {
 
 impl KeyDigest {
     /// Adds the keys of a page.
-    pub(crate) fn add(&mut self, page: &Batch, converter: &dyn Converter, from_sink: bool) -> Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        page: &Batch,
+        converter: &dyn Converter,
+        from_sink: bool,
+    ) -> Result<()> {
         for row in page.rows() {
             if let Some(hash) = hash(row, converter, from_sink)? {
                 (self.count, self.sum) = (self.count.wrapping_add(1), self.sum.wrapping_add(hash));
@@ -27,7 +32,12 @@ impl KeyDigest {
     }
 
     /// Removes a row's key from the digest. The key must have been added before.
-    pub(crate) fn remove(&mut self, row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<()> {
+    pub(crate) fn remove(
+        &mut self,
+        row: Row<'_>,
+        converter: &dyn Converter,
+        from_sink: bool,
+    ) -> Result<()> {
         if let Some(hash) = hash(row, converter, from_sink)? {
             (self.count, self.sum) = (self.count.wrapping_sub(1), self.sum.wrapping_sub(hash));
         }

@@ -30,12 +30,19 @@ struct Chunks {
 impl Chunks {
     fn new(count: usize) -> Self {
         let step = count.div_ceil(FIRST).max(1);
-        let (first, others): (Vec<_>, Vec<_>) = (0..count).rev().partition(|index| index % step == 0);
-        Self { fit: first.len(), left: [others, first].concat(), each: 1 }
+        let (first, others): (Vec<_>, Vec<_>) =
+            (0..count).rev().partition(|index| index % step == 0);
+        Self {
+            fit: first.len(),
+            left: [others, first].concat(),
+            each: 1,
+        }
     }
 
     fn next(&mut self) -> Vec<usize> {
-        let mut slice = self.left.split_off(self.left.len().saturating_sub(self.fit));
+        let mut slice = self
+            .left
+            .split_off(self.left.len().saturating_sub(self.fit));
         slice.reverse();
         slice
     }
@@ -57,7 +64,12 @@ pub(crate) struct Lookup<'a> {
 impl<'a> Lookup<'a> {
     pub(crate) fn new(store: &'a dyn Store, table: &'a Arc<Table>, keys: Vec<&'a [u8]>) -> Self {
         let chunks = Chunks::new(keys.len());
-        Self { store, table, keys, chunks }
+        Self {
+            store,
+            table,
+            keys,
+            chunks,
+        }
     }
 
     /// Requests the next keys. Returns their indices, and the rows that the store has under these keys. Returns `None`
@@ -89,7 +101,10 @@ mod tests {
             }
             assert!(slice.is_sorted(), "the keys of a request are sorted");
             for &index in &slice {
-                assert!(!std::mem::replace(&mut seen[index], true), "each key is requested once");
+                assert!(
+                    !std::mem::replace(&mut seen[index], true),
+                    "each key is requested once"
+                );
             }
             let bytes = slice.iter().map(|&index| weigh(index)).sum();
             chunks.answered(slice.len(), bytes);
@@ -103,7 +118,13 @@ mod tests {
     fn unexpectedly_large_rows_are_read_in_small_batches() {
         const HEAVY: usize = 100 << 10;
         for (first, last) in [(0, 5_000), (2_500, 5_000), (100, 160)] {
-            let (heaviest, _) = ask(5_000, |index| if (first..last).contains(&index) { HEAVY } else { 50 });
+            let (heaviest, _) = ask(5_000, |index| {
+                if (first..last).contains(&index) {
+                    HEAVY
+                } else {
+                    50
+                }
+            });
             assert!(
                 heaviest <= FIRST * HEAVY,
                 "{first}..{last}: {heaviest} bytes at once, of {}",

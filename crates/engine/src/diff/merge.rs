@@ -20,18 +20,29 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(rows: Batch) -> Self {
-        Self { paired: vec![false; rows.len()], rows, differing: Vec::new() }
+        Self {
+            paired: vec![false; rows.len()],
+            rows,
+            differing: Vec::new(),
+        }
     }
 
     /// Returns the indices and the keys of the rows that are not paired.
     pub(super) fn unpaired(&self) -> (Vec<usize>, Vec<&[u8]>) {
-        (0..self.rows.len()).filter(|index| !self.paired[*index]).map(|index| (index, self.rows.key(index))).unzip()
+        (0..self.rows.len())
+            .filter(|index| !self.paired[*index])
+            .map(|index| (index, self.rows.key(index)))
+            .unzip()
     }
 
     /// Returns the key of the page's last row. Returns `None` if that row is paired, because the other scan has then
     /// reached the end of this page.
     fn unpaired_end(&self) -> Option<&[u8]> {
-        self.rows.len().checked_sub(1).filter(|last| !self.paired[*last]).map(|last| self.rows.key(last))
+        self.rows
+            .len()
+            .checked_sub(1)
+            .filter(|last| !self.paired[*last])
+            .map(|last| self.rows.key(last))
     }
 }
 
@@ -59,11 +70,17 @@ pub(super) fn step(
             }
         }
         let found = compare::against_sink(&source.rows, &met, &sink.rows, converter, now)?;
-        source.differing.extend(found.into_iter().map(|(index, _)| index));
+        source
+            .differing
+            .extend(found.into_iter().map(|(index, _)| index));
         // `None` is less than every key.
         source_ends_first = source.unpaired_end() <= sink.unpaired_end();
     }
-    Ok(if source_ends_first { source.take().map(Finished::Source) } else { sink.take().map(Finished::Sink) })
+    Ok(if source_ends_first {
+        source.take().map(Finished::Source)
+    } else {
+        sink.take().map(Finished::Sink)
+    })
 }
 
 #[cfg(test)]
@@ -87,15 +104,21 @@ mod tests {
         let page = |rows: &[(&u8, &bool)]| {
             let mut batch = Batch::unpooled();
             let table = batch.table(&Arc::default());
-            rows.iter().for_each(|(key, body)| batch.push(Op::Put, false, table, &[**key], &[u8::from(**body)], 0));
+            rows.iter().for_each(|(key, body)| {
+                batch.push(Op::Put, false, table, &[**key], &[u8::from(**body)], 0)
+            });
             Page::new(batch)
         };
         rows.chunks(size).map(page).collect::<Vec<_>>().into_iter()
     }
 
     /// Returns the differing keys, the unpaired keys of the source, and those of the sink.
-    fn merge(mut sources: impl Iterator<Item = Page>, mut sinks: impl Iterator<Item = Page>) -> [Vec<u8>; 3] {
-        let (mut source, mut sink, mut keys) = (sources.next(), sinks.next(), [const { Vec::new() }; 3]);
+    fn merge(
+        mut sources: impl Iterator<Item = Page>,
+        mut sinks: impl Iterator<Item = Page>,
+    ) -> [Vec<u8>; 3] {
+        let (mut source, mut sink, mut keys) =
+            (sources.next(), sinks.next(), [const { Vec::new() }; 3]);
         while let Some(finished) = step(&mut source, &mut sink, &*memory::converter(), 0).unwrap() {
             match finished {
                 Finished::Source(page) => {

@@ -126,7 +126,8 @@ impl Verdict {
             Difference::Different => self.different += 1,
         }
         if self.samples.len() < show {
-            self.samples.push((table.to_owned(), key.to_vec(), difference));
+            self.samples
+                .push((table.to_owned(), key.to_vec(), difference));
         }
     }
 }
@@ -136,17 +137,32 @@ impl Verdict {
 /// # Errors
 /// When a side cannot be read. If the source refuses access to one table, the others are still compared.
 pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
-    let mut verdict = Verdict { live: sides.live, ..Verdict::default() };
+    let mut verdict = Verdict {
+        live: sides.live,
+        ..Verdict::default()
+    };
     let ranges = sides.source_store.ranges(1).await?;
     let mut sink_ranges = sides.mode.swept_ranges(&*sides.sink_store, 1).await?;
     let mut refused = Vec::new();
     for range in &ranges {
-        let of_sink = sink_ranges.iter().position(|of_sink| of_sink.table.name == range.table.name);
+        let of_sink = sink_ranges
+            .iter()
+            .position(|of_sink| of_sink.table.name == range.table.name);
         let of_sink = of_sink.map(|index| sink_ranges.remove(index));
         let (parts, live) = (parts(sides, range, of_sink).await?, verdict.live);
-        match try_join_all(parts.iter().map(|part| compare_part(sides, &range.table, part, show, live))).await {
-            Err(error) if error.fault() == Fault::Refused => refused.push((&range.table.name, error)),
-            compared => compared?.into_iter().for_each(|part| verdict.add(part, show)),
+        match try_join_all(
+            parts
+                .iter()
+                .map(|part| compare_part(sides, &range.table, part, show, live)),
+        )
+        .await
+        {
+            Err(error) if error.fault() == Fault::Refused => {
+                refused.push((&range.table.name, error))
+            }
+            compared => compared?
+                .into_iter()
+                .for_each(|part| verdict.add(part, show)),
         }
     }
     if refused.len() == ranges.len()
@@ -156,9 +172,15 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
     }
     // The sink may divide a table into more ranges than the source does.
     let tables = sides.source_store.tables().await?;
-    for range in sink_ranges.into_iter().filter(|range| refused.iter().all(|(name, _)| **name != range.table.name)) {
+    for range in sink_ranges
+        .into_iter()
+        .filter(|range| refused.iter().all(|(name, _)| **name != range.table.name))
+    {
         if let Some(table) = tables.iter().find(|table| table.name == range.table.name) {
-            verdict.add(compare_part(sides, table, &[None, Some(range)], show, verdict.live).await?, show);
+            verdict.add(
+                compare_part(sides, table, &[None, Some(range)], show, verdict.live).await?,
+                show,
+            );
         }
     }
     let unseen = |(name, error): (&String, Error)| Unseen {
@@ -176,14 +198,32 @@ type Part = [Option<Range>; 2];
 /// If the stores are key-value stores, splits both ranges at the same keys. Otherwise returns them as one part.
 async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Result<Vec<Part>> {
     let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
-    let Some(of_sink) = of_sink.filter(|_| sides.is_key_value) else { return Ok(undivided) };
-    let cuts = sides.source_store.ranges(PARTS).await?.into_iter().filter_map(|part| of_source.start_of(&part));
-    let cuts = cuts.filter(|cut| (1..=BOUND_BYTES).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic));
-    let bounds: Vec<Vec<u8>> = [Vec::new()].into_iter().chain(cuts).chain([Vec::new()]).collect();
+    let Some(of_sink) = of_sink.filter(|_| sides.is_key_value) else {
+        return Ok(undivided);
+    };
+    let cuts = sides
+        .source_store
+        .ranges(PARTS)
+        .await?
+        .into_iter()
+        .filter_map(|part| of_source.start_of(&part));
+    let cuts = cuts.filter(|cut| {
+        (1..=BOUND_BYTES).contains(&cut.len()) && cut.iter().all(u8::is_ascii_graphic)
+    });
+    let bounds: Vec<Vec<u8>> = [Vec::new()]
+        .into_iter()
+        .chain(cuts)
+        .chain([Vec::new()])
+        .collect();
     let mut parts = Vec::new();
     for pair in bounds.windows(2) {
-        let of = async |store: &dyn Store, whole: &Range| store.range(&whole.part(&pair[0], &pair[1])?).await.ok();
-        let part = [of(&*sides.source_store, of_source).await, of(&*sides.sink_store, &of_sink).await];
+        let of = async |store: &dyn Store, whole: &Range| {
+            store.range(&whole.part(&pair[0], &pair[1])?).await.ok()
+        };
+        let part = [
+            of(&*sides.source_store, of_source).await,
+            of(&*sides.sink_store, &of_sink).await,
+        ];
         if part.contains(&None) {
             // A topic has only one range.
             return Ok(undivided);
@@ -194,13 +234,27 @@ async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Resu
 }
 
 /// Compares all rows of a part. `table` is the source's table. `live` says whether a process advances the frontier.
-async fn compare_part(sides: &Sides, table: &Arc<Table>, part: &Part, show: usize, live: bool) -> Result<Verdict> {
+async fn compare_part(
+    sides: &Sides,
+    table: &Arc<Table>,
+    part: &Part,
+    show: usize,
+    live: bool,
+) -> Result<Verdict> {
     let (source_scan, mut sources) = scan(sides.source_store.as_ref(), part[0].as_ref());
     let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), part[1].as_ref());
     let compared = async {
-        let mut verdict = Verdict { live, ..Verdict::default() };
+        let mut verdict = Verdict {
+            live,
+            ..Verdict::default()
+        };
         let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
-        while let Some(finished) = merge::step(&mut source, &mut sink, sides.converter.as_ref(), sides.clock.wall())? {
+        while let Some(finished) = merge::step(
+            &mut source,
+            &mut sink,
+            sides.converter.as_ref(),
+            sides.clock.wall(),
+        )? {
             match finished {
                 Finished::Source(page) => {
                     if !table.is_pseudo() {
@@ -209,11 +263,25 @@ async fn compare_part(sides: &Sides, table: &Arc<Table>, part: &Part, show: usiz
                             verdict.left_out += u64::from(sides.converter.left_out(row)?.is_some());
                         }
                     }
-                    recheck(sides, table, suspects_of_source(sides, table, page).await?, show, &mut verdict).await?;
+                    recheck(
+                        sides,
+                        table,
+                        suspects_of_source(sides, table, page).await?,
+                        show,
+                        &mut verdict,
+                    )
+                    .await?;
                     source = sources.recv().await;
                 }
                 Finished::Sink(page) => {
-                    recheck(sides, table, suspects_of_sink(sides, table, page).await?, show, &mut verdict).await?;
+                    recheck(
+                        sides,
+                        table,
+                        suspects_of_sink(sides, table, page).await?,
+                        show,
+                        &mut verdict,
+                    )
+                    .await?;
                     sink = sinks.recv().await;
                 }
             }
@@ -247,11 +315,25 @@ async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Re
     let mut others = Lookup::new(sides.sink_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
-        let found = compare::against_sink(&page.rows, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
+        let found = compare::against_sink(
+            &page.rows,
+            &asked,
+            &held,
+            sides.converter.as_ref(),
+            sides.clock.wall(),
+        )?;
         // Skip extra rows: the scan of the sink finds them, and they must not count twice.
-        suspects.extend(found.into_iter().filter(|(_, found)| *found != Difference::Extra).map(|(index, _)| index));
+        suspects.extend(
+            found
+                .into_iter()
+                .filter(|(_, found)| *found != Difference::Extra)
+                .map(|(index, _)| index),
+        );
     }
-    Ok(suspects.into_iter().map(|index| Suspect::new(page.rows.key(index))).collect())
+    Ok(suspects
+        .into_iter()
+        .map(|index| Suspect::new(page.rows.key(index)))
+        .collect())
 }
 
 /// Returns the keys in a sink page that the source may lack. If the merge has not paired a row, looks it up in the
@@ -261,7 +343,13 @@ async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Resu
     let mut others = Lookup::new(sides.source_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
-        let found = compare::extras(&page.rows, &asked, &held, sides.converter.as_ref(), sides.clock.wall())?;
+        let found = compare::extras(
+            &page.rows,
+            &asked,
+            &held,
+            sides.converter.as_ref(),
+            sides.clock.wall(),
+        )?;
         // An expired row counts as absent on both sides.
         let extras = found.into_iter().filter(|(_, expired)| !expired);
         suspects.extend(extras.map(|(index, _)| Suspect::new(page.rows.key(index))));
@@ -289,12 +377,19 @@ fn body(row: Option<Row<'_>>) -> Option<Body> {
 
 impl Suspect {
     fn new(key: &[u8]) -> Self {
-        Self { key: key.to_vec(), before: None, differed: None }
+        Self {
+            key: key.to_vec(),
+            before: None,
+            differed: None,
+        }
     }
 }
 
 fn keys(suspects: &[Suspect]) -> Vec<&[u8]> {
-    suspects.iter().map(|suspect| suspect.key.as_slice()).collect()
+    suspects
+        .iter()
+        .map(|suspect| suspect.key.as_slice())
+        .collect()
 }
 
 /// Checks the keys in `suspects` until each is equal, different, or has changed during every check.
@@ -327,16 +422,27 @@ async fn recheck(
 }
 
 /// Reads each suspect's row from the source, and stores the hash of the row's body in [`Suspect::before`].
-async fn hash_source_rows(sides: &Sides, table: &Arc<Table>, suspects: &mut [Suspect]) -> Result<()> {
+async fn hash_source_rows(
+    sides: &Sides,
+    table: &Arc<Table>,
+    suspects: &mut [Suspect],
+) -> Result<()> {
     let mut found = vec![None; suspects.len()];
     let mut source = Lookup::new(sides.source_store.as_ref(), table, keys(suspects));
     while let Some((asked, rows)) = source.next().await? {
         let by_key = compare::by_key(&rows);
         for index in asked {
-            found[index] = body(by_key.get(suspects[index].key.as_slice()).map(|&at| rows.row(at)));
+            found[index] = body(
+                by_key
+                    .get(suspects[index].key.as_slice())
+                    .map(|&at| rows.row(at)),
+            );
         }
     }
-    suspects.iter_mut().zip(found).for_each(|(suspect, found)| suspect.before = found);
+    suspects
+        .iter_mut()
+        .zip(found)
+        .for_each(|(suspect, found)| suspect.before = found);
     Ok(())
 }
 
@@ -354,19 +460,37 @@ async fn check_once(
     let mut sink = Lookup::new(sides.sink_store.as_ref(), table, keys(&suspects));
     while let Some((asked, held)) = sink.next().await? {
         let there = compare::by_key(&held);
-        let mut source =
-            Lookup::new(sides.source_store.as_ref(), table, asked.iter().map(|&at| &*suspects[at].key).collect());
+        let mut source = Lookup::new(
+            sides.source_store.as_ref(),
+            table,
+            asked.iter().map(|&at| &*suspects[at].key).collect(),
+        );
         while let Some((among, rows)) = source.next().await? {
             let here = compare::by_key(&rows);
             for suspect in among.into_iter().map(|index| &suspects[asked[index]]) {
                 let key = suspect.key.as_slice();
-                let both = [here.get(key).map(|&at| rows.row(at)), there.get(key).map(|&at| held.row(at))];
-                match judge_key(sides.converter.as_ref(), sides.clock.wall(), suspect, both, verdict.live)? {
+                let both = [
+                    here.get(key).map(|&at| rows.row(at)),
+                    there.get(key).map(|&at| held.row(at)),
+                ];
+                match judge_key(
+                    sides.converter.as_ref(),
+                    sides.clock.wall(),
+                    suspect,
+                    both,
+                    verdict.live,
+                )? {
                     Outcome::Equal => {}
-                    Outcome::Unclear(differed) => again.push(Suspect { differed, ..Suspect::new(key) }),
+                    Outcome::Unclear(differed) => again.push(Suspect {
+                        differed,
+                        ..Suspect::new(key)
+                    }),
                     Outcome::Differs(difference) => match show {
                         Some(show) => verdict.count_difference(&table.name, key, difference, show),
-                        None => again.push(Suspect { differed: suspect.differed, ..Suspect::new(key) }),
+                        None => again.push(Suspect {
+                            differed: suspect.differed,
+                            ..Suspect::new(key)
+                        }),
                     },
                 }
             }
@@ -412,7 +536,11 @@ fn judge_key(
         (Some(_), Some(_)) => Difference::Different,
     };
     let again = Some(bodies);
-    Ok(if live && suspect.differed != again { Outcome::Unclear(again) } else { Outcome::Differs(difference) })
+    Ok(if live && suspect.differed != again {
+        Outcome::Unclear(again)
+    } else {
+        Outcome::Differs(difference)
+    })
 }
 
 /// Waits until the frontier covers `head`. Returns false if the frontier stands still for longer than
@@ -422,7 +550,9 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
     let mut still_since = sides.clock.now();
     let _waits = Waiting::on("the running driftless process to copy the latest changes");
     loop {
-        let Some(record) = sides.sink.inspect(&sides.pipeline).await? else { return Ok(false) };
+        let Some(record) = sides.sink.inspect(&sides.pipeline).await? else {
+            return Ok(false);
+        };
         let frontier = record.frontier();
         if frontier.covers(head) {
             return Ok(true);
@@ -430,7 +560,9 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
         // A resync replaces the partitions of `head`, so the frontier would move for ever without covering it.
         let generation = |frontier| plan::generation(std::slice::from_ref(frontier));
         if !seen.is_empty() && generation(&seen) != generation(&frontier) {
-            return Err(Error::transient("cannot compare both sides: a resync has begun; try again when it is done"));
+            return Err(Error::transient(
+                "cannot compare both sides: a resync has begun; try again when it is done",
+            ));
         }
         let now = sides.clock.now();
         if frontier != seen {
@@ -460,22 +592,41 @@ mod tests {
         let (one, two) = (Some(rows.row(0)), Some(rows.row(1)));
         let converter = memory::converter();
         let check_once = |before, differed, both, live| {
-            let suspect = Suspect { before: body(before), differed, ..Suspect::new(b"k") };
+            let suspect = Suspect {
+                before: body(before),
+                differed,
+                ..Suspect::new(b"k")
+            };
             judge_key(&*converter, 0, &suspect, both, live).unwrap()
         };
         // The source had `two` in between, and the sink has received it.
         let Outcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
             panic!("a single comparison decides nothing")
         };
-        assert!(matches!(check_once(two, Some(seen), [two, two], true), Outcome::Equal));
-        assert!(matches!(check_once(two, Some(seen), [one, two], true), Outcome::Unclear(None)));
+        assert!(matches!(
+            check_once(two, Some(seen), [two, two], true),
+            Outcome::Equal
+        ));
+        assert!(matches!(
+            check_once(two, Some(seen), [one, two], true),
+            Outcome::Unclear(None)
+        ));
         assert!(
-            matches!(check_once(two, Some(seen), [two, one], true), Outcome::Unclear(Some(_))),
+            matches!(
+                check_once(two, Some(seen), [two, one], true),
+                Outcome::Unclear(Some(_))
+            ),
             "the row differs in another way than before"
         );
-        assert!(matches!(check_once(one, Some(seen), [one, two], true), Outcome::Differs(Difference::Different)));
+        assert!(matches!(
+            check_once(one, Some(seen), [one, two], true),
+            Outcome::Differs(Difference::Different)
+        ));
         assert!(
-            matches!(check_once(one, None, [one, None], false), Outcome::Differs(Difference::Missing)),
+            matches!(
+                check_once(one, None, [one, None], false),
+                Outcome::Differs(Difference::Missing)
+            ),
             "no process runs, so one comparison is enough"
         );
     }

@@ -32,15 +32,31 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
     /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
-    pub(crate) fn new(inboxes: Vec<Feeder>, frontier: Frontier, guard: Option<Arc<dyn Guard>>) -> Self {
+    pub(crate) fn new(
+        inboxes: Vec<Feeder>,
+        frontier: Frontier,
+        guard: Option<Arc<dyn Guard>>,
+    ) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a pipeline has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
-        Self { router: Router::new(lanes), inboxes, frontier, routed, window: None, open: None, guard, brake: None }
+        Self {
+            router: Router::new(lanes),
+            inboxes,
+            frontier,
+            routed,
+            window: None,
+            open: None,
+            guard,
+            brake: None,
+        }
     }
 
     /// Passes a batch of the tail to the lanes, as far as the brake allows. After a hold, pass nothing more.
     pub(crate) fn changes(&mut self, mut batch: Batch, now: Micros) -> Result<Option<Hold>> {
-        let hold = self.brake.as_mut().and_then(|brake| brake.judge(&mut batch, now));
+        let hold = self
+            .brake
+            .as_mut()
+            .and_then(|brake| brake.judge(&mut batch, now));
         if hold.is_none() || !batch.resume_points().is_empty() {
             self.batch(batch)?;
         }
@@ -67,21 +83,31 @@ impl Dispatcher {
 
     /// Makes every lane remove the partitions in `forget` and commit the positions in `upto`, without changes. Returns
     /// the sequence number to wait for.
-    pub(crate) fn edit_checkpoint(&mut self, forget: &[PartitionId], upto: &[(PartitionId, Position)]) -> Result<u64> {
+    pub(crate) fn edit_checkpoint(
+        &mut self,
+        forget: &[PartitionId],
+        upto: &[(PartitionId, Position)],
+    ) -> Result<u64> {
         let seq = self.frontier.dispatch(0, forget.to_vec(), upto.to_vec());
         self.routed.retain(|partition| !forget.contains(partition));
         for (partition, position) in upto {
             self.routed.advance(partition, position);
         }
         for inbox in &self.inboxes {
-            inbox.give(Work::Entries { seq, forget: forget.to_vec(), upto: upto.to_vec() })?;
+            inbox.give(Work::Entries {
+                seq,
+                forget: forget.to_vec(),
+                upto: upto.to_vec(),
+            })?;
         }
         Ok(seq)
     }
 
     /// Makes the lanes write the changes and positions that they hold back.
     pub(crate) fn flush(&self) -> Result<()> {
-        self.inboxes.iter().try_for_each(|inbox| inbox.give(Work::Flush))
+        self.inboxes
+            .iter()
+            .try_for_each(|inbox| inbox.give(Work::Flush))
     }
 
     /// Ends the lanes: they finish what they have and get nothing more.
@@ -119,19 +145,28 @@ impl Dispatcher {
     /// not mistake them for servers on the destination. Call it before you pass `batch` to the lanes. Inside a source
     /// transaction, a later call saves the heartbeats.
     fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
-        let Some(guard) = &self.guard else { return Ok(()) };
+        let Some(guard) = &self.guard else {
+            return Ok(());
+        };
         guard.note(batch);
         if self.is_open() {
             return Ok(());
         }
         let step = guard.unwritten(&self.routed);
-        step.map_or(Ok(()), |(forget, upto)| self.edit_checkpoint(&forget, &upto).map(drop))
+        step.map_or(Ok(()), |(forget, upto)| {
+            self.edit_checkpoint(&forget, &upto).map(drop)
+        })
     }
 
     fn note_open(&mut self, batch: &Batch) {
-        let reached = if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() };
+        let reached = if batch.is_open() {
+            batch.position(batch.len() - 1)
+        } else {
+            batch.upto().clone()
+        };
         // A repeated position from before the open transaction does not end that transaction.
-        let stays_open = |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;
+        let stays_open =
+            |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;
         let earlier = self.open.take().filter(stays_open);
         self.open = earlier.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
     }
@@ -139,21 +174,31 @@ impl Dispatcher {
     fn send(&mut self, batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
         if let Some(brake) = self.brake.as_mut().filter(|_| batch.partition.is_engine()) {
             match &keep {
-                Some(keep) => keep.iter().for_each(|index| brake.note(batch.row(*index as usize), false)),
+                Some(keep) => keep
+                    .iter()
+                    .for_each(|index| brake.note(batch.row(*index as usize), false)),
                 None => batch.rows().for_each(|row| brake.note(row, false)),
             }
         }
         let recorded = !batch.partition.is_unrecorded();
         let upto = batch.upto().clone();
         let moves = recorded && *self.routed.get(&batch.partition) < upto;
-        let upto = if moves { vec![(batch.partition.clone(), upto)] } else { Vec::new() };
+        let upto = if moves {
+            vec![(batch.partition.clone(), upto)]
+        } else {
+            Vec::new()
+        };
         let changes = keep.as_ref().map_or(batch.len(), Vec::len);
         for (partition, position) in &upto {
             self.routed.advance(partition, position);
         }
         let seq = self.frontier.dispatch(changes, Vec::new(), upto);
         let batch = Arc::new(batch);
-        for (inbox, share) in self.inboxes.iter().zip(self.router.shares(seq, &batch, keep)) {
+        for (inbox, share) in self
+            .inboxes
+            .iter()
+            .zip(self.router.shares(seq, &batch, keep))
+        {
             inbox.give(Work::Share(share))?;
         }
         Ok(())

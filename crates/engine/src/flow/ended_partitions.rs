@@ -30,10 +30,17 @@ pub(crate) struct Step {
 
 impl Step {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
-        let entries =
-            partitions.iter().map(|partition| (CheckpointEntry::Ended(partition.as_str()).id(), Position::End));
+        let entries = partitions.iter().map(|partition| {
+            (
+                CheckpointEntry::Ended(partition.as_str()).id(),
+                Position::End,
+            )
+        });
         let upto = entries.collect();
-        (!partitions.is_empty()).then_some(Self { forget: partitions, upto })
+        (!partitions.is_empty()).then_some(Self {
+            forget: partitions,
+            upto,
+        })
     }
 }
 
@@ -60,14 +67,20 @@ impl EndedPartitions {
     /// Reads the checkpoints of lanes that were just claimed. If any lane was forgetting a partition, removes that
     /// partition from all of these checkpoints.
     pub(crate) fn recover(lanes: &mut [Checkpoint]) -> Self {
-        let begun: BTreeSet<PartitionId> =
-            lanes.iter().flat_map(Checkpoint::iter).filter_map(|(name, _)| marked(name)).collect();
+        let begun: BTreeSet<PartitionId> = lanes
+            .iter()
+            .flat_map(Checkpoint::iter)
+            .filter_map(|(name, _)| marked(name))
+            .collect();
         if !begun.is_empty() {
             for lane in lanes {
                 lane.retain(|name| !begun.contains(name) && marked(name).is_none());
             }
         }
-        Self { begun: begun.into_iter().collect(), ..Self::default() }
+        Self {
+            begun: begun.into_iter().collect(),
+            ..Self::default()
+        }
     }
 
     /// A crash may have interrupted the removal of closed partitions. If so, returns the step that restarts the removal
@@ -79,30 +92,50 @@ impl EndedPartitions {
     /// Notes which partitions are closed in all lanes. Call it when you request the source's head. `frontier` is the
     /// checkpoint that all lanes have passed.
     pub(crate) fn on_head_request(&mut self, frontier: &Checkpoint) {
-        let ended = |(name, at): &(&PartitionId, &Position)| **at == Position::End && !name.is_engine();
-        self.asked = frontier.iter().filter(ended).map(|(name, _)| name.clone()).collect();
+        let ended =
+            |(name, at): &(&PartitionId, &Position)| **at == Position::End && !name.is_engine();
+        self.asked = frontier
+            .iter()
+            .filter(ended)
+            .map(|(name, _)| name.clone())
+            .collect();
     }
 
     /// Notes which of the partitions from [`Self::on_head_request`] are missing in the source's answer, `head`.
     pub(crate) fn on_head(&mut self, head: &Checkpoint) {
         self.gone = std::mem::take(&mut self.asked);
-        self.gone.retain(|partition| !head.is_empty() && !head.names(partition));
+        self.gone
+            .retain(|partition| !head.is_empty() && !head.names(partition));
     }
 
     /// Returns the next step that removes closed partitions from the lanes' checkpoints, if there is one. `frontier` is
     /// the checkpoint that all lanes have passed. `routed` is the position up to which changes were passed to the
     /// lanes. `head` is the source's newest head.
-    pub(crate) fn next(&self, frontier: &Checkpoint, routed: &Checkpoint, head: &Checkpoint) -> Option<Step> {
-        let entries = frontier.iter().map(|(name, _)| name).filter(|name| marked(name).is_some() && routed.names(name));
+    pub(crate) fn next(
+        &self,
+        frontier: &Checkpoint,
+        routed: &Checkpoint,
+        head: &Checkpoint,
+    ) -> Option<Step> {
+        let entries = frontier
+            .iter()
+            .map(|(name, _)| name)
+            .filter(|name| marked(name).is_some() && routed.names(name));
         let entries: Vec<_> = entries.cloned().collect();
         if !entries.is_empty() {
-            return Some(Step { forget: entries, upto: Vec::new() });
+            return Some(Step {
+                forget: entries,
+                upto: Vec::new(),
+            });
         }
         let knows_all = head.iter().all(|(partition, _)| frontier.names(partition));
         if !knows_all {
             return None;
         }
-        let gone = self.gone.iter().filter(|name| *frontier.get(name) == Position::End && routed.names(name));
+        let gone = self
+            .gone
+            .iter()
+            .filter(|name| *frontier.get(name) == Position::End && routed.names(name));
         Step::first(gone.take(AT_ONCE).cloned().collect())
     }
 }
@@ -112,7 +145,9 @@ mod tests {
     use super::*;
 
     fn of(all: &[(&str, Position)]) -> Checkpoint {
-        all.iter().map(|(name, at)| (PartitionId::new(*name), at.clone())).collect()
+        all.iter()
+            .map(|(name, at)| (PartitionId::new(*name), at.clone()))
+            .collect()
     }
 
     fn names(all: &[&str]) -> Vec<PartitionId> {
@@ -121,7 +156,9 @@ mod tests {
 
     fn take(lane: &mut Checkpoint, step: &Step) {
         lane.retain(|name| !step.forget.contains(name));
-        step.upto.iter().for_each(|(name, at)| lane.advance(name, at));
+        step.upto
+            .iter()
+            .for_each(|(name, at)| lane.advance(name, at));
     }
 
     fn at() -> Position {
@@ -130,33 +167,66 @@ mod tests {
 
     #[test]
     fn unlisted_closed_partition_is_forgotten_in_two_steps() {
-        let mut frontier = of(&[("!snapshot/1", Position::End), ("a", Position::End), ("b", at())]);
+        let mut frontier = of(&[
+            ("!snapshot/1", Position::End),
+            ("a", Position::End),
+            ("b", at()),
+        ]);
         let head = of(&[("b", at())]);
         let mut over = EndedPartitions::default();
         over.on_head_request(&of(&[("a", at()), ("b", at())]));
         over.on_head(&head);
-        assert_eq!(over.next(&frontier, &frontier, &head), None, "`a` ended after the head was requested");
+        assert_eq!(
+            over.next(&frontier, &frontier, &head),
+            None,
+            "`a` ended after the head was requested"
+        );
         over.on_head_request(&frontier);
         over.on_head(&of(&[("a", Position::End), ("b", at())]));
-        assert_eq!(over.next(&frontier, &frontier, &head), None, "the source still lists `a`");
+        assert_eq!(
+            over.next(&frontier, &frontier, &head),
+            None,
+            "the source still lists `a`"
+        );
         over.on_head_request(&frontier);
         over.on_head(&Checkpoint::default());
-        assert_eq!(over.next(&frontier, &frontier, &Checkpoint::default()), None, "an unknown head proves nothing");
+        assert_eq!(
+            over.next(&frontier, &frontier, &Checkpoint::default()),
+            None,
+            "an unknown head proves nothing"
+        );
         over.on_head_request(&frontier);
         over.on_head(&head);
         let first = over.next(&frontier, &frontier, &head).unwrap();
         assert_eq!(
             (first.forget.clone(), first.upto.clone()),
-            (names(&["a"]), vec![(CheckpointEntry::Ended("a").id(), Position::End)])
+            (
+                names(&["a"]),
+                vec![(CheckpointEntry::Ended("a").id(), Position::End)]
+            )
         );
         let mut routed = frontier.clone();
         take(&mut routed, &first);
-        assert_eq!(over.next(&frontier, &routed, &head), None, "the first step is under way");
+        assert_eq!(
+            over.next(&frontier, &routed, &head),
+            None,
+            "the first step is under way"
+        );
         take(&mut frontier, &first);
         let second = over.next(&frontier, &routed, &head).unwrap();
-        assert_eq!(second, Step { forget: names(&["!over/a"]), upto: vec![] });
+        assert_eq!(
+            second,
+            Step {
+                forget: names(&["!over/a"]),
+                upto: vec![]
+            }
+        );
         take(&mut routed, &second);
-        assert_eq!(over.next(&frontier, &routed, &head), None, "the second step is under way");
+        assert_eq!(
+            over.next(&frontier, &routed, &head),
+            None,
+            "the second step is under way"
+        );
         take(&mut frontier, &second);
         assert_eq!(frontier, of(&[("!snapshot/1", Position::End), ("b", at())]));
         assert_eq!(over.next(&frontier, &routed, &head), None);
@@ -176,7 +246,9 @@ mod tests {
 
     #[test]
     fn many_closed_partitions_are_forgotten_in_small_steps() {
-        let mut frontier: Checkpoint = (0..1000).map(|n| (PartitionId::new(format!("{n}")), Position::End)).collect();
+        let mut frontier: Checkpoint = (0..1000)
+            .map(|n| (PartitionId::new(format!("{n}")), Position::End))
+            .collect();
         frontier.advance(&PartitionId::new("open"), &at());
         let head = of(&[("open", at())]);
         let mut over = EndedPartitions::default();

@@ -53,7 +53,13 @@ impl Dispatched {
 impl Frontier {
     /// Creates a frontier at `checkpoint`, which all lanes have passed.
     pub(crate) fn new(lanes: Vec<Progress>, checkpoint: Checkpoint) -> Self {
-        Self { lanes, open: VecDeque::new(), checkpoint, next_seq: 1, changes_open: 0 }
+        Self {
+            lanes,
+            open: VecDeque::new(),
+            checkpoint,
+            next_seq: 1,
+            changes_open: 0,
+        }
     }
 
     /// Records a dispatch of `changes` changes, and returns its sequence number. Once the dispatch is durable in every
@@ -71,7 +77,13 @@ impl Frontier {
         let full = self.open.len() >= OPEN_MAX;
         match self.open.back_mut().filter(|_| full && forget.is_empty()) {
             Some(back) => back.join(seq, changes, upto),
-            None => self.open.push_back(Dispatched { first: seq, last: seq, changes, forget, upto }),
+            None => self.open.push_back(Dispatched {
+                first: seq,
+                last: seq,
+                changes,
+                forget,
+                upto,
+            }),
         }
         seq
     }
@@ -79,11 +91,15 @@ impl Frontier {
     /// Advances past every dispatch that is durable in every lane. Returns true if the frontier moved.
     pub(crate) fn advance(&mut self) -> bool {
         let done = self.lanes.iter().map(Progress::get).min().unwrap_or(0);
-        assert!(done < self.next_seq, "a lane must report only dispatches that exist");
+        assert!(
+            done < self.next_seq,
+            "a lane must report only dispatches that exist"
+        );
         let mut moved = false;
         while let Some(front) = self.open.pop_front_if(|front| front.last <= done) {
             self.changes_open -= front.changes;
-            self.checkpoint.retain(|partition| !front.forget.contains(partition));
+            self.checkpoint
+                .retain(|partition| !front.forget.contains(partition));
             for (partition, position) in &front.upto {
                 self.checkpoint.advance(partition, position);
             }
@@ -144,22 +160,34 @@ mod tests {
             let partition = if n % 2 == 0 { &partition } else { &other };
             frontier.dispatch(1, vec![], vec![(partition.clone(), at(n))]);
         }
-        assert!(frontier.open.len() <= OPEN_MAX && frontier.open.iter().all(|open| open.upto.len() <= 2));
+        assert!(
+            frontier.open.len() <= OPEN_MAX
+                && frontier.open.iter().all(|open| open.upto.len() <= 2)
+        );
         let entry = frontier.dispatch(0, vec![other.clone()], vec![]);
         lane.publish(last - 1);
         assert!(frontier.advance());
         // Merged dispatches have passed when the last of them has.
         let joined = OPEN_MAX as u64;
-        assert!(frontier.has_passed(joined - 1) && !frontier.has_passed(joined) && !frontier.has_passed(last));
+        assert!(
+            frontier.has_passed(joined - 1)
+                && !frontier.has_passed(joined)
+                && !frontier.has_passed(last)
+        );
         assert_eq!(frontier.checkpoint().get(&partition), &at(joined - 2));
         lane.publish(last);
         assert!(frontier.advance() && frontier.has_passed(last) && !frontier.has_passed(entry));
         assert_eq!(
-            (frontier.checkpoint().get(&partition), frontier.checkpoint().get(&other)),
+            (
+                frontier.checkpoint().get(&partition),
+                frontier.checkpoint().get(&other)
+            ),
             (&at(last), &at(last - 1))
         );
         lane.publish(entry);
-        assert!(frontier.advance() && frontier.open.is_empty() && !frontier.checkpoint().names(&other));
+        assert!(
+            frontier.advance() && frontier.open.is_empty() && !frontier.checkpoint().names(&other)
+        );
         assert_eq!(frontier.changes_open(), 0);
     }
 }

@@ -22,21 +22,36 @@ pub(crate) struct Watch {
 impl Watch {
     /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
     /// destination.
-    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, clock: Arc<dyn Clock>, every: Duration) -> Self {
+    pub(crate) fn new(
+        guard: Option<Arc<dyn Guard>>,
+        clock: Arc<dyn Clock>,
+        every: Duration,
+    ) -> Self {
         let due = clock.now() + every;
-        Self { guard, clock, due, check: None, every }
+        Self {
+            guard,
+            clock,
+            due,
+            check: None,
+            every,
+        }
     }
 
     /// Waits until a check finds a running cluster on the destination, and returns that check's error. Cancel-safe.
     pub(crate) async fn alarm(&mut self) -> Error {
-        let Some(guard) = &self.guard else { return std::future::pending().await };
+        let Some(guard) = &self.guard else {
+            return std::future::pending().await;
+        };
         loop {
             let check = match &mut self.check {
                 Some(check) => check,
                 None => {
-                    self.clock.sleep(self.due.saturating_sub(self.clock.now())).await;
+                    self.clock
+                        .sleep(self.due.saturating_sub(self.clock.now()))
+                        .await;
                     let guard = Arc::clone(guard);
-                    self.check.insert(Box::pin(async move { guard.check().await }))
+                    self.check
+                        .insert(Box::pin(async move { guard.check().await }))
                 }
             };
             let checked = check.await;

@@ -22,12 +22,23 @@ enum Request {
     Open(Window, oneshot::Sender<()>),
     /// Write these rows once the lanes have received the tail up to `until`. The answer has the indices of rows to read
     /// again.
-    Write { until: Checkpoint, rows: Batch, answer: oneshot::Sender<Vec<u32>> },
+    Write {
+        until: Checkpoint,
+        rows: Batch,
+        answer: oneshot::Sender<Vec<u32>>,
+    },
     /// Commit these positions after all rows that were written before. The answer comes when they are durable in every
     /// lane.
-    Entries { forget: Vec<PartitionId>, upto: Vec<(PartitionId, Position)>, answer: oneshot::Sender<()> },
+    Entries {
+        forget: Vec<PartitionId>,
+        upto: Vec<(PartitionId, Position)>,
+        answer: oneshot::Sender<()>,
+    },
     /// Answer once this dispatch is durable in every lane.
-    Recorded { seq: u64, answer: oneshot::Sender<()> },
+    Recorded {
+        seq: u64,
+        answer: oneshot::Sender<()>,
+    },
 }
 
 /// Holds the comparer's request. There is at most one at a time.
@@ -44,7 +55,11 @@ impl Handoff {
 
     /// Writes rows once the lanes have received the tail up to `until`. Returns the indices of rows to read again.
     pub(crate) async fn write(&self, until: Checkpoint, rows: Batch) -> Result<Vec<u32>> {
-        let answer = self.ask(|answer| Request::Write { until, rows, answer });
+        let answer = self.ask(|answer| Request::Write {
+            until,
+            rows,
+            answer,
+        });
         waiting("the changes that were made during the comparison", answer).await
     }
 
@@ -55,8 +70,16 @@ impl Handoff {
         forget: Vec<PartitionId>,
         upto: Vec<(PartitionId, Position)>,
     ) -> Result<()> {
-        let answer = self.ask(|answer| Request::Entries { forget, upto, answer });
-        waiting("the destination to write the result of the comparison", answer).await
+        let answer = self.ask(|answer| Request::Entries {
+            forget,
+            upto,
+            answer,
+        });
+        waiting(
+            "the destination to write the result of the comparison",
+            answer,
+        )
+        .await
     }
 
     /// Waits until the comparer has a request.
@@ -69,12 +92,16 @@ impl Handoff {
         let mut slot = self.lock();
         let due = match slot.as_ref() {
             None => false,
-            Some(Request::Write { until, .. }) => dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open(),
+            Some(Request::Write { until, .. }) => {
+                dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open()
+            }
             Some(Request::Recorded { seq, .. }) => dispatcher.frontier().has_passed(*seq),
             Some(Request::Open(..)) => true,
             Some(Request::Entries { .. }) => !dispatcher.is_open(),
         };
-        let Some(request) = slot.take_if(|_| due) else { return Ok(()) };
+        let Some(request) = slot.take_if(|_| due) else {
+            return Ok(());
+        };
         drop(slot);
         // If an answer cannot be sent, ignore that: the comparer has ended.
         match request {
@@ -86,7 +113,11 @@ impl Handoff {
                 let again = close_window(dispatcher, rows)?;
                 drop(answer.send(again));
             }
-            Request::Entries { forget, upto, answer } => {
+            Request::Entries {
+                forget,
+                upto,
+                answer,
+            } => {
                 let seq = dispatcher.edit_checkpoint(&forget, &upto)?;
                 *self.lock() = Some(Request::Recorded { seq, answer });
             }
@@ -97,10 +128,16 @@ impl Handoff {
 
     /// Hands the request to the loop that feeds the lanes, and returns a future of the answer. The request is handed
     /// over at once, even if the future is never polled.
-    fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> impl Future<Output = Result<T>> {
+    fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> Request,
+    ) -> impl Future<Output = Result<T>> {
         let (sender, answer) = oneshot::channel();
         let before = self.lock().replace(request(sender));
-        assert!(before.is_none(), "the comparer must wait for the answer to its last request");
+        assert!(
+            before.is_none(),
+            "the comparer must wait for the answer to its last request"
+        );
         self.placed.notify_one();
         async move { answer.await.map_err(|_| Error::stopped()) }
     }
@@ -124,7 +161,11 @@ fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>
             RowState::Patched | RowState::Again => again.push(index as u32),
         }
     }
-    for patch in window.patches.rows().filter(|patch| patched.contains(patch.key)) {
+    for patch in window
+        .patches
+        .rows()
+        .filter(|patch| patched.contains(patch.key))
+    {
         keep.push(rows.len() as u32);
         let table = rows.table(patch.table);
         rows.push(patch.op, false, table, patch.key, patch.body, patch.at);
@@ -151,7 +192,11 @@ mod tests {
 
     fn tail_batch(key: &str, to: u8) -> Batch {
         let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::at([to - 1]), Steps::Ordinal);
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::at([to - 1]),
+            Steps::Ordinal,
+        );
         let table = batch.table(&Arc::default());
         batch.push(Op::Delete, false, table, key.as_bytes(), b"", 0);
         batch.resume_at(Position::at([to]));
@@ -171,7 +216,9 @@ mod tests {
             let table = rows.table(&Arc::default());
             rows.push(Op::Put, false, table, b"a", b"old", 0);
             rows.push(Op::Put, false, table, b"b", b"value", 0);
-            let until = [(PartitionId::new("p"), Position::at([2]))].into_iter().collect();
+            let until = [(PartitionId::new("p"), Position::at([2]))]
+                .into_iter()
+                .collect();
             handoff.write(until, rows).await.unwrap()
         };
         let feeder = async {
@@ -191,7 +238,8 @@ mod tests {
         };
         let (again, ()) = tokio::join!(comparer, feeder);
         assert!(again.is_empty());
-        let Some(Work::Share(share)) = std::iter::from_fn(|| work.receiver.try_recv().ok()).last() else {
+        let Some(Work::Share(share)) = std::iter::from_fn(|| work.receiver.try_recv().ok()).last()
+        else {
             panic!("the row must reach the lane")
         };
         assert_eq!(share.picks.as_deref(), Some(&[1u32][..]));

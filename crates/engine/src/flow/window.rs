@@ -64,7 +64,9 @@ impl Window {
     /// Creates a window that keeps the patches of `keys`.
     pub(crate) fn watching<'k>(table: &str, keys: impl Iterator<Item = &'k [u8]>) -> Self {
         let mut window = Self::default();
-        window.watched.extend(keys.map(|key| HASHER.hash_one((table, key))));
+        window
+            .watched
+            .extend(keys.map(|key| HASHER.hash_one((table, key))));
         window
     }
 
@@ -79,12 +81,15 @@ impl Window {
             let hash = HASHER.hash_one((row.table.name.as_str(), row.key));
             match row.op {
                 Op::Put | Op::Delete => drop(self.replaced.insert(hash)),
-                Op::Patch if row.from.is_some_and(|from| from != row.key) => drop(self.moved.insert(hash)),
+                Op::Patch if row.from.is_some_and(|from| from != row.key) => {
+                    drop(self.moved.insert(hash))
+                }
                 Op::Patch => {
                     self.patched.insert(hash);
                     if self.watched.contains(&hash) {
                         let table = self.patches.table(row.table);
-                        self.patches.push(Op::Patch, false, table, row.key, row.body, row.at);
+                        self.patches
+                            .push(Op::Patch, false, table, row.key, row.body, row.at);
                     }
                 }
                 Op::Clear => self.cleared.push(row.table.name.clone()),
@@ -97,11 +102,17 @@ impl Window {
         let hash = HASHER.hash_one((table, key));
         if self.overflowed || self.moved.contains(&hash) {
             RowState::Again
-        } else if self.replaced.contains(&hash) || self.cleared.iter().any(|cleared| cleared == table) {
+        } else if self.replaced.contains(&hash)
+            || self.cleared.iter().any(|cleared| cleared == table)
+        {
             // The tail has brought the whole row, so earlier and later patches do not matter.
             RowState::Superseded
         } else if self.patched.contains(&hash) {
-            if self.watched.contains(&hash) { RowState::Patched } else { RowState::Again }
+            if self.watched.contains(&hash) {
+                RowState::Patched
+            } else {
+                RowState::Again
+            }
         } else {
             RowState::Clean
         }
@@ -138,7 +149,12 @@ mod tests {
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
         let table = batch.table(&Arc::default());
-        for (key, body) in [(b"hot", b"1"), (b"any", b"2"), (b"hot", b"3"), (b"new", b"4")] {
+        for (key, body) in [
+            (b"hot", b"1"),
+            (b"any", b"2"),
+            (b"hot", b"3"),
+            (b"new", b"4"),
+        ] {
             batch.push(Op::Patch, false, table, key, body, 0);
         }
         batch.push_moved(Op::Patch, false, table, b"moved", b"5", Some(b"old"), 0);
@@ -146,10 +162,18 @@ mod tests {
         let keys: [&[u8]; 3] = [b"hot", b"new", b"moved"];
         let mut window = Window::watching("", keys.into_iter());
         window.note(&batch);
-        assert_eq!((window.row_state("", b"hot"), window.row_state("", b"any")), (RowState::Patched, RowState::Again));
+        assert_eq!(
+            (window.row_state("", b"hot"), window.row_state("", b"any")),
+            (RowState::Patched, RowState::Again)
+        );
         assert_eq!(window.row_state("", b"new"), RowState::Superseded);
         assert_eq!(window.row_state("", b"moved"), RowState::Again);
-        let kept: Vec<_> = window.patches.rows().filter(|row| row.key == b"hot").map(|row| row.body.to_vec()).collect();
+        let kept: Vec<_> = window
+            .patches
+            .rows()
+            .filter(|row| row.key == b"hot")
+            .map(|row| row.body.to_vec())
+            .collect();
         assert_eq!(kept, [b"1", b"3"]);
     }
 }

@@ -56,7 +56,13 @@ impl Coalescer {
 
     /// Adds the change at index `at` of a held batch. Returns false, and adds nothing, if the sink must apply the
     /// earlier changes first.
-    pub(crate) fn add(&mut self, batch: &Batch, held: u32, at: usize, converter: &dyn Converter) -> Result<bool> {
+    pub(crate) fn add(
+        &mut self,
+        batch: &Batch,
+        held: u32,
+        at: usize,
+        converter: &dyn Converter,
+    ) -> Result<bool> {
         let row = batch.row(at);
         let table = self.table(row.table);
         let position = u32::try_from(at).expect("a batch holds fewer than 2^32 changes");
@@ -133,7 +139,9 @@ impl Coalescer {
         let image = self.changes.row(older);
         // The older image was removed, or is itself a patch that needs another key's row. Only the sink can fill this
         // patch.
-        if image.op == Op::Delete || (image.op == Op::Patch && (moved.is_some() || image.from.is_some())) {
+        if image.op == Op::Delete
+            || (image.op == Op::Patch && (moved.is_some() || image.from.is_some()))
+        {
             return Ok(false);
         }
         let fresh = image.op == Op::Put && image.fresh && moved.is_none();
@@ -166,9 +174,11 @@ impl Coalescer {
     }
 
     fn enter(&mut self, hash: u64, table: u16, held: u32, position: u32, row: &Row<'_>) {
-        let pick = u32::try_from(self.changes.len()).expect("a commit holds fewer than 2^32 changes");
+        let pick =
+            u32::try_from(self.changes.len()).expect("a commit holds fewer than 2^32 changes");
         self.append(held, position, row);
-        self.index.insert_unique(hash, Slot { hash, table, pick }, |slot| slot.hash);
+        self.index
+            .insert_unique(hash, Slot { hash, table, pick }, |slot| slot.hash);
     }
 
     fn append(&mut self, held: u32, position: u32, row: &Row<'_>) {
@@ -177,14 +187,23 @@ impl Coalescer {
     }
 
     fn find(&self, hash: u64, table: u16, key: &[u8]) -> Option<usize> {
-        let is_same =
-            |slot: &Slot| slot.hash == hash && slot.table == table && self.changes.row(slot.pick as usize).key == key;
-        self.index.find(hash, is_same).map(|slot| slot.pick as usize)
+        let is_same = |slot: &Slot| {
+            slot.hash == hash
+                && slot.table == table
+                && self.changes.row(slot.pick as usize).key == key
+        };
+        self.index
+            .find(hash, is_same)
+            .map(|slot| slot.pick as usize)
     }
 
     fn table(&mut self, table: &Arc<Table>) -> u16 {
         let same = |known: &Arc<Table>| Arc::ptr_eq(known, table);
-        let at = self.tables.iter().position(same).or_else(|| self.tables.iter().position(|t| t.name == table.name));
+        let at = self
+            .tables
+            .iter()
+            .position(same)
+            .or_else(|| self.tables.iter().position(|t| t.name == table.name));
         let at = at.unwrap_or_else(|| {
             self.tables.push(Arc::clone(table));
             self.tables.len() - 1
@@ -206,38 +225,76 @@ mod tests {
         let table = batch.table(&Arc::default());
         for (op, key, from) in changes {
             let second = (*op == Op::Put).then_some(&b"rest"[..]);
-            let body = Body { version: 1, fields: [Some(b"first"), second] }.bytes();
+            let body = Body {
+                version: 1,
+                fields: [Some(b"first"), second],
+            }
+            .bytes();
             let body = if *op == Op::Delete { &[][..] } else { &body };
-            batch.push_moved(*op, false, table, key.as_bytes(), body, from.map(str::as_bytes), 0);
+            batch.push_moved(
+                *op,
+                false,
+                table,
+                key.as_bytes(),
+                body,
+                from.map(str::as_bytes),
+                0,
+            );
         }
         let (batch, mut coalescer) = (Arc::new(batch), Coalescer::default());
         let held = coalescer.hold(&batch);
-        let taken = |at: &usize| coalescer.add(&batch, held, *at, converter().as_ref()).unwrap();
+        let taken = |at: &usize| {
+            coalescer
+                .add(&batch, held, *at, converter().as_ref())
+                .unwrap()
+        };
         let taken = (0..changes.len()).take_while(taken).count();
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        (coalescer.finish().iter().map(|row| format!("{:?} {}", row.op, text(row.key))).collect(), taken)
+        (
+            coalescer
+                .finish()
+                .iter()
+                .map(|row| format!("{:?} {}", row.op, text(row.key)))
+                .collect(),
+            taken,
+        )
     }
 
     #[test]
     fn moved_row_is_found_before_its_delete() {
         let (moved, gone) = ((Op::Patch, "b", Some("a")), (Op::Delete, "a", None));
-        assert_eq!(coalesced(&[moved, gone]), (vec!["Patch b".into(), "Delete a".into()], 2));
+        assert_eq!(
+            coalesced(&[moved, gone]),
+            (vec!["Patch b".into(), "Delete a".into()], 2)
+        );
 
         // Each key moves to the next: every row is read before any is written.
         let next = [(Op::Patch, "a", Some("0")), (Op::Delete, "0", None)];
         let chain = coalesced(&[&[moved, gone][..], &next].concat());
-        assert_eq!(chain, (vec!["Patch b".into(), "Patch a".into(), "Delete 0".into()], 4));
+        assert_eq!(
+            chain,
+            (
+                vec!["Patch b".into(), "Patch a".into(), "Delete 0".into()],
+                4
+            )
+        );
     }
 
     #[test]
     fn moved_row_merges_with_its_put_or_ends_the_commit() {
         let (moved, gone) = ((Op::Patch, "b", Some("a")), (Op::Delete, "a", None));
         let put = (Op::Put, "a", None);
-        assert_eq!(coalesced(&[put, moved, gone]), (vec!["Delete a".into(), "Put b".into()], 3));
+        assert_eq!(
+            coalesced(&[put, moved, gone]),
+            (vec!["Delete a".into(), "Put b".into()], 3)
+        );
         // The sink never had the row of this put. It may have an older row under the key, which the patch must not use.
         assert_eq!(coalesced(&[put, gone, moved]).1, 2);
         let again = [moved, gone, (Op::Patch, "c", Some("b"))];
-        assert_eq!(coalesced(&again), (vec!["Patch b".into(), "Delete a".into()], 2));
+        assert_eq!(
+            coalesced(&again),
+            (vec!["Patch b".into(), "Delete a".into()], 2)
+        );
         assert_eq!(coalesced(&[moved, gone, (Op::Patch, "b", None)]).1, 2);
     }
 }

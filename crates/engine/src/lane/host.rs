@@ -31,8 +31,11 @@ impl Host for ThreadHost {
             drop(sender.send(run_on_thread(runner, &runtime)));
         });
         Box::pin(async move {
-            started.map_err(|error| Error::transient("cannot start a lane's thread").because(error))?;
-            ended.await.unwrap_or_else(|_| Err(Error::bug("cannot run a lane: its thread has panicked")))
+            started
+                .map_err(|error| Error::transient("cannot start a lane's thread").because(error))?;
+            ended
+                .await
+                .unwrap_or_else(|_| Err(Error::bug("cannot run a lane: its thread has panicked")))
         })
     }
 }

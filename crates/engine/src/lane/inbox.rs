@@ -30,7 +30,13 @@ pub(crate) struct Inbox {
 pub(crate) fn inbox(capacity: usize) -> (Feeder, Inbox) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
     let wakeup = Arc::new(Notify::new());
-    (Feeder { sender, wakeup: Arc::clone(&wakeup) }, Inbox { receiver, wakeup })
+    (
+        Feeder {
+            sender,
+            wakeup: Arc::clone(&wakeup),
+        },
+        Inbox { receiver, wakeup },
+    )
 }
 
 impl Feeder {

@@ -47,7 +47,17 @@ impl Keepalive {
         timing: &Timing,
     ) -> Self {
         let (interval, timeout) = (timing.periods.keepalive(), timing.limits.keepalive_answer());
-        Self { sink, pipeline, lane, epoch, last_change: clock.now(), clock, pending: None, interval, timeout }
+        Self {
+            sink,
+            pipeline,
+            lane,
+            epoch,
+            last_change: clock.now(),
+            clock,
+            pending: None,
+            interval,
+            timeout,
+        }
     }
 
     /// Notes that a commit was applied.
@@ -82,13 +92,26 @@ impl Keepalive {
     /// Waits until a keepalive is due and answered. Cancel-safe: the next call continues the pending keepalive.
     async fn next(&mut self) {
         if self.pending.is_none() {
-            self.clock.sleep(self.due().saturating_sub(self.clock.now())).await;
+            self.clock
+                .sleep(self.due().saturating_sub(self.clock.now()))
+                .await;
             self.last_change = self.clock.now();
-            let (sink, pipeline, lane, epoch) = (Arc::clone(&self.sink), self.pipeline.clone(), self.lane, self.epoch);
-            self.pending = Some(Box::pin(async move { sink.keepalive(&pipeline, lane, epoch).await }));
+            let (sink, pipeline, lane, epoch) = (
+                Arc::clone(&self.sink),
+                self.pipeline.clone(),
+                self.lane,
+                self.epoch,
+            );
+            self.pending = Some(Box::pin(async move {
+                sink.keepalive(&pipeline, lane, epoch).await
+            }));
         }
-        let timeout = self.clock.sleep((self.last_change + self.timeout).saturating_sub(self.clock.now()));
-        let Some(pending) = &mut self.pending else { return };
+        let timeout = self
+            .clock
+            .sleep((self.last_change + self.timeout).saturating_sub(self.clock.now()));
+        let Some(pending) = &mut self.pending else {
+            return;
+        };
         tokio::select! {
             biased;
             answer = pending => if let Err(error) = answer {
@@ -112,26 +135,48 @@ mod tests {
 
     #[test]
     fn idle_lane_commits_before_a_keepalive_is_due() {
-        let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
+        let limits = Limits {
+            changes: 10,
+            bytes: 1 << 20,
+            stage: true,
+            in_flight: 4,
+        };
         let (converter, periods) = (Arc::from(memory::converter()), Timing::default().periods);
-        let mut lane = Lane::new(limits, converter, &LaneRecord::default(), periods, Duration::ZERO);
+        let mut lane = Lane::new(
+            limits,
+            converter,
+            &LaneRecord::default(),
+            periods,
+            Duration::ZERO,
+        );
         let (mut moved, mut seq) = (Duration::ZERO, 0_u8);
         for tick in 1..10_000_u32 {
             let now = Duration::from_millis(10) * tick;
             // First no work at all, then positions that arrive late in the time between two commits.
             if tick > 1_000 && tick % 293 == 0 {
                 let mut batch = Batch::unpooled();
-                let base = if seq == 0 { Position::Start } else { Position::at([seq]) };
+                let base = if seq == 0 {
+                    Position::Start
+                } else {
+                    Position::at([seq])
+                };
                 batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
                 seq += 1;
                 batch.resume_at(Position::at([seq]));
-                lane.push(Work::Share(Share { seq: u64::from(seq), batch: Arc::new(batch), picks: None }));
+                lane.push(Work::Share(Share {
+                    seq: u64::from(seq),
+                    batch: Arc::new(batch),
+                    picks: None,
+                }));
             }
             if matches!(lane.next(now, 0).unwrap(), Action::Commit(_)) {
                 lane.landed(now);
                 moved = now;
             }
-            assert!(now < moved + periods.keepalive(), "nothing moved from {moved:?} to {now:?}");
+            assert!(
+                now < moved + periods.keepalive(),
+                "nothing moved from {moved:?} to {now:?}"
+            );
         }
     }
 }

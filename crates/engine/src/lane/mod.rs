@@ -27,7 +27,9 @@ use std::time::Duration;
 
 use driftless_core::convert::{Converter, LeftOut, Verdict};
 use driftless_core::error::Result;
-use driftless_core::model::{Changes, Checkpoint, Commit, LaneRecord, Micros, Op, PartitionId, Position, shown};
+use driftless_core::model::{
+    Changes, Checkpoint, Commit, LaneRecord, Micros, Op, PartitionId, Position, shown,
+};
 use driftless_core::sink::Limits;
 use driftless_core::timing::Periods;
 
@@ -181,8 +183,15 @@ impl Lane {
 
     /// Returns the next action for the runner. Must not be called while [`Limits::in_flight`] commits are in flight.
     pub fn next(&mut self, now: Duration, wall: Micros) -> Result<Action> {
-        assert!(self.in_flight.len() < self.limits.in_flight, "a lane must have room for another commit");
-        while self.queue.pop_front_if(|work| matches!(work, Work::Flush)).is_some() {
+        assert!(
+            self.in_flight.len() < self.limits.in_flight,
+            "a lane must have room for another commit"
+        );
+        while self
+            .queue
+            .pop_front_if(|work| matches!(work, Work::Flush))
+            .is_some()
+        {
             self.flush = true;
         }
         if let Some(entry) = self.take_entry(now) {
@@ -192,11 +201,13 @@ impl Lane {
         match self.cut {
             Some(Cut::Stage) => self.stage(wall),
             Some(Cut::Commit | Cut::BeforeOpen) => self.commit(now, wall),
-            None if self.coalescer.len() > 0 => match self.wait_deadline(wall).filter(|until| now < *until) {
-                Some(until) => Ok(Action::Wait(until)),
-                None if self.mid_transaction && self.limits.stage => self.stage(wall),
-                None => self.commit(now, wall),
-            },
+            None if self.coalescer.len() > 0 => {
+                match self.wait_deadline(wall).filter(|until| now < *until) {
+                    Some(until) => Ok(Action::Wait(until)),
+                    None if self.mid_transaction && self.limits.stage => self.stage(wall),
+                    None => self.commit(now, wall),
+                }
+            }
             None => self.idle(now, wall),
         }
     }
@@ -229,21 +240,33 @@ impl Lane {
     /// Replaces the newest commit by `commit`, in which the runner has completed the patches with rows from the stores.
     /// Call it before you send the commit: a commit that was sent must never change.
     pub fn resolved(&mut self, commit: Arc<Commit>) {
-        let newest = self.in_flight.back_mut().expect("only a commit in flight can be completed");
-        assert!(newest.commit.number == commit.number, "a completed commit must keep its number");
+        let newest = self
+            .in_flight
+            .back_mut()
+            .expect("only a commit in flight can be completed");
+        assert!(
+            newest.commit.number == commit.number,
+            "a completed commit must keep its number"
+        );
         newest.commit = commit;
     }
 
     /// Records that the oldest commit in flight is durable. Returns the sequence number up to which the lane is done.
     pub fn landed(&mut self, now: Duration) -> u64 {
-        let flight = self.in_flight.pop_front().expect("only a commit in flight can become durable");
+        let flight = self
+            .in_flight
+            .pop_front()
+            .expect("only a commit in flight can become durable");
         self.last_commit = now;
         flight.seq
     }
 
     /// Returns the sequence number up to which everything is durable, or `None` if anything is in flight or held back.
     pub(crate) fn idle_seq(&self) -> Option<u64> {
-        let idle = self.in_flight.is_empty() && self.upto.is_empty() && self.coalescer.len() == 0 && !self.staged;
+        let idle = self.in_flight.is_empty()
+            && self.upto.is_empty()
+            && self.coalescer.len() == 0
+            && !self.staged;
         idle.then_some(self.taken_seq)
     }
 
@@ -253,14 +276,19 @@ impl Lane {
         if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Entries { .. })) {
             return None;
         }
-        let Some(Work::Entries { seq, forget, upto }) = self.queue.pop_front() else { return None };
+        let Some(Work::Entries { seq, forget, upto }) = self.queue.pop_front() else {
+            return None;
+        };
         self.taken_seq = seq;
         self.reached.retain(|partition| !forget.contains(partition));
         // Never move a lane back: a walk resumes at the position of the slowest lane, and other lanes may be further.
         let further = |partition: &PartitionId, position: &Position| {
             !self.reached.names(partition) || *position > *self.reached.get(partition)
         };
-        let upto = upto.into_iter().filter(|(partition, position)| further(partition, position)).collect();
+        let upto = upto
+            .into_iter()
+            .filter(|(partition, position)| further(partition, position))
+            .collect();
         Some(self.send(Changes::default(), forget, upto, now))
     }
 
@@ -274,12 +302,20 @@ impl Lane {
             self.held_since = None;
             let due = self.last_commit + self.periods.idle_commit;
             let is_due = due <= now && self.in_flight.is_empty();
-            return if is_due { self.commit(now, wall) } else { Ok(Action::Wait(due)) };
+            return if is_due {
+                self.commit(now, wall)
+            } else {
+                Ok(Action::Wait(due))
+            };
         }
         // If the periodic commit is due earlier, it includes the held positions.
         let due = (*self.held_since.get_or_insert(now) + self.periods.position_delay())
             .min(self.last_commit + self.periods.idle_commit);
-        if flush || due <= now { self.commit(now, wall) } else { Ok(Action::Wait(due)) }
+        if flush || due <= now {
+            self.commit(now, wall)
+        } else {
+            Ok(Action::Wait(due))
+        }
     }
 
     fn commit(&mut self, now: Duration, wall: Micros) -> Result<Action> {
@@ -292,15 +328,29 @@ impl Lane {
         Ok(self.send(changes, Vec::new(), upto, now))
     }
 
-    fn send(&mut self, changes: Changes, forget: Vec<PartitionId>, upto: Checkpoint, now: Duration) -> Action {
+    fn send(
+        &mut self,
+        changes: Changes,
+        forget: Vec<PartitionId>,
+        upto: Checkpoint,
+        now: Duration,
+    ) -> Action {
         self.number += 1;
         self.staged = false;
         self.flush = false;
         self.held_since = None;
         self.last_commit = now;
         self.reached.merge(&upto);
-        let commit = Arc::new(Commit { number: self.number, changes, forget, upto });
-        self.in_flight.push_back(InFlight { commit: Arc::clone(&commit), seq: self.taken_seq });
+        let commit = Arc::new(Commit {
+            number: self.number,
+            changes,
+            forget,
+            upto,
+        });
+        self.in_flight.push_back(InFlight {
+            commit: Arc::clone(&commit),
+            seq: self.taken_seq,
+        });
         Action::Commit(commit)
     }
 

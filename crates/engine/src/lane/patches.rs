@@ -55,12 +55,16 @@ impl Staged {
             if !self.0.contains_key(&row.table.name) {
                 self.0.insert(row.table.name.clone(), Touched::default());
             }
-            let Some(touched) = self.0.get_mut(&row.table.name) else { continue };
+            let Some(touched) = self.0.get_mut(&row.table.name) else {
+                continue;
+            };
             if row.op == Op::Clear {
                 touched.cleared = true;
                 touched.keys.clear();
             } else {
-                touched.keys.insert(HASHER.hash_one(row.key), row.op != Op::Delete);
+                touched
+                    .keys
+                    .insert(HASHER.hash_one(row.key), row.op != Op::Delete);
             }
         }
     }
@@ -73,7 +77,11 @@ impl Staged {
     /// Returns whether the staged changes left a row under this key, or `None` if they did not touch the key.
     fn has(&self, table: &str, key: &[u8]) -> Option<bool> {
         let touched = self.0.get(table)?;
-        touched.keys.get(&HASHER.hash_one(key)).copied().or_else(|| touched.cleared.then_some(false))
+        touched
+            .keys
+            .get(&HASHER.hash_one(key))
+            .copied()
+            .or_else(|| touched.cleared.then_some(false))
     }
 }
 
@@ -94,19 +102,34 @@ impl Patches {
     /// their row's key, or whose row is neither in the sink nor staged. If the sink has become consistent meanwhile,
     /// replaces nothing. The caller must have committed or staged all earlier changes.
     // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
-    pub(crate) async fn resolve(&self, changes: &Changes, staged: &Staged, ahead: &ReadAhead) -> Result<Changes> {
+    pub(crate) async fn resolve(
+        &self,
+        changes: &Changes,
+        staged: &Staged,
+        ahead: &ReadAhead,
+    ) -> Result<Changes> {
         let mut resolved = changes.clone();
         let mut to_read = Vec::new();
-        for (table, patches) in by_table(changes).into_iter().filter(|(table, _)| ahead.covers(&table.name)) {
-            let (mut read, still): (Vec<_>, Vec<_>) =
-                patches.into_iter().partition(|&index| has_moved(changes.row(index)));
+        for (table, patches) in by_table(changes)
+            .into_iter()
+            .filter(|(table, _)| ahead.covers(&table.name))
+        {
+            let (mut read, still): (Vec<_>, Vec<_>) = patches
+                .into_iter()
+                .partition(|&index| has_moved(changes.row(index)));
             read.extend(self.missing(changes, table, still, staged).await?);
             if !read.is_empty() {
                 to_read.push((table, read));
             }
         }
-        let reading = if to_read.is_empty() { None } else { ahead.read() };
-        let Some(_reading) = reading else { return Ok(resolved) };
+        let reading = if to_read.is_empty() {
+            None
+        } else {
+            ahead.read()
+        };
+        let Some(_reading) = reading else {
+            return Ok(resolved);
+        };
         // Wait until the store shows the row: the store may be behind the log.
         self.source.head().await?;
         self.source_store.visible().await?;
@@ -144,12 +167,19 @@ impl Patches {
                 None => unknown.push(index),
             }
         }
-        let keys = unknown.iter().map(|&index| changes.row(index).key).collect();
+        let keys = unknown
+            .iter()
+            .map(|&index| changes.row(index).key)
+            .collect();
         let mut rows = Lookup::new(self.sink_store.as_ref(), table, keys);
         while let Some((asked, rows)) = rows.next().await? {
             let there = compare::by_key(&rows);
-            missing
-                .extend(asked.into_iter().map(|at| unknown[at]).filter(|&i| !there.contains_key(changes.row(i).key)));
+            missing.extend(
+                asked
+                    .into_iter()
+                    .map(|at| unknown[at])
+                    .filter(|&i| !there.contains_key(changes.row(i).key)),
+            );
         }
         Ok(missing)
     }
@@ -164,7 +194,10 @@ fn by_table(changes: &Changes) -> Vec<(&Arc<Table>, Vec<usize>)> {
     let mut tables: Vec<(&Arc<Table>, Vec<usize>)> = Vec::new();
     for index in (0..changes.len()).filter(|&index| changes.row(index).op == Op::Patch) {
         let table = changes.row(index).table;
-        match tables.iter_mut().find(|(known, _)| Arc::ptr_eq(known, table)) {
+        match tables
+            .iter_mut()
+            .find(|(known, _)| Arc::ptr_eq(known, table))
+        {
             Some((_, patches)) => patches.push(index),
             None => tables.push((table, vec![index])),
         }

@@ -79,7 +79,10 @@ impl ReadAhead {
 
     /// Returns false for a table that [`Self::unsettle`] has left consistent.
     pub(crate) fn covers(&self, table: &str) -> bool {
-        self.state().only.as_ref().is_none_or(|only| only.contains(table))
+        self.state()
+            .only
+            .as_ref()
+            .is_none_or(|only| only.contains(table))
     }
 }
 
@@ -103,10 +106,16 @@ mod tests {
         assert!(!ahead.settle(), "a lane is still reading ahead");
         ahead.clear();
         drop(reading);
-        assert!(!ahead.settle(), "a lane read ahead after the head was requested");
+        assert!(
+            !ahead.settle(),
+            "a lane read ahead after the head was requested"
+        );
         ahead.clear();
         assert!(ahead.settle());
-        assert!(ahead.read().is_none(), "a consistent sink allows no reading ahead");
+        assert!(
+            ahead.read().is_none(),
+            "a consistent sink allows no reading ahead"
+        );
         ahead.set_consistent(false);
         assert!(ahead.read().is_some());
     }

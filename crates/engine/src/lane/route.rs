@@ -45,7 +45,9 @@ pub struct Router {
 impl Router {
     /// Creates a router for `lanes` lanes.
     pub fn new(lanes: u16) -> Self {
-        Self { lanes: usize::from(lanes) }
+        Self {
+            lanes: usize::from(lanes),
+        }
     }
 
     /// Returns the lane of a key.
@@ -58,16 +60,30 @@ impl Router {
     /// to use; `None` means all.
     pub fn shares(&self, seq: u64, batch: &Arc<Batch>, keep: Option<Vec<u32>>) -> Vec<Share> {
         if self.lanes == 1 {
-            return vec![Share { seq, batch: Arc::clone(batch), picks: keep.map(Arc::from) }];
+            return vec![Share {
+                seq,
+                batch: Arc::clone(batch),
+                picks: keep.map(Arc::from),
+            }];
         }
         let mut picks = vec![Vec::new(); self.lanes];
         let all = keep.unwrap_or_else(|| (0..batch.len() as u32).collect());
         for index in all {
             let row = batch.row(index as usize);
-            assert!(matches!(row.op, Op::Put | Op::Delete), "only a pipeline with one lane gets patches or clears");
+            assert!(
+                matches!(row.op, Op::Put | Op::Delete),
+                "only a pipeline with one lane gets patches or clears"
+            );
             picks[self.lane(&row.table.name, row.key)].push(index);
         }
-        picks.into_iter().map(|picks| Share { seq, batch: Arc::clone(batch), picks: Some(picks.into()) }).collect()
+        picks
+            .into_iter()
+            .map(|picks| Share {
+                seq,
+                batch: Arc::clone(batch),
+                picks: Some(picks.into()),
+            })
+            .collect()
     }
 }
 
@@ -79,7 +95,8 @@ mod tests {
     /// that lane would drop the key's changes as already applied.
     #[test]
     fn keys_stay_in_their_lanes_after_an_upgrade() {
-        let lanes = [0, 3, 7, 12, 40, 300].map(|length| Router::new(u16::MAX).lane("kv", &vec![b'k'; length]));
+        let lanes = [0, 3, 7, 12, 40, 300]
+            .map(|length| Router::new(u16::MAX).lane("kv", &vec![b'k'; length]));
         assert_eq!(lanes, [56_169, 48_658, 41_302, 33_193, 34_337, 24_939]);
     }
 }

@@ -51,7 +51,13 @@ impl Signals {
     /// Creates the signals of a new session.
     pub fn new(stop: CancellationToken) -> Self {
         let (progress, changes, over) = (Arc::default(), Arc::default(), Arc::default());
-        Self { progress, read_ahead: ReadAhead::default(), changes, over, stop }
+        Self {
+            progress,
+            read_ahead: ReadAhead::default(),
+            changes,
+            over,
+            stop,
+        }
     }
 
     fn is_over(&self) -> bool {
@@ -73,7 +79,10 @@ impl Signals {
 }
 
 /// Runs `work`. If `stop` asks the process to stop first, cancels it and returns the error `Stopped`.
-pub(crate) async fn unless_stopped<T>(stop: &CancellationToken, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn unless_stopped<T>(
+    stop: &CancellationToken,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     tokio::select! {
         biased;
         () = stop.cancelled() => Err(Error::stopped()),
@@ -118,7 +127,8 @@ impl Runner {
 
     /// Does the lane's next action, such as sending a commit.
     pub async fn turn(&mut self) -> Result<Turn> {
-        self.lane.expect_rows(!self.signals.read_ahead.is_consistent());
+        self.lane
+            .expect_rows(!self.signals.read_ahead.is_consistent());
         if !self.answers.is_empty() {
             // While the sink is busy, send a commit only if it is full. Otherwise let it collect more changes.
             self.lane.collect(self.clock.now())?;
@@ -129,7 +139,8 @@ impl Runner {
             }
         }
         let action = self.lane.next(self.clock.now(), self.clock.wall())?;
-        self.report.left_out(&std::mem::take(&mut self.lane.left_out));
+        self.report
+            .left_out(&std::mem::take(&mut self.lane.left_out));
         match action {
             Action::Commit(commit) => {
                 let commit = self.resolve(commit).await?;
@@ -137,17 +148,31 @@ impl Runner {
                     failpoint::reach("commit-built");
                 }
                 self.report.sent(&commit);
-                self.answers.push_back(self.writer.commit(rekeyed(&self.lane, commit)));
+                self.answers
+                    .push_back(self.writer.commit(rekeyed(&self.lane, commit)));
             }
             Action::Stage(changes) => {
                 while !self.answers.is_empty() {
                     self.wait_for_answer(0, false).await?;
                 }
                 let changes = self.resolve_staged(changes).await?;
-                let sent = self.lane.converter.rekey(&changes).map_or_else(|| Arc::clone(&changes), Arc::new);
+                let sent = self
+                    .lane
+                    .converter
+                    .rekey(&changes)
+                    .map_or_else(|| Arc::clone(&changes), Arc::new);
                 let stage = self.writer.stage(&sent);
-                let staged = collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), stage, false);
-                let staged = waiting("the destination to take a part of a large transaction", staged);
+                let staged = collect_while(
+                    &mut self.lane,
+                    &self.inbox,
+                    self.clock.as_ref(),
+                    stage,
+                    false,
+                );
+                let staged = waiting(
+                    "the destination to take a part of a large transaction",
+                    staged,
+                );
                 self.keepalive.during(staged).await?.transpose()?;
             }
             Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0, false).await?,
@@ -174,11 +199,21 @@ impl Runner {
         while !self.answers.is_empty() {
             self.wait_for_answer(1, false).await?;
         }
-        let changes = self.patches.resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
-        let changes = self.keepalive.during(unless_stopped(&self.signals.stop, changes)).await?;
+        let changes = self
+            .patches
+            .resolve(&commit.changes, &self.staged, &self.signals.read_ahead);
+        let changes = self
+            .keepalive
+            .during(unless_stopped(&self.signals.stop, changes))
+            .await?;
         self.staged.clear();
         let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
-        let resolved = Arc::new(Commit { number, changes, forget, upto });
+        let resolved = Arc::new(Commit {
+            number,
+            changes,
+            forget,
+            upto,
+        });
         self.lane.resolved(Arc::clone(&resolved));
         Ok(resolved)
     }
@@ -190,8 +225,13 @@ impl Runner {
             return Ok(changes);
         }
         if Patches::any(&changes) {
-            let resolved = self.patches.resolve(&changes, &self.staged, &self.signals.read_ahead);
-            let resolved = self.keepalive.during(unless_stopped(&self.signals.stop, resolved)).await?;
+            let resolved = self
+                .patches
+                .resolve(&changes, &self.staged, &self.signals.read_ahead);
+            let resolved = self
+                .keepalive
+                .during(unless_stopped(&self.signals.stop, resolved))
+                .await?;
             changes = Arc::new(resolved);
         }
         self.staged.note(&changes);
@@ -206,11 +246,18 @@ impl Runner {
         while let Some(answer) = self.answers.front_mut() {
             let status = self.report.status.clone();
             let answer = Box::pin(status.confirmed(Access::Write, self.clock.now(), answer));
-            let answer =
-                collect_while(&mut self.lane, &self.inbox, self.clock.as_ref(), answer, or_ready && attempt == 0);
+            let answer = collect_while(
+                &mut self.lane,
+                &self.inbox,
+                self.clock.as_ref(),
+                answer,
+                or_ready && attempt == 0,
+            );
             let answer = waiting("the destination to take a commit", answer);
             let answer = self.keepalive.during(answer);
-            let Some(answer) = unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace).await
+            let Some(answer) =
+                unless_stop_times_out(answer, &self.signals, self.clock.as_ref(), refused, grace)
+                    .await
             else {
                 return Err(self.give_up());
             };
@@ -220,7 +267,9 @@ impl Runner {
                 self.landed();
                 return Ok(());
             };
-            let Reaction::Retry(pause) = retry::of_commit(error.fault(), attempt, self.timing.periods.retry) else {
+            let Reaction::Retry(pause) =
+                retry::of_commit(error.fault(), attempt, self.timing.periods.retry)
+            else {
                 return Err(error);
             };
             attempt += 1;
@@ -232,7 +281,10 @@ impl Runner {
                 return Err(error);
             }
             let pause = self.keepalive.during(self.clock.sleep(pause));
-            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused, grace).await.is_none() {
+            if unless_stop_times_out(pause, &self.signals, self.clock.as_ref(), refused, grace)
+                .await
+                .is_none()
+            {
                 return Err(self.give_up());
             }
             if self.signals.is_over() {
@@ -240,7 +292,11 @@ impl Runner {
             }
             let sent = self.lane.in_flight().len() - unsent;
             let again: Vec<_> = self.lane.in_flight().take(sent).map(Arc::clone).collect();
-            self.answers.extend(again.into_iter().map(|commit| self.writer.commit(rekeyed(&self.lane, commit))));
+            self.answers.extend(
+                again
+                    .into_iter()
+                    .map(|commit| self.writer.commit(rekeyed(&self.lane, commit))),
+            );
         }
         Ok(())
     }
@@ -260,8 +316,15 @@ impl Runner {
                 failpoint::reach("commit-landed");
             }
             self.report.landed(commit);
-            for (partition, at) in commit.upto.iter().filter(|(name, at)| at.ordinal() > 0 && !name.is_engine()) {
-                let of = (partition.clone(), at.boundary().unwrap_or_default().to_vec());
+            for (partition, at) in commit
+                .upto
+                .iter()
+                .filter(|(name, at)| at.ordinal() > 0 && !name.is_engine())
+            {
+                let of = (
+                    partition.clone(),
+                    at.boundary().unwrap_or_default().to_vec(),
+                );
                 // Report each transaction only once, not for each of its pieces.
                 if self.split.as_ref() != Some(&of) {
                     self.report.split(partition, at);
@@ -269,7 +332,9 @@ impl Runner {
                 }
             }
             // ORDERING: Relaxed, a count for display only.
-            self.signals.changes.fetch_add(commit.changes.len() as u64, Ordering::Relaxed);
+            self.signals
+                .changes
+                .fetch_add(commit.changes.len() as u64, Ordering::Relaxed);
         }
         let seq = self.lane.landed(now);
         self.publish(seq);
@@ -342,9 +407,13 @@ async fn unless_stop_times_out<T>(
     grace: Duration,
 ) -> Option<T> {
     let timeout = async {
-        let Some(refused) = refused else { return std::future::pending().await };
+        let Some(refused) = refused else {
+            return std::future::pending().await;
+        };
         signals.stop.cancelled().await;
-        clock.sleep((refused + grace).saturating_sub(clock.now())).await;
+        clock
+            .sleep((refused + grace).saturating_sub(clock.now()))
+            .await;
     };
     tokio::select! {
         biased;
@@ -364,8 +433,14 @@ pub(crate) fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle
         if !fed {
             return runtime.block_on(of_pipeline(pipeline, runner.drain()));
         }
-        let Turn::Idle(until) = runtime.block_on(of_pipeline(Arc::clone(&pipeline), runner.turn()))? else { continue };
-        let pause = until.saturating_sub(runner.clock.now()).max(Duration::from_millis(1));
+        let Turn::Idle(until) =
+            runtime.block_on(of_pipeline(Arc::clone(&pipeline), runner.turn()))?
+        else {
+            continue;
+        };
+        let pause = until
+            .saturating_sub(runner.clock.now())
+            .max(Duration::from_millis(1));
         if let Ok(work) = runner.inbox.receiver.recv_timeout(pause) {
             runner.lane.push(work);
         }
@@ -374,6 +449,13 @@ pub(crate) fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle
 
 /// Returns `commit` with the sink's keys.
 fn rekeyed(lane: &Lane, commit: Arc<Commit>) -> Arc<Commit> {
-    let Some(changes) = lane.converter.rekey(&commit.changes) else { return commit };
-    Arc::new(Commit { number: commit.number, changes, forget: commit.forget.clone(), upto: commit.upto.clone() })
+    let Some(changes) = lane.converter.rekey(&commit.changes) else {
+        return commit;
+    };
+    Arc::new(Commit {
+        number: commit.number,
+        changes,
+        forget: commit.forget.clone(),
+        upto: commit.upto.clone(),
+    })
 }

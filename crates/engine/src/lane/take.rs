@@ -49,9 +49,15 @@ impl Lane {
                     let full = self.is_full();
                     if self.mid_transaction {
                         if full {
-                            return Ok(Some(if self.limits.stage { Cut::Stage } else { Cut::Commit }));
+                            return Ok(Some(if self.limits.stage {
+                                Cut::Stage
+                            } else {
+                                Cut::Commit
+                            }));
                         }
-                    } else if full || (self.staged && !self.open.contains_key(&share.batch.partition)) {
+                    } else if full
+                        || (self.staged && !self.open.contains_key(&share.batch.partition))
+                    {
                         return Ok(Some(Cut::Commit));
                     }
                 }
@@ -85,7 +91,11 @@ impl Lane {
                 return Ok(Some(Cut::Commit));
             }
         }
-        if self.cursor < share.len() { self.take_open(share) } else { Ok(None) }
+        if self.cursor < share.len() {
+            self.take_open(share)
+        } else {
+            Ok(None)
+        }
     }
 
     /// Takes the changes of `share` before the index `end`. These changes belong to one source transaction, which ends
@@ -120,7 +130,10 @@ impl Lane {
         let cut = self.take_changes(share, share.len(), None)?;
         if cut.is_none() && !self.limits.stage {
             // Use the batch's last position, so that this lane also passes the changes of other lanes.
-            self.note(&share.batch.partition, &share.batch.position(share.batch.len() - 1));
+            self.note(
+                &share.batch.partition,
+                &share.batch.position(share.batch.len() - 1),
+            );
         }
         // Nothing is collected if the lane already had all changes of the share, or if the filter leaves them out.
         self.mid_transaction = self.coalescer.len() > 0 && (self.limits.stage || cut.is_none());
@@ -130,10 +143,15 @@ impl Lane {
     /// Returns whether the open transaction of `share` ends in `next`, and the commit has room for all of it. In a
     /// backlog nearly every batch ends within a transaction, and a commit for each would cost a round trip for each.
     fn fits_with_its_end(&self, share: &Share, next: &Share) -> bool {
-        let (batch, Some(point)) = (&share.batch, next.batch.resume_points().first()) else { return false };
+        let (batch, Some(point)) = (&share.batch, next.batch.resume_points().first()) else {
+            return false;
+        };
         let (head, tail) = (self.cursor..share.len(), 0..next.index_of(point.changes));
         let changes = head.len() + tail.len();
-        let bytes: usize = head.map(|pick| share.bytes(pick)).chain(tail.map(|pick| next.bytes(pick))).sum();
+        let bytes: usize = head
+            .map(|pick| share.bytes(pick))
+            .chain(tail.map(|pick| next.bytes(pick)))
+            .sum();
         next.batch.partition == batch.partition
             && point.upto > batch.position(batch.len() - 1)
             && self.coalescer.len() + changes < self.limits.changes
@@ -158,26 +176,39 @@ impl Lane {
 
     /// Returns whether `partition` has an open source transaction that has reached or passed `position`.
     fn open_has_reached(&self, partition: &PartitionId, position: &Position) -> bool {
-        self.open.get(partition).is_some_and(|open| position <= open)
+        self.open
+            .get(partition)
+            .is_some_and(|open| position <= open)
     }
 
     /// Takes the changes of `share` before the index `end`. `upto` is the end of their source transaction, if known.
-    fn take_changes(&mut self, share: &Share, end: usize, upto: Option<&Position>) -> Result<Option<Cut>> {
+    fn take_changes(
+        &mut self,
+        share: &Share,
+        end: usize,
+        upto: Option<&Position>,
+    ) -> Result<Option<Cut>> {
         let batch = &share.batch;
         let reached = self.reached.get(&batch.partition);
-        let again = (reached > batch.base() && !batch.partition.is_unrecorded()).then(|| reached.clone());
+        let again =
+            (reached > batch.base() && !batch.partition.is_unrecorded()).then(|| reached.clone());
         let mut held = None;
         while self.cursor < end {
             let at = share.change(self.cursor);
             let row = batch.row(at);
-            let passed = again.as_ref().is_some_and(|reached| has_passed(reached, batch, at, upto));
+            let passed = again
+                .as_ref()
+                .is_some_and(|reached| has_passed(reached, batch, at, upto));
             if !passed && !row.is_left_out() {
                 if !self.limits.stage && !self.fits(row.key.len() + row.body.len()) {
                     self.note_piece(share);
                     return Ok(Some(Cut::Commit));
                 }
                 let held = *held.get_or_insert_with(|| self.coalescer.hold(batch));
-                if !self.coalescer.add(batch, held, at, self.converter.as_ref())? {
+                if !self
+                    .coalescer
+                    .add(batch, held, at, self.converter.as_ref())?
+                {
                     return self.split_before(share);
                 }
                 self.taken += 1;
@@ -214,13 +245,15 @@ impl Lane {
 
     fn fits(&self, bytes: usize) -> bool {
         self.coalescer.len() == 0
-            || (self.coalescer.len() < self.limits.changes && self.coalescer.bytes() + bytes <= self.limits.bytes)
+            || (self.coalescer.len() < self.limits.changes
+                && self.coalescer.bytes() + bytes <= self.limits.bytes)
     }
 
     /// Returns whether the commit is full. If later changes have replaced many earlier ones, first frees the bytes of
     /// the replaced changes.
     fn is_full(&mut self) -> bool {
-        if self.coalescer.bytes() < self.limits.bytes || self.coalescer.len() >= self.limits.changes {
+        if self.coalescer.bytes() < self.limits.bytes || self.coalescer.len() >= self.limits.changes
+        {
             return self.coalescer.len() >= self.limits.changes;
         }
         if self.taken < 2 * self.coalescer.len() {
@@ -243,9 +276,13 @@ impl Lane {
     /// Checks that a share begins at or before the lane's position: a gap between the two would lose changes.
     fn check_contiguous(&self, share: &Share) -> Result<()> {
         let batch = &share.batch;
-        let reached = self.upto.get(&batch.partition).max(self.reached.get(&batch.partition));
+        let reached = self
+            .upto
+            .get(&batch.partition)
+            .max(self.reached.get(&batch.partition));
         let follows = |open: &Position| batch.base() <= open;
-        let passed = batch.base() <= reached || self.open.get(&batch.partition).is_some_and(follows);
+        let passed =
+            batch.base() <= reached || self.open.get(&batch.partition).is_some_and(follows);
         if batch.partition.is_unrecorded() || passed {
             return Ok(());
         }
@@ -271,17 +308,23 @@ fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Positi
 impl Share {
     /// Returns the number of changes in this share.
     fn len(&self) -> usize {
-        self.picks.as_ref().map_or(self.batch.len(), |picks| picks.len())
+        self.picks
+            .as_ref()
+            .map_or(self.batch.len(), |picks| picks.len())
     }
 
     /// Returns the index in the batch of the change at index `pick` of this share.
     fn change(&self, pick: usize) -> usize {
-        self.picks.as_ref().map_or(pick, |picks| picks[pick] as usize)
+        self.picks
+            .as_ref()
+            .map_or(pick, |picks| picks[pick] as usize)
     }
 
     /// Returns how many changes of this share are among the first `changes` changes of the batch.
     fn index_of(&self, changes: usize) -> usize {
-        self.picks.as_ref().map_or(changes, |picks| picks.partition_point(|&pick| (pick as usize) < changes))
+        self.picks.as_ref().map_or(changes, |picks| {
+            picks.partition_point(|&pick| (pick as usize) < changes)
+        })
     }
 
     /// Returns the index of the first change in the group that ends at `end`.

@@ -7,16 +7,35 @@ use super::*;
 use crate::lane::route::Share;
 
 fn lane() -> Lane {
-    let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
-    Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO)
+    let limits = Limits {
+        changes: 10,
+        bytes: 1 << 20,
+        stage: true,
+        in_flight: 4,
+    };
+    Lane::new(
+        limits,
+        Arc::from(memory::converter()),
+        &LaneRecord::default(),
+        Periods::default(),
+        Duration::ZERO,
+    )
 }
 
 fn share(seq: u64, from: u8, to: u8) -> Work {
     let mut batch = Batch::unpooled();
-    let base = if from == 0 { Position::Start } else { Position::at([from]) };
+    let base = if from == 0 {
+        Position::Start
+    } else {
+        Position::at([from])
+    };
     batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
     batch.resume_at(Position::at([to]));
-    Work::Share(Share { seq, batch: Arc::new(batch), picks: None })
+    Work::Share(Share {
+        seq,
+        batch: Arc::new(batch),
+        picks: None,
+    })
 }
 
 fn sent(lane: &mut Lane, now: Duration) -> Option<Arc<Commit>> {
@@ -43,7 +62,11 @@ fn positions_without_changes_are_committed_together_after_a_second() {
 fn mark_after_a_flush_is_committed_at_once() {
     let mut lane = lane();
     lane.push(Work::Flush);
-    lane.push(Work::Entries { seq: 1, forget: vec![], upto: vec![(PartitionId::new("!loaded"), Position::End)] });
+    lane.push(Work::Entries {
+        seq: 1,
+        forget: vec![],
+        upto: vec![(PartitionId::new("!loaded"), Position::End)],
+    });
     assert!(sent(&mut lane, Duration::ZERO).is_some_and(|commit| commit.upto.len() == 1));
 }
 
@@ -51,16 +74,34 @@ fn mark_after_a_flush_is_committed_at_once() {
 fn missing_changes_between_shares_stop_the_lane() {
     let mut lane = lane();
     lane.push(share(1, 3, 4));
-    let error = lane.next(Duration::ZERO, 0).expect_err("the changes up to position 3 are missing");
+    let error = lane
+        .next(Duration::ZERO, 0)
+        .expect_err("the changes up to position 3 are missing");
     assert_eq!(error.fault(), driftless_core::error::Fault::Bug);
 }
 
 /// Returns a lane that continues from the position `place` of partition `p`.
 fn lane_at(place: u8) -> Lane {
-    let checkpoint = [(PartitionId::new("p"), Position::at([place]))].into_iter().collect();
-    let limits = Limits { changes: 10, bytes: 1 << 20, stage: true, in_flight: 4 };
-    let record = LaneRecord { checkpoint, ..LaneRecord::default() };
-    Lane::new(limits, Arc::from(memory::converter()), &record, Periods::default(), Duration::ZERO)
+    let checkpoint = [(PartitionId::new("p"), Position::at([place]))]
+        .into_iter()
+        .collect();
+    let limits = Limits {
+        changes: 10,
+        bytes: 1 << 20,
+        stage: true,
+        in_flight: 4,
+    };
+    let record = LaneRecord {
+        checkpoint,
+        ..LaneRecord::default()
+    };
+    Lane::new(
+        limits,
+        Arc::from(memory::converter()),
+        &record,
+        Periods::default(),
+        Duration::ZERO,
+    )
 }
 
 #[test]
@@ -76,7 +117,11 @@ fn lane_at_an_idle_position_takes_the_next_replayed_transaction() {
         batch.push(Op::Put, false, table, key, b"v", NOW);
     }
     batch.resume_at(Position::at([5]));
-    lane.push(Work::Share(Share { seq: 1, batch: Arc::new(batch), picks: None }));
+    lane.push(Work::Share(Share {
+        seq: 1,
+        batch: Arc::new(batch),
+        picks: None,
+    }));
     let commit = sent(&mut lane, MS).expect("the second transaction is new to this lane");
     assert_eq!(keys(&commit.changes), ["a", "b"]);
 }
@@ -91,16 +136,30 @@ fn lane_drops_a_replayed_transaction_that_it_has_committed() {
     batch.push(Op::Put, false, table, b"a", b"older", NOW);
     batch.resume_at(Position::at([3]));
     batch.resume_at(Position::End);
-    lane.push(Work::Share(Share { seq: 1, batch: Arc::new(batch), picks: None }));
+    lane.push(Work::Share(Share {
+        seq: 1,
+        batch: Arc::new(batch),
+        picks: None,
+    }));
     let commit = sent(&mut lane, Duration::from_secs(2)).expect("the end of the partition is new");
-    assert_eq!((keys(&commit.changes).len(), commit.upto.get(&PartitionId::new("p"))), (0, &Position::End));
+    assert_eq!(
+        (
+            keys(&commit.changes).len(),
+            commit.upto.get(&PartitionId::new("p"))
+        ),
+        (0, &Position::End)
+    );
 }
 
 /// Returns a share that puts `keys`, which were committed at the source at `at`. If `closed` is true, their transaction
 /// ends with the share.
 fn puts(seq: u64, from: u8, keys: &[&str], at: Micros, closed: bool) -> Work {
     let mut batch = Batch::unpooled();
-    let base = if from == 0 { Position::Start } else { Position::at([from]) };
+    let base = if from == 0 {
+        Position::Start
+    } else {
+        Position::at([from])
+    };
     batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
     let table = batch.table(&Arc::default());
     for key in keys {
@@ -109,11 +168,18 @@ fn puts(seq: u64, from: u8, keys: &[&str], at: Micros, closed: bool) -> Work {
     if closed {
         batch.resume_at(Position::at([from + 1]));
     }
-    Work::Share(Share { seq, batch: Arc::new(batch), picks: None })
+    Work::Share(Share {
+        seq,
+        batch: Arc::new(batch),
+        picks: None,
+    })
 }
 
 fn keys(changes: &Changes) -> Vec<String> {
-    changes.iter().map(|row| String::from_utf8_lossy(row.key).into_owned()).collect()
+    changes
+        .iter()
+        .map(|row| String::from_utf8_lossy(row.key).into_owned())
+        .collect()
 }
 
 const MS: Duration = Duration::from_millis(1);
@@ -160,7 +226,9 @@ fn lagging_stream_collects_hot_rows_for_half_a_second() {
         let action = at(n, MS * 10 * n as u32);
         assert!(matches!(action, Action::Wait(_)), "{n}: {action:?}");
     }
-    let Action::Commit(commit) = at(51, MS * 510) else { panic!("half a second has passed") };
+    let Action::Commit(commit) = at(51, MS * 510) else {
+        panic!("half a second has passed")
+    };
     assert_eq!(keys(&commit.changes), ["a"]);
     assert_eq!(commit.upto.get(&PartitionId::new("p")), &Position::at([51]));
 }
@@ -177,11 +245,23 @@ fn commit_is_not_delayed_without_lag_or_hot_rows() {
         }
     };
     let late = NOW + 10_000_000;
-    assert!(!now(&["a", "a"], NOW, late, MS), "with lag and a hot row, the lane waits");
-    assert!(now(&["a", "a"], NOW, NOW + 1_000, MS), "the stream does not lag");
-    assert!(now(&["a", "a"], 0, late, MS), "the age of the changes is unknown");
+    assert!(
+        !now(&["a", "a"], NOW, late, MS),
+        "with lag and a hot row, the lane waits"
+    );
+    assert!(
+        now(&["a", "a"], NOW, NOW + 1_000, MS),
+        "the stream does not lag"
+    );
+    assert!(
+        now(&["a", "a"], 0, late, MS),
+        "the age of the changes is unknown"
+    );
     assert!(now(&["a", "b"], NOW, late, MS), "no row is hot");
-    assert!(now(&["a", "a"], NOW, late, MS * 20), "no more changes arrive");
+    assert!(
+        now(&["a", "a"], NOW, late, MS * 20),
+        "no more changes arrive"
+    );
 }
 
 #[test]
@@ -192,19 +272,33 @@ fn transaction_is_staged_only_if_its_end_is_late() {
         panic!("the lane waits for the end of the transaction")
     };
     lane.push(Work::Flush);
-    assert!(matches!(lane.next(MS * 2, NOW).unwrap(), Action::Wait(_)), "a flush does not commit half a transaction");
+    assert!(
+        matches!(lane.next(MS * 2, NOW).unwrap(), Action::Wait(_)),
+        "a flush does not commit half a transaction"
+    );
     // The rest of the transaction, which continues the count of the first piece.
     let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::Start.plus(1), Steps::Ordinal);
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::Start.plus(1),
+        Steps::Ordinal,
+    );
     let table = batch.table(&Arc::default());
     batch.push(Op::Put, false, table, b"b", b"", NOW);
     batch.resume_at(Position::at([1]));
-    lane.push(Work::Share(Share { seq: 2, batch: Arc::new(batch), picks: None }));
+    lane.push(Work::Share(Share {
+        seq: 2,
+        batch: Arc::new(batch),
+        picks: None,
+    }));
     assert_eq!(keys(&sent(&mut lane, MS * 3).unwrap().changes), ["a", "b"]);
     lane.push(puts(3, 1, &["c"], NOW, false));
     assert!(matches!(lane.next(until, NOW).unwrap(), Action::Wait(_)));
     let late = until + NEXT_CHANGE_WAIT;
-    assert!(matches!(lane.next(late, NOW).unwrap(), Action::Stage(_)), "the rest of the transaction is late");
+    assert!(
+        matches!(lane.next(late, NOW).unwrap(), Action::Stage(_)),
+        "the rest of the transaction is late"
+    );
 }
 
 #[test]
@@ -216,15 +310,34 @@ fn replaced_changes_do_not_count_toward_the_commit_size() {
     }
     let commit = sent(&mut lane, MS).unwrap();
     assert_eq!(keys(&commit.changes), ["a", "b"]);
-    assert_eq!(commit.upto.get(&PartitionId::new("p")), &Position::at([100]));
-    assert!(commit.changes.iter().all(|row| row.body == [b'v'; 100] && row.at == NOW));
+    assert_eq!(
+        commit.upto.get(&PartitionId::new("p")),
+        &Position::at([100])
+    );
+    assert!(
+        commit
+            .changes
+            .iter()
+            .all(|row| row.body == [b'v'; 100] && row.at == NOW)
+    );
 }
 
 #[test]
 fn without_staging_only_a_large_transaction_is_split() {
-    let limits = Limits { changes: 4, bytes: 1 << 20, stage: false, in_flight: 1 };
+    let limits = Limits {
+        changes: 4,
+        bytes: 1 << 20,
+        stage: false,
+        in_flight: 1,
+    };
     let lane = || {
-        Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO)
+        Lane::new(
+            limits,
+            Arc::from(memory::converter()),
+            &LaneRecord::default(),
+            Periods::default(),
+            Duration::ZERO,
+        )
     };
     let upto = |commit: &Commit| commit.upto.get(&PartitionId::new("p")).clone();
 
@@ -233,53 +346,99 @@ fn without_staging_only_a_large_transaction_is_split() {
     whole.push(puts(1, 0, &["before"], NOW, true));
     whole.push(puts(2, 1, &["a", "b"], NOW, false));
     let commit = sent(&mut whole, MS).unwrap();
-    assert_eq!((keys(&commit.changes), upto(&commit)), (vec!["before".to_owned()], Position::at([1])));
+    assert_eq!(
+        (keys(&commit.changes), upto(&commit)),
+        (vec!["before".to_owned()], Position::at([1]))
+    );
     whole.landed(MS);
-    assert!(sent(&mut whole, MS * 2).is_none(), "the rest of the transaction is on its way");
+    assert!(
+        sent(&mut whole, MS * 2).is_none(),
+        "the rest of the transaction is on its way"
+    );
     let mut rest = Batch::unpooled();
-    rest.begin(&PartitionId::new("p"), Position::at([1]).plus(2), Steps::Ordinal);
+    rest.begin(
+        &PartitionId::new("p"),
+        Position::at([1]).plus(2),
+        Steps::Ordinal,
+    );
     let table = rest.table(&Arc::default());
     rest.push(Op::Put, false, table, b"c", b"v", NOW);
     rest.resume_at(Position::at([2]));
-    whole.push(Work::Share(Share { seq: 3, batch: Arc::new(rest), picks: None }));
+    whole.push(Work::Share(Share {
+        seq: 3,
+        batch: Arc::new(rest),
+        picks: None,
+    }));
     let commit = sent(&mut whole, MS * 3).unwrap();
-    assert_eq!((keys(&commit.changes).len(), upto(&commit)), (3, Position::at([2])));
+    assert_eq!(
+        (keys(&commit.changes).len(), upto(&commit)),
+        (3, Position::at([2]))
+    );
 
     // The transaction does not fit into one commit, and its rest does not arrive.
     let mut split = lane();
     split.push(puts(1, 0, &["a", "b", "c", "d", "e"], NOW, false));
     let commit = sent(&mut split, MS).unwrap();
-    assert_eq!((keys(&commit.changes).len(), upto(&commit)), (4, Position::Start.plus(4)));
+    assert_eq!(
+        (keys(&commit.changes).len(), upto(&commit)),
+        (4, Position::Start.plus(4))
+    );
     split.landed(MS);
     assert!(sent(&mut split, MS * 2).is_none());
     let commit = sent(&mut split, MS * 2 + NEXT_CHANGE_WAIT).unwrap();
-    assert_eq!((keys(&commit.changes).len(), upto(&commit)), (1, Position::Start.plus(5)));
+    assert_eq!(
+        (keys(&commit.changes).len(), upto(&commit)),
+        (1, Position::Start.plus(5))
+    );
 }
 
 #[test]
 fn repeated_old_position_does_not_end_an_open_transaction() {
-    let limits = Limits { changes: 100, bytes: 1 << 20, stage: true, in_flight: 1 };
+    let limits = Limits {
+        changes: 100,
+        bytes: 1 << 20,
+        stage: true,
+        in_flight: 1,
+    };
     let name = PartitionId::new("p");
     let told = |from: u8, upto: u8| {
         let mut batch = Batch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::at([from]), Steps::Ordinal);
         batch.resume_at(Position::at([upto]));
-        Work::Share(Share { seq: 9, batch: Arc::new(batch), picks: None })
+        Work::Share(Share {
+            seq: 9,
+            batch: Arc::new(batch),
+            picks: None,
+        })
     };
-    let mut lane =
-        Lane::new(limits, Arc::from(memory::converter()), &LaneRecord::default(), Periods::default(), Duration::ZERO);
+    let mut lane = Lane::new(
+        limits,
+        Arc::from(memory::converter()),
+        &LaneRecord::default(),
+        Periods::default(),
+        Duration::ZERO,
+    );
     lane.push(puts(1, 0, &["before"], NOW, true));
-    assert_eq!(sent(&mut lane, MS).unwrap().upto.get(&name), &Position::at([1]));
+    assert_eq!(
+        sent(&mut lane, MS).unwrap().upto.get(&name),
+        &Position::at([1])
+    );
     lane.landed(MS);
     // Half of the next transaction, then a repeated older position, then the whole transaction. A source sends this
     // when it continues from its journal.
     lane.push(puts(2, 1, &["a", "b"], NOW, false));
     lane.push(puts(3, 0, &["before"], NOW, false));
     lane.push(told(0, 1));
-    assert!(sent(&mut lane, MS * 2).is_none(), "half of the transaction must not be committed");
+    assert!(
+        sent(&mut lane, MS * 2).is_none(),
+        "half of the transaction must not be committed"
+    );
     lane.push(puts(5, 1, &["a", "b", "c"], NOW, true));
     let commit = sent(&mut lane, MS * 3).unwrap();
-    assert_eq!((keys(&commit.changes).len(), commit.upto.get(&name)), (3, &Position::at([2])));
+    assert_eq!(
+        (keys(&commit.changes).len(), commit.upto.get(&name)),
+        (3, &Position::at([2]))
+    );
 }
 
 /// A converter for which every item has expired by the time it is written.
@@ -305,11 +464,21 @@ impl Converter for Expired {
 
 #[test]
 fn expired_put_deletes_the_row_in_the_sink() {
-    let mut lane = Lane { converter: Arc::new(Expired), ..lane() };
+    let mut lane = Lane {
+        converter: Arc::new(Expired),
+        ..lane()
+    };
     lane.push(puts(1, 0, &["a"], NOW, true));
     let commit = sent(&mut lane, MS).unwrap();
-    let row = commit.changes.iter().next().expect("the delete is needed: the sink may have an older row");
-    assert_eq!((row.op, row.key, row.body), (Op::Delete, &b"a"[..], &b""[..]));
+    let row = commit
+        .changes
+        .iter()
+        .next()
+        .expect("the delete is needed: the sink may have an older row");
+    assert_eq!(
+        (row.op, row.key, row.body),
+        (Op::Delete, &b"a"[..], &b""[..])
+    );
 }
 
 /// Returns a share that ends the open transaction with `closing` changes, and begins the next with one.
@@ -320,7 +489,11 @@ fn straddling(seq: u8, base: Position, closing: u8) -> Share {
     (0..closing).for_each(|n| batch.push(Op::Put, false, table, &[seq, n], b"v", NOW));
     batch.resume_at(Position::at([seq]));
     batch.push(Op::Put, false, table, &[seq], b"v", NOW);
-    Share { seq: seq.into(), batch: Arc::new(batch), picks: None }
+    Share {
+        seq: seq.into(),
+        batch: Arc::new(batch),
+        picks: None,
+    }
 }
 
 #[test]
@@ -334,6 +507,12 @@ fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits
             lane.collect(Duration::ZERO).unwrap();
         }
         let commit = sent(&mut lane, Duration::ZERO).unwrap();
-        assert_eq!((commit.changes.len(), commit.upto.get(&PartitionId::new("p"))), (changes, &Position::at([upto])));
+        assert_eq!(
+            (
+                commit.changes.len(),
+                commit.upto.get(&PartitionId::new("p"))
+            ),
+            (changes, &Position::at([upto]))
+        );
     }
 }

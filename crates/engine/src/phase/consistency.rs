@@ -32,7 +32,9 @@ pub(super) fn record_consistent(
     consistency: &mut Consistency,
     refitted: Option<&Refitted>,
 ) -> Result<()> {
-    let Consistency::Until { head, is_flushed } = consistency else { return Ok(()) };
+    let Consistency::Until { head, is_flushed } = consistency else {
+        return Ok(());
+    };
     if !*is_flushed && claimed.dispatcher.routed().covers(head) {
         // A lane holds back positions without changes, in the hope of some.
         *is_flushed = true;
@@ -51,8 +53,17 @@ pub(super) fn record_consistent(
     let is_recorded = *frontier.get(&entry) == Position::End;
     // The first complete replica may come from a resync, too.
     let entries = [entry, CheckpointEntry::Loaded.id()].map(|entry| (entry, Position::End));
-    let seq = if is_recorded { None } else { Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?) };
-    *consistency = Consistency::Recording(refitted.map(|tables| tables.record(claimed)).transpose()?.or(seq));
+    let seq = if is_recorded {
+        None
+    } else {
+        Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?)
+    };
+    *consistency = Consistency::Recording(
+        refitted
+            .map(|tables| tables.record(claimed))
+            .transpose()?
+            .or(seq),
+    );
     Ok(())
 }
 
@@ -62,7 +73,9 @@ pub(super) fn declare_consistent(
     consistency: &mut Consistency,
     refitted: Option<&Refitted>,
 ) -> bool {
-    let Consistency::Recording(seq) = *consistency else { return false };
+    let Consistency::Recording(seq) = *consistency else {
+        return false;
+    };
     if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
         return false;
     }

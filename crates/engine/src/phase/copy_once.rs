@@ -59,8 +59,14 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     snapshot::align_lanes(claimed, lanes).await?;
     let newest = plan::newest_clone(lanes);
     let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
-    let resumes = newest > 0 && lanes.iter().all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);
-    let has_copy = plan::is_replaced(lanes) || lanes.iter().any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
+    let resumes = newest > 0
+        && lanes
+            .iter()
+            .all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);
+    let has_copy = plan::is_replaced(lanes)
+        || lanes
+            .iter()
+            .any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
     if has_copy {
         preflight::refuse_untrusted_source(pipeline).await?;
     }
@@ -77,18 +83,37 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     if has_copy && !resumes {
         refuse_added_items(claimed, lanes, true).await?;
     }
-    waiting(PREPARE, pipeline.sink.prepare(pipeline.converter.sink_tables(&tables), first)).await?;
+    waiting(
+        PREPARE,
+        pipeline
+            .sink
+            .prepare(pipeline.converter.sink_tables(&tables), first),
+    )
+    .await?;
     let (store, one_moment) = snapshot::view(pipeline).await?;
     pipeline.demote(false).await?;
-    let walk = if resumes { last } else { begin(claimed, lanes, newest + 1, is_seeded).await? };
+    let walk = if resumes {
+        last
+    } else {
+        begin(claimed, lanes, newest + 1, is_seeded).await?
+    };
     // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
     let compares_all = resumes || is_seeded;
     let mut copied = Copied::default();
     let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
-    snapshot::copy(claimed, walk, &store, &mut |page| count(converter, now, page, &mut copied)).await?;
+    snapshot::copy(claimed, walk, &store, &mut |page| {
+        count(converter, now, page, &mut copied)
+    })
+    .await?;
     let loaded = copied.items;
     copied.written = loaded;
-    waiting(SETTLE, pipeline.sink.settle(pipeline.converter.sink_tables(&tables))).await?;
+    waiting(
+        SETTLE,
+        pipeline
+            .sink
+            .settle(pipeline.converter.sink_tables(&tables)),
+    )
+    .await?;
     // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
     // cannot differ.
     if !(one_moment && first) || lanes.iter().any(plan::has_data) {
@@ -97,14 +122,21 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
         }
         let mut on_page = |page: &Batch| count(converter, now, page, &mut copied);
         let keep_extra = claimed.foreign && !pipeline.settings.permissions.prune;
-        let (tally, keys) = compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
+        let (tally, keys) =
+            compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
         copied.written = loaded + tally.missing + tally.different;
         copied.removed = tally.extra - tally.kept;
         copied.kept = tally.kept;
         copied.keys = keys;
-        pipeline.sink.settle(pipeline.converter.sink_tables(&tables)).await?;
+        pipeline
+            .sink
+            .settle(pipeline.converter.sink_tables(&tables))
+            .await?;
     }
-    let entries = [CheckpointEntry::Loaded.id(), plan::cloned(&pipeline.settings.scope.extent, &copied.keys)];
+    let entries = [
+        CheckpointEntry::Loaded.id(),
+        plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
+    ];
     snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
     Ok(copied)
@@ -129,16 +161,27 @@ fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copi
 /// Begins a new copy: records its ranges in every lane's checkpoint, before the first page is read. `is_seeded` means
 /// that the destination already holds an older state of the source. Then no ranges are needed, because a later
 /// comparison writes the differences.
-async fn begin(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], number: u64, is_seeded: bool) -> Result<WalkId> {
+async fn begin(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    number: u64,
+    is_seeded: bool,
+) -> Result<WalkId> {
     let walk = WalkId::Clone(number);
     let mut upto = vec![(walk.id(), Position::Start)];
     upto.extend(preflight::source_entries(claimed.pipeline).await?);
     let count = claimed.pipeline.settings.parallel.clamp(1, 64);
-    let ranges = if is_seeded { Vec::new() } else { claimed.pipeline.source_store.ranges(count).await? };
+    let ranges = if is_seeded {
+        Vec::new()
+    } else {
+        claimed.pipeline.source_store.ranges(count).await?
+    };
     upto.extend(snapshot::range_entries(walk, &ranges));
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
     // at a new head and resyncs.
-    claimed.edit_checkpoint(&plan::obsolete_entries(lanes), &upto).await?;
+    claimed
+        .edit_checkpoint(&plan::obsolete_entries(lanes), &upto)
+        .await?;
     Ok(walk)
 }
 
@@ -155,12 +198,21 @@ async fn compare(
     let pipeline = claimed.pipeline;
     let handoff = Handoff::default();
     let comparer = Comparer::new(claimed, &handoff);
-    let mut comparer = Comparer { source: Arc::clone(store), live: false, keep_extra, ..comparer };
+    let mut comparer = Comparer {
+        source: Arc::clone(store),
+        live: false,
+        keep_extra,
+        ..comparer
+    };
     let work = async {
         if compares_all {
-            comparer.walk_source(None, all_ranges(store.as_ref()).await?, on_page).await?;
+            comparer
+                .walk_source(None, all_ranges(store.as_ref()).await?, on_page)
+                .await?;
         }
-        comparer.walk_sink(None, swept_ranges(pipeline).await?).await?;
+        comparer
+            .walk_sink(None, swept_ranges(pipeline).await?)
+            .await?;
         Ok((comparer.tally, comparer.common))
     };
     let mut work = std::pin::pin!(work);
@@ -192,8 +244,15 @@ pub(crate) async fn refuse_added_items(
     may_keep: bool,
 ) -> Result<()> {
     let pipeline = claimed.pipeline;
-    let (extent, may_remove) = (&pipeline.settings.scope.extent, pipeline.permissions().removes_added_items());
-    if claimed.foreign || may_remove || plan::is_replaced(lanes) || !plan::has_key_digest(lanes, extent) {
+    let (extent, may_remove) = (
+        &pipeline.settings.scope.extent,
+        pipeline.permissions().removes_added_items(),
+    );
+    if claimed.foreign
+        || may_remove
+        || plan::is_replaced(lanes)
+        || !plan::has_key_digest(lanes, extent)
+    {
         return Ok(());
     }
     let keys = keys(pipeline).await?;
@@ -204,7 +263,13 @@ pub(crate) async fn refuse_added_items(
     let store = Arc::clone(&pipeline.source_store);
     let (tally, _) = compare(claimed, &store, false, true, &mut |_| Ok(())).await?;
     if tally.extra > 0 {
-        pipeline.admit(preflight::UPDATE, Fact::AddedItems { count: tally.extra, may_keep })?;
+        pipeline.admit(
+            preflight::UPDATE,
+            Fact::AddedItems {
+                count: tally.extra,
+                may_keep,
+            },
+        )?;
         claimed.foreign = true;
     }
     Ok(())

@@ -24,7 +24,10 @@ type StreamedTables = Vec<(String, Stamp)>;
 
 /// Returns the tables that have a [`Stamp`], and so need an entry. Some sources have no stamps.
 fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
-    tables.iter().filter_map(|table| Some((table.name.clone(), store.stamp(table)?))).collect()
+    tables
+        .iter()
+        .filter_map(|table| Some((table.name.clone(), store.stamp(table)?)))
+        .collect()
 }
 
 /// Returns the checkpoint entries that record which tables the copy covers. The lanes commit them with the pin.
@@ -34,11 +37,18 @@ pub(crate) fn entries(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(Partitio
 
 fn all_entries(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
     let first = (!streamed.is_empty()).then(|| (CheckpointEntry::Table("").id(), Position::End));
-    first.into_iter().chain(streamed.iter().map(|(_, stamp)| entry(stamp))).collect()
+    first
+        .into_iter()
+        .chain(streamed.iter().map(|(_, stamp)| entry(stamp)))
+        .collect()
 }
 
 fn entry(stamp: &Stamp) -> (PartitionId, Position) {
-    let fingerprint = if stamp.fingerprint.is_empty() { Position::End } else { Position::at(&stamp.fingerprint) };
+    let fingerprint = if stamp.fingerprint.is_empty() {
+        Position::End
+    } else {
+        Position::at(&stamp.fingerprint)
+    };
     (CheckpointEntry::Table(&stamp.id).id(), fingerprint)
 }
 
@@ -49,7 +59,8 @@ fn has_all_changes(entry: &Position, stamp: &Stamp) -> bool {
         // The store knew no fingerprint.
         None => true,
         Some([]) => false,
-        Some(before) => str::from_utf8(before).is_ok_and(|before| (stamp.is_continuous)(before, &stamp.fingerprint)),
+        Some(before) => str::from_utf8(before)
+            .is_ok_and(|before| (stamp.is_continuous)(before, &stamp.fingerprint)),
     }
 }
 
@@ -57,9 +68,20 @@ fn has_all_changes(entry: &Position, stamp: &Stamp) -> bool {
 ///
 /// # Errors
 /// PositionLost, if the copy or the sink lacks rows.
-pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], tables: &[Arc<Table>]) -> Result<()> {
-    let mut upto = missing_entries(lanes, &streamed(claimed.pipeline.source_store.as_ref(), tables))?;
-    let lost = claimed.pipeline.sink.lost(claimed.pipeline.converter.sink_tables(tables)).await?;
+pub(crate) async fn prove(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+    tables: &[Arc<Table>],
+) -> Result<()> {
+    let mut upto = missing_entries(
+        lanes,
+        &streamed(claimed.pipeline.source_store.as_ref(), tables),
+    )?;
+    let lost = claimed
+        .pipeline
+        .sink
+        .lost(claimed.pipeline.converter.sink_tables(tables))
+        .await?;
     if !lost.is_empty() && claimed.pipeline.settings.mode == Mode::Overlay {
         return Err(Error::config(format!(
             "cannot continue an unfinished restore or replay: the destination has lost the tables {}; recover these \
@@ -88,11 +110,17 @@ pub(crate) async fn prove(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint], 
 
 /// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
 /// is false), there is nothing to check, and this function never returns.
-pub(crate) async fn read_after_pause(pipeline: &Pipeline, has_entries: bool) -> Result<Vec<Arc<Table>>> {
+pub(crate) async fn read_after_pause(
+    pipeline: &Pipeline,
+    has_entries: bool,
+) -> Result<Vec<Arc<Table>>> {
     if !has_entries {
         std::future::pending::<()>().await;
     }
-    pipeline.clock.sleep(pipeline.settings.timing.periods.tables).await;
+    pipeline
+        .clock
+        .sleep(pipeline.settings.timing.periods.tables)
+        .await;
     pipeline.source_store.tables().await
 }
 
@@ -109,9 +137,16 @@ pub(crate) fn recheck(
 ) -> Result<()> {
     // Ignore the error: the stream itself detects a source that does not answer.
     let Ok(tables) = tables else { return Ok(()) };
-    let streamed = streamed(claimed.pipeline.source_store.as_ref(), &stale_tables::without(claimed.pipeline, tables));
+    let streamed = streamed(
+        claimed.pipeline.source_store.as_ref(),
+        &stale_tables::without(claimed.pipeline, tables),
+    );
     let upto = match missing_entries(std::slice::from_ref(claimed.dispatcher.routed()), &streamed) {
-        Err(_) if !std::mem::replace(failed_before, true) && !stale_tables::may_isolate(claimed) => return Ok(()),
+        Err(_)
+            if !std::mem::replace(failed_before, true) && !stale_tables::may_isolate(claimed) =>
+        {
+            return Ok(());
+        }
         upto => upto?,
     };
     *failed_before = false;
@@ -124,25 +159,50 @@ pub(crate) fn recheck(
 
 /// Writes the entries in `upto` into every lane's checkpoint, replacing entries of the same name. Returns the sequence
 /// number to wait for, or `None` if `upto` is empty.
-fn replace_entries(claimed: &mut ClaimedLanes<'_>, upto: &[(PartitionId, Position)]) -> Result<Option<u64>> {
+fn replace_entries(
+    claimed: &mut ClaimedLanes<'_>,
+    upto: &[(PartitionId, Position)],
+) -> Result<Option<u64>> {
     let old: Vec<PartitionId> = upto.iter().map(|(entry, _)| entry.clone()).collect();
-    if upto.is_empty() { Ok(None) } else { claimed.dispatcher.edit_checkpoint(&old, upto).map(Some) }
+    if upto.is_empty() {
+        Ok(None)
+    } else {
+        claimed.dispatcher.edit_checkpoint(&old, upto).map(Some)
+    }
 }
 
 /// Returns the table entries to write: those that are missing or outdated in any lane. If the pin has recorded no
 /// table, returns the entries of all tables. Fails if the copy lacks changes.
-fn missing_entries(lanes: &[Checkpoint], streamed: &StreamedTables) -> Result<Vec<(PartitionId, Position)>> {
-    if !lanes.iter().all(|lane| lane.names(&CheckpointEntry::Table("").id())) {
+fn missing_entries(
+    lanes: &[Checkpoint],
+    streamed: &StreamedTables,
+) -> Result<Vec<(PartitionId, Position)>> {
+    if !lanes
+        .iter()
+        .all(|lane| lane.names(&CheckpointEntry::Table("").id()))
+    {
         return Ok(all_entries(streamed));
     }
     let lacks_changes = |stamp: &Stamp| {
-        lanes.iter().any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
+        lanes
+            .iter()
+            .any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
     };
     let incomplete = streamed.iter().filter(|(_, stamp)| lacks_changes(stamp));
-    let names: Vec<&str> = incomplete.map(|(name, _)| if name.is_empty() { "its only table" } else { name }).collect();
+    let names: Vec<&str> = incomplete
+        .map(|(name, _)| {
+            if name.is_empty() {
+                "its only table"
+            } else {
+                name
+            }
+        })
+        .collect();
     if names.is_empty() {
         let entries = streamed.iter().map(|(_, stamp)| entry(stamp));
-        return Ok(entries.filter(|(entry, at)| lanes.iter().any(|lane| lane.get(entry) != at)).collect());
+        return Ok(entries
+            .filter(|(entry, at)| lanes.iter().any(|lane| lane.get(entry) != at))
+            .collect());
     }
     Err(Error::position_lost(format!(
         "cannot continue the replica: row changes are missing for {}; at the source, each such table was newly \
@@ -169,7 +229,9 @@ mod tests {
     }
 
     fn tables(ids: &[&str]) -> StreamedTables {
-        ids.iter().map(|id| (format!("public.t{id}"), stamp(id, ""))).collect()
+        ids.iter()
+            .map(|id| (format!("public.t{id}"), stamp(id, "")))
+            .collect()
     }
 
     fn began(ids: &[&str]) -> Checkpoint {
@@ -180,25 +242,50 @@ mod tests {
     fn table_added_without_a_pin_is_a_gap() {
         let lanes = [began(&["1", "2"]), began(&["1", "2"])];
         assert_eq!(missing_entries(&lanes, &tables(&["2", "1"])).unwrap(), []);
-        assert_eq!(missing_entries(&lanes, &tables(&["1"])).unwrap(), [], "a dropped table is not a gap");
+        assert_eq!(
+            missing_entries(&lanes, &tables(&["1"])).unwrap(),
+            [],
+            "a dropped table is not a gap"
+        );
         let error = missing_entries(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
-        assert!(error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"), "{error}");
+        assert!(
+            error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"),
+            "{error}"
+        );
         let anew = vec![(String::new(), stamp("9", ""))];
-        assert_eq!(missing_entries(&[began(&["1"])], &anew).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(
+            missing_entries(&[began(&["1"])], &anew)
+                .unwrap_err()
+                .fault(),
+            Fault::PositionLost
+        );
     }
 
     #[test]
     fn tables_pinned_without_marks_are_recorded_as_complete() {
-        let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)].into_iter().collect();
+        let old: Checkpoint = [(WalkId::Snapshot(1).id(), Position::End)]
+            .into_iter()
+            .collect();
         let upto = missing_entries(&[old.clone(), began(&["1"])], &tables(&["1"])).unwrap();
         assert_eq!(
             upto,
-            [(CheckpointEntry::Table("").id(), Position::End), (CheckpointEntry::Table("1").id(), Position::End)]
+            [
+                (CheckpointEntry::Table("").id(), Position::End),
+                (CheckpointEntry::Table("1").id(), Position::End)
+            ]
         );
-        assert_eq!(missing_entries(&[old], &tables(&[])).unwrap(), [], "this source has no separate tables");
+        assert_eq!(
+            missing_entries(&[old], &tables(&[])).unwrap(),
+            [],
+            "this source has no separate tables"
+        );
         let now = vec![("public.t1".to_owned(), stamp("1", "a"))];
         let upto = missing_entries(&[began(&["1"])], &now).unwrap();
-        assert_eq!(upto, [(CheckpointEntry::Table("1").id(), Position::at("a"))], "the fingerprint was unknown");
+        assert_eq!(
+            upto,
+            [(CheckpointEntry::Table("1").id(), Position::at("a"))],
+            "the fingerprint was unknown"
+        );
     }
 
     #[test]
@@ -210,6 +297,9 @@ mod tests {
             missing_entries(&lanes, &of("ab")).unwrap(),
             [(CheckpointEntry::Table("1").id(), Position::at("ab"))]
         );
-        assert_eq!(missing_entries(&lanes, &of("b")).unwrap_err().fault(), Fault::PositionLost);
+        assert_eq!(
+            missing_entries(&lanes, &of("b")).unwrap_err().fault(),
+            Fault::PositionLost
+        );
     }
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId};
+use driftless_core::model::{
+    Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId,
+};
 use driftless_core::source::{Fut, Tail};
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,7 +16,9 @@ use crate::brake::Brake;
 use crate::claimed_lanes::{ClaimedLanes, Event};
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
-use crate::phase::consistency::{Consistency, declare_consistent, publish_state, record_consistent};
+use crate::phase::consistency::{
+    Consistency, declare_consistent, publish_state, record_consistent,
+};
 use crate::phase::resync::Comparer;
 use crate::phase::stale_tables::{self, Refitted};
 use crate::phase::{covered_tables, hold, snapshot};
@@ -88,14 +92,25 @@ pub(crate) async fn run(
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
     let mut has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
-    let requester = if plan == Plan::Follow && !has_stale { repairs.try_recv().ok() } else { None };
+    let requester = if plan == Plan::Follow && !has_stale {
+        repairs.try_recv().ok()
+    } else {
+        None
+    };
     let requester = requester.filter(|requester| !requester.is_closed());
-    let plan = if requester.is_some() { resync_first(claimed).await? } else { plan };
+    let plan = if requester.is_some() {
+        resync_first(claimed).await?
+    } else {
+        plan
+    };
     let handoff = Handoff::default();
     let mut tasks = SideTasks::new(claimed, &handoff, &plan, refitted, requester);
     loop {
         advance_and_release(claimed, tail, &handoff).await?;
-        assert!(tasks.comparer.is_some() || claimed.dispatcher.window.is_none(), "a window must end with its comparer");
+        assert!(
+            tasks.comparer.is_some() || claimed.dispatcher.window.is_none(),
+            "a window must end with its comparer"
+        );
         // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
         // still list them.
         if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
@@ -114,7 +129,12 @@ pub(crate) async fn run(
         if declare_consistent(claimed, &mut tasks.consistency, refitted) {
             has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
             *made_progress = true;
-            tasks.building = Some(claimed.pipeline.sink.settle(claimed.pipeline.converter.sink_tables(tables)));
+            tasks.building = Some(
+                claimed
+                    .pipeline
+                    .sink
+                    .settle(claimed.pipeline.converter.sink_tables(tables)),
+            );
         }
         publish_state(claimed, &tasks.consistency);
 
@@ -122,7 +142,9 @@ pub(crate) async fn run(
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
             Err(error)
-                if error.fault().is_recoverable() || error.fault() == Fault::Config || !error.tables().is_empty() =>
+                if error.fault().is_recoverable()
+                    || error.fault() == Fault::Config
+                    || !error.tables().is_empty() =>
             {
                 return drain_and_fail(claimed, tasks, error).await;
             }
@@ -137,7 +159,11 @@ pub(crate) async fn run(
 }
 
 /// Lets the lanes write the changes that they have, then returns `error`.
-async fn drain_and_fail(claimed: &mut ClaimedLanes<'_>, tasks: SideTasks<'_>, error: Error) -> Result<Ended> {
+async fn drain_and_fail(
+    claimed: &mut ClaimedLanes<'_>,
+    tasks: SideTasks<'_>,
+    error: Error,
+) -> Result<Ended> {
     drop(tasks);
     if !claimed.is_as_claimed() {
         claimed.drain().await?;
@@ -156,15 +182,20 @@ impl<'p> SideTasks<'p> {
     ) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
         let has_entries = frontier.names(&CheckpointEntry::Table("").id());
-        let tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, has_entries));
+        let tables = Box::pin(covered_tables::read_after_pause(
+            claimed.pipeline,
+            has_entries,
+        ));
         let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
             let (state, reason) = Phase::of_resync(generation);
             claimed.set_phase(state, reason);
-            let resync: Fut<'p, Tally> = Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
+            let resync: Fut<'p, Tally> =
+                Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
             (Some(resync), Consistency::Walking { generation })
         } else if let Some(refitted) = refitted {
             claimed.signals.read_ahead.unsettle(refitted.names.clone());
-            let resync: Fut<'p, Tally> = Box::pin(refitted.compare(Comparer::new(claimed, handoff)));
+            let resync: Fut<'p, Tally> =
+                Box::pin(refitted.compare(Comparer::new(claimed, handoff)));
             (Some(resync), Consistency::WalkingTables)
         } else {
             publish_state(claimed, &Consistency::NeedsHead);
@@ -194,7 +225,10 @@ impl<'p> SideTasks<'p> {
         repairs: &mut mpsc::Receiver<RepairRequest>,
         may_ask: bool,
     ) -> Result<Wakeup> {
-        let may_ask = may_ask && self.requester.is_none() && self.comparer.is_none() && self.judging.is_none();
+        let may_ask = may_ask
+            && self.requester.is_none()
+            && self.comparer.is_none()
+            && self.judging.is_none();
         tokio::select! {
             biased;
             tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
@@ -231,7 +265,9 @@ impl<'p> SideTasks<'p> {
             let brake = hold::brake_for_resync(claimed).map(Brake::without_census);
             self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, brake)));
         }
-        self.refitted.take_if(|next| claimed.dispatcher.routed().covers(&next.head) && !claimed.dispatcher.is_open())
+        self.refitted.take_if(|next| {
+            claimed.dispatcher.routed().covers(&next.head) && !claimed.dispatcher.is_open()
+        })
     }
 
     /// Requests the source's head, if [`Consistency::NeedsHead`] waits for it and no request is pending.
@@ -250,7 +286,10 @@ impl<'p> SideTasks<'p> {
         repairs: &mut mpsc::Receiver<RepairRequest>,
     ) -> Result<Event<Wakeup>> {
         // A repair leaves out stale tables, so it waits for their resync.
-        let may_ask = claimed.pipeline.status.update(|status| !status.is_any_table_due());
+        let may_ask = claimed
+            .pipeline
+            .status
+            .update(|status| !status.is_any_table_due());
         let event = claimed.event(self.next(tail, repairs, may_ask)).await?;
         if !matches!(event, Event::Ready(Wakeup::Batch(_))) {
             stale_tables::refuse_unfollowed(claimed)?;
@@ -258,16 +297,25 @@ impl<'p> SideTasks<'p> {
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
         {
-            self.consistency = Consistency::Until { head: head.tail(), is_flushed: false };
+            self.consistency = Consistency::Until {
+                head: head.tail(),
+                is_flushed: false,
+            };
         }
         Ok(event)
     }
 
-    fn handle<'a: 'p>(&mut self, claimed: &mut ClaimedLanes<'a>, wakeup: Wakeup) -> Result<Option<Hold>> {
+    fn handle<'a: 'p>(
+        &mut self,
+        claimed: &mut ClaimedLanes<'a>,
+        wakeup: Wakeup,
+    ) -> Result<Option<Hold>> {
         match wakeup {
             Wakeup::Batch(batch) => {
                 let now = claimed.pipeline.clock.wall();
-                let writes = batch.rows().any(|row| row.op != Op::Delete && !row.table.is_pseudo());
+                let writes = batch
+                    .rows()
+                    .any(|row| row.op != Op::Delete && !row.table.is_pseudo());
                 claimed.pipeline.status.update(|status| {
                     status.last_write = writes.then_some(now).or(status.last_write);
                     status.is_compared &= batch.is_empty();
@@ -283,7 +331,13 @@ impl<'p> SideTasks<'p> {
             Wakeup::Built(built) => {
                 self.building = None;
                 // If the sink cannot build its keys and indexes now, the next start tries again.
-                built.or_else(|error| if error.fault().is_transient() { Ok(()) } else { Err(error) })?;
+                built.or_else(|error| {
+                    if error.fault().is_transient() {
+                        Ok(())
+                    } else {
+                        Err(error)
+                    }
+                })?;
             }
             Wakeup::Compared(tally) => {
                 self.comparer = None;
@@ -301,7 +355,9 @@ impl<'p> SideTasks<'p> {
                 } else {
                     match &tally {
                         Ok(tally) => report_comparison(claimed, tally),
-                        Err(error) => report::not_repaired(claimed.pipeline.settings.id.as_str(), error),
+                        Err(error) => {
+                            report::not_repaired(claimed.pipeline.settings.id.as_str(), error)
+                        }
                     }
                     // The operator may have left; the repair itself is done.
                     drop(requester.map(|requester| requester.send(tally)));
@@ -310,9 +366,14 @@ impl<'p> SideTasks<'p> {
             Wakeup::Judged(hold) => {
                 self.judging = None;
                 match hold {
-                    Ok(None) => self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair())),
+                    Ok(None) => {
+                        self.comparer =
+                            Some(Box::pin(Comparer::new(claimed, self.handoff).repair()))
+                    }
                     Ok(hold) => return Ok(hold),
-                    Err(error) => report::not_repaired(claimed.pipeline.settings.id.as_str(), &error),
+                    Err(error) => {
+                        report::not_repaired(claimed.pipeline.settings.id.as_str(), &error)
+                    }
                 }
             }
             Wakeup::Repair(Some(request)) => {
@@ -330,19 +391,30 @@ impl<'p> SideTasks<'p> {
 /// Requests the source's head. If the source does not answer, pauses before returning the error.
 async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
     let head = pipeline.source.head().await;
-    if head.as_ref().is_err_and(|error| error.fault().is_recoverable()) {
-        pipeline.clock.sleep(pipeline.settings.timing.periods.tick).await;
+    if head
+        .as_ref()
+        .is_err_and(|error| error.fault().is_recoverable())
+    {
+        pipeline
+            .clock
+            .sleep(pipeline.settings.timing.periods.tick)
+            .await;
     }
     head
 }
 
 /// Does the work between two waits: advances the frontier, and lets the source forget older changes.
-async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail, handoff: &Handoff) -> Result<()> {
+async fn advance_and_release(
+    claimed: &mut ClaimedLanes<'_>,
+    tail: &mut dyn Tail,
+    handoff: &Handoff,
+) -> Result<()> {
     let moved = claimed.dispatcher.advance();
     handoff.serve(&mut claimed.dispatcher)?;
     claimed.tick();
     if moved {
-        tail.release(&claimed.dispatcher.frontier().checkpoint().tail()).await?;
+        tail.release(&claimed.dispatcher.frontier().checkpoint().tail())
+            .await?;
     }
     Ok(())
 }
@@ -356,16 +428,28 @@ async fn advance_and_release(claimed: &mut ClaimedLanes<'_>, tail: &mut dyn Tail
 async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
     let pipeline = claimed.pipeline;
     preflight::refuse_untrusted_source(pipeline).await?;
-    let last = plan::generation(std::slice::from_ref(claimed.dispatcher.frontier().checkpoint()));
+    let last = plan::generation(std::slice::from_ref(
+        claimed.dispatcher.frontier().checkpoint(),
+    ));
     let generation = last + 1;
     let (state, reason) = Phase::of_resync(generation);
     claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
     report::consistency(pipeline.settings.id.as_str(), false);
     let walk = WalkId::Snapshot(generation);
-    let mut upto = vec![(walk.id(), Position::Start), (WalkId::Sweep(generation).id(), Position::Start)];
-    upto.extend(snapshot::range_entries(walk, &pipeline.source_store.ranges(1).await?));
-    let forget = [WalkId::Snapshot(last).id(), WalkId::Sweep(last).id(), CheckpointEntry::Settled(last).id()];
+    let mut upto = vec![
+        (walk.id(), Position::Start),
+        (WalkId::Sweep(generation).id(), Position::Start),
+    ];
+    upto.extend(snapshot::range_entries(
+        walk,
+        &pipeline.source_store.ranges(1).await?,
+    ));
+    let forget = [
+        WalkId::Snapshot(last).id(),
+        WalkId::Sweep(last).id(),
+        CheckpointEntry::Settled(last).id(),
+    ];
     claimed.edit_checkpoint(&forget, &upto).await?;
     Ok(Plan::Resync { generation })
 }
@@ -375,10 +459,21 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     if claimed.dispatcher.is_open() {
         return Ok(());
     }
-    let (frontier, routed) = (claimed.dispatcher.frontier().checkpoint(), claimed.dispatcher.routed());
+    let (frontier, routed) = (
+        claimed.dispatcher.frontier().checkpoint(),
+        claimed.dispatcher.routed(),
+    );
     let ended = &claimed.ended;
-    let step = claimed.pipeline.status.update(|status| ended.next(frontier, routed, &status.head));
-    step.map_or(Ok(()), |step| claimed.dispatcher.edit_checkpoint(&step.forget, &step.upto).map(drop))
+    let step = claimed
+        .pipeline
+        .status
+        .update(|status| ended.next(frontier, routed, &status.head));
+    step.map_or(Ok(()), |step| {
+        claimed
+            .dispatcher
+            .edit_checkpoint(&step.forget, &step.upto)
+            .map(drop)
+    })
 }
 
 /// Reports a finished comparison and its repairs.
@@ -400,7 +495,14 @@ fn finish_resync(
 ) -> Result<()> {
     if let Some(requester) = requester {
         // The operator may have left.
-        drop(requester.send(tally.as_ref().copied().map_err(|error| Error::new(error.fault(), error.to_string()))));
+        drop(
+            requester.send(
+                tally
+                    .as_ref()
+                    .copied()
+                    .map_err(|error| Error::new(error.fault(), error.to_string())),
+            ),
+        );
     }
     let tally = tally?;
     report_comparison(claimed, &tally);

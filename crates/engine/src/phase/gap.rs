@@ -24,7 +24,11 @@ impl Gap {
     pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
         let why = "the destination does not hold all data that this pipeline wrote: tables were dropped, or another \
                    state was restored";
-        plan::is_replaced(lanes).then(|| Self { at: Checkpoint::default(), why: why.to_owned(), reported: false })
+        plan::is_replaced(lanes).then(|| Self {
+            at: Checkpoint::default(),
+            why: why.to_owned(),
+            reported: false,
+        })
     }
 }
 

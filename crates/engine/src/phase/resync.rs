@@ -83,7 +83,8 @@ impl<'a> Comparer<'a> {
         let snapshot = WalkId::Snapshot(generation);
         if *checkpoint.get(&snapshot.id()) != Position::End {
             let ranges = resumed(self.source.as_ref(), &checkpoint, snapshot).await?;
-            self.walk_source(Some(snapshot), ranges, &mut |_| Ok(())).await?;
+            self.walk_source(Some(snapshot), ranges, &mut |_| Ok(()))
+                .await?;
             self.finish(snapshot, &checkpoint).await?;
         }
         let sweep = WalkId::Sweep(generation);
@@ -91,8 +92,12 @@ impl<'a> Comparer<'a> {
         let mut ranges = resumed(sink, &checkpoint, sweep).await?;
         if sweep.ranges(&checkpoint).next().is_none() {
             ranges = swept_ranges(self.pipeline).await?;
-            let entries = ranges.iter().map(|(range, _)| (sweep.range(&range.name), Position::Start));
-            self.handoff.edit_checkpoint(Vec::new(), entries.collect()).await?;
+            let entries = ranges
+                .iter()
+                .map(|(range, _)| (sweep.range(&range.name), Position::Start));
+            self.handoff
+                .edit_checkpoint(Vec::new(), entries.collect())
+                .await?;
         }
         self.walk_sink(Some(sweep), ranges).await?;
         self.finish(sweep, &checkpoint).await?;
@@ -102,11 +107,15 @@ impl<'a> Comparer<'a> {
     /// Compares everything but the stale tables once, and writes the differences. Returns when they are durable.
     pub(crate) async fn repair(self) -> Result<Tally> {
         let stale = self.pipeline.status.get().stale_tables;
-        self.repair_tables(|table| !stale.contains_key(&table.name)).await
+        self.repair_tables(|table| !stale.contains_key(&table.name))
+            .await
     }
 
     /// The same for the tables that `is_chosen` accepts.
-    pub(crate) async fn repair_tables(mut self, is_chosen: impl Fn(&Table) -> bool) -> Result<Tally> {
+    pub(crate) async fn repair_tables(
+        mut self,
+        is_chosen: impl Fn(&Table) -> bool,
+    ) -> Result<Tally> {
         preflight::refuse_untrusted_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
         let mut ranges = swept_ranges(self.pipeline).await?;
@@ -130,7 +139,15 @@ impl<'a> Comparer<'a> {
     ) -> Result<()> {
         self.reset_progress(ranges.len());
         for (range, after) in ranges {
-            let walked = self.walk_range(id, &range, &range.table, after, &mut Scanned::Source(&mut *on_page)).await;
+            let walked = self
+                .walk_range(
+                    id,
+                    &range,
+                    &range.table,
+                    after,
+                    &mut Scanned::Source(&mut *on_page),
+                )
+                .await;
             walked.map_err(|error| error.in_tables([&range.table.name]))?;
         }
         Ok(())
@@ -139,13 +156,22 @@ impl<'a> Comparer<'a> {
     /// Walks over the sink and removes the rows that the source lacks. If `id` is given, the checkpoint records the
     /// walk under this name.
     pub(crate) async fn walk_sink(&mut self, id: Option<WalkId>, ranges: Ranges) -> Result<()> {
-        let tables: HashMap<_, _> =
-            self.source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
+        let tables: HashMap<_, _> = self
+            .source
+            .tables()
+            .await?
+            .into_iter()
+            .map(|table| (table.name.clone(), table))
+            .collect();
         self.reset_progress(ranges.len());
         for (range, after) in ranges {
             // Skip tables outside the stream's scope.
-            let Some(table) = tables.get(&range.table.name) else { continue };
-            let walked = self.walk_range(id, &range, table, after, &mut Scanned::Sink).await;
+            let Some(table) = tables.get(&range.table.name) else {
+                continue;
+            };
+            let walked = self
+                .walk_range(id, &range, table, after, &mut Scanned::Sink)
+                .await;
             walked.map_err(|error| error.in_tables([&table.name]))?;
         }
         Ok(())
@@ -166,7 +192,10 @@ impl<'a> Comparer<'a> {
             let mut rows = self.repair_batch().await;
             for _ in 0..PAGES {
                 after = match scanned {
-                    Scanned::Source(on_page) => self.source_page(range, &after, &mut rows, &mut **on_page).await?,
+                    Scanned::Source(on_page) => {
+                        self.source_page(range, &after, &mut rows, &mut **on_page)
+                            .await?
+                    }
                     Scanned::Sink => self.sink_page(range, table, &after, &mut rows).await?,
                 };
                 // Another page may not fit into a batch that is more than half full.
@@ -176,16 +205,25 @@ impl<'a> Comparer<'a> {
             }
             self.write(rows, table).await?;
             if let Some(walk) = walk {
-                self.handoff.edit_checkpoint(Vec::new(), vec![(walk.range(&range.name), after.clone())]).await?;
+                self.handoff
+                    .edit_checkpoint(Vec::new(), vec![(walk.range(&range.name), after.clone())])
+                    .await?;
             }
         }
-        self.pipeline.status.update(|status| status.walk.ranges_done += 1);
+        self.pipeline
+            .status
+            .update(|status| status.walk.ranges_done += 1);
         Ok(())
     }
 
     /// Resets the progress in the status, for a new walk with this number of ranges.
     fn reset_progress(&self, ranges: usize) {
-        self.pipeline.status.update(|status| status.walk = Walk { ranges, ..Walk::default() });
+        self.pipeline.status.update(|status| {
+            status.walk = Walk {
+                ranges,
+                ..Walk::default()
+            }
+        });
     }
 
     /// Reads the page of the source after the position `after`, and adds the rows that the sink needs to `rows`.
@@ -198,14 +236,20 @@ impl<'a> Comparer<'a> {
         on_page: &mut OnPage<'_>,
     ) -> Result<Position> {
         let page = self.scan(self.source.as_ref(), range, after).await?;
-        let (sink, converter) = (self.pipeline.sink_store.as_ref(), self.pipeline.converter.as_ref());
+        let (sink, converter) = (
+            self.pipeline.sink_store.as_ref(),
+            self.pipeline.converter.as_ref(),
+        );
         let mut others = Lookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
         let mut found = Vec::new();
         while let Some((asked, held)) = others.next().await? {
-            let differences = compare::against_sink(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
+            let differences =
+                compare::against_sink(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
             if let Some(keep) = &self.pipeline.replaced {
                 let there = compare::by_key(&held);
-                let replaced = differences.iter().filter_map(|(index, _)| there.get(page.row(*index).key).copied());
+                let replaced = differences
+                    .iter()
+                    .filter_map(|(index, _)| there.get(page.row(*index).key).copied());
                 keep.keep(&held, &replaced.collect::<Vec<_>>(), Some(&page))?;
             }
             found.extend(differences);
@@ -235,18 +279,34 @@ impl<'a> Comparer<'a> {
         after: &Position,
         rows: &mut Batch,
     ) -> Result<Position> {
-        let page = self.scan(self.pipeline.sink_store.as_ref(), range, after).await?;
+        let page = self
+            .scan(self.pipeline.sink_store.as_ref(), range, after)
+            .await?;
         let converter = self.pipeline.converter.as_ref();
-        let mut others = Lookup::new(self.source.as_ref(), table, page.rows().map(|row| row.key).collect());
+        let mut others = Lookup::new(
+            self.source.as_ref(),
+            table,
+            page.rows().map(|row| row.key).collect(),
+        );
         let mut found = Vec::new();
         while let Some((asked, held)) = others.next().await? {
-            found.extend(compare::extras(&page, &asked, &held, converter, self.pipeline.clock.wall())?);
+            found.extend(compare::extras(
+                &page,
+                &asked,
+                &held,
+                converter,
+                self.pipeline.clock.wall(),
+            )?);
         }
         self.common.add(&page, converter, true)?;
         for (index, _) in &found {
             self.common.remove(page.row(*index), converter, true)?;
         }
-        let unexpired: Vec<_> = found.iter().filter(|(_, expired)| !expired).map(|(index, _)| *index).collect();
+        let unexpired: Vec<_> = found
+            .iter()
+            .filter(|(_, expired)| !expired)
+            .map(|(index, _)| *index)
+            .collect();
         self.tally.extra += unexpired.len() as u64;
         if self.keep_extra {
             self.tally.kept += unexpired.len() as u64;
@@ -267,20 +327,30 @@ impl<'a> Comparer<'a> {
     async fn write(&self, mut rows: Batch, table: &Arc<Table>) -> Result<()> {
         while !rows.is_empty() {
             let keys: Vec<Vec<u8>> = rows.rows().map(|row| row.key.to_vec()).collect();
-            let until = if self.live { self.pipeline.source.head().await? } else { Checkpoint::default() };
+            let until = if self.live {
+                self.pipeline.source.head().await?
+            } else {
+                Checkpoint::default()
+            };
             let again = self.handoff.write(until, rows).await?;
             rows = self.repair_batch().await;
             if again.is_empty() {
                 break;
             }
-            let keys: Vec<&[u8]> = again.iter().map(|&index| keys[index as usize].as_slice()).collect();
-            self.open(Window::watching(&table.name, keys.iter().copied())).await?;
+            let keys: Vec<&[u8]> = again
+                .iter()
+                .map(|&index| keys[index as usize].as_slice())
+                .collect();
+            self.open(Window::watching(&table.name, keys.iter().copied()))
+                .await?;
             let images = self.source.get(table, &keys, Batch::unpooled()).await?;
             let images_by_key = compare::by_key(&images);
             let number = rows.table(table);
             for key in keys {
                 match images_by_key.get(key) {
-                    Some(&image) => rows.push(Op::Put, false, number, key, images.row(image).body, 0),
+                    Some(&image) => {
+                        rows.push(Op::Put, false, number, key, images.row(image).body, 0)
+                    }
                     None => rows.push(Op::Delete, false, number, key, &[], 0),
                 }
             }
@@ -300,7 +370,9 @@ impl<'a> Comparer<'a> {
     async fn scan(&self, store: &dyn Store, range: &Range, after: &Position) -> Result<Batch> {
         let mut page = Batch::unpooled();
         page.begin(&PartitionId::new("!repair"), after.clone(), Steps::Key);
-        let page = store.scan(range, after, page, self.pool.batch_bytes() / 2).await?;
+        let page = store
+            .scan(range, after, page, self.pool.batch_bytes() / 2)
+            .await?;
         failpoint::reach("resync-page");
         self.pipeline.status.update(|status| {
             status.walk.rows += page.len() as u64;
@@ -311,23 +383,41 @@ impl<'a> Comparer<'a> {
 
     async fn repair_batch(&self) -> Batch {
         let mut rows = self.pool.take().await;
-        rows.begin(&PartitionId::new("!repair"), Position::Start, Steps::Ordinal);
+        rows.begin(
+            &PartitionId::new("!repair"),
+            Position::Start,
+            Steps::Ordinal,
+        );
         rows
     }
 
     async fn finish(&self, walk: WalkId, checkpoint: &Checkpoint) -> Result<()> {
-        let names = walk.ranges(checkpoint).map(|(name, _)| walk.range(name)).collect();
-        self.handoff.edit_checkpoint(names, vec![(walk.id(), Position::End)]).await
+        let names = walk
+            .ranges(checkpoint)
+            .map(|(name, _)| walk.range(name))
+            .collect();
+        self.handoff
+            .edit_checkpoint(names, vec![(walk.id(), Position::End)])
+            .await
     }
 }
 
 /// Returns all ranges of a store, from their beginning.
 pub(crate) async fn all_ranges(store: &dyn Store) -> Result<Ranges> {
-    Ok(store.ranges(1).await?.into_iter().map(|range| (range, Position::Start)).collect())
+    Ok(store
+        .ranges(1)
+        .await?
+        .into_iter()
+        .map(|range| (range, Position::Start))
+        .collect())
 }
 
 /// Returns the unfinished ranges of a walk, with their positions in the checkpoint.
-pub(crate) async fn resumed(store: &dyn Store, checkpoint: &Checkpoint, walk: WalkId) -> Result<Ranges> {
+pub(crate) async fn resumed(
+    store: &dyn Store,
+    checkpoint: &Checkpoint,
+    walk: WalkId,
+) -> Result<Ranges> {
     let mut ranges = Vec::new();
     for (name, position) in walk.ranges(checkpoint) {
         if *position != Position::End {
@@ -339,6 +429,13 @@ pub(crate) async fn resumed(store: &dyn Store, checkpoint: &Checkpoint, walk: Wa
 
 /// Returns the ranges of the sink in which to look for extra rows, each from its start.
 pub(crate) async fn swept_ranges(pipeline: &Pipeline) -> Result<Ranges> {
-    let ranges = pipeline.settings.mode.swept_ranges(&*pipeline.sink_store, 1).await?;
-    Ok(ranges.into_iter().map(|range| (range, Position::Start)).collect())
+    let ranges = pipeline
+        .settings
+        .mode
+        .swept_ranges(&*pipeline.sink_store, 1)
+        .await?;
+    Ok(ranges
+        .into_iter()
+        .map(|range| (range, Position::Start))
+        .collect())
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::failpoint;
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, PartitionId, Position, Steps, WalkId};
+use driftless_core::model::{
+    Batch, Checkpoint, CheckpointEntry, PartitionId, Position, Steps, WalkId,
+};
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store};
@@ -36,18 +38,33 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
 
 /// Sets all lanes back to where the slowest one is in each range, if positions of two scans cannot be compared. A lane
 /// that is ahead would otherwise drop rows of the resumed scan that it has never had.
-pub(crate) async fn align_lanes(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<()> {
+pub(crate) async fn align_lanes(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+) -> Result<()> {
     let (pipeline, slowest) = (claimed.pipeline, Checkpoint::meet(lanes));
     let is_uneven = |(name, at): &(&PartitionId, &Position)| {
         matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Range(..)))
             && lanes.iter().all(|lane| lane.names(name))
             && lanes.iter().any(|lane| lane.get(name) != *at)
     };
-    let upto: Vec<_> = slowest.iter().filter(is_uneven).map(|(name, at)| (name.clone(), at.clone())).collect();
+    let upto: Vec<_> = slowest
+        .iter()
+        .filter(is_uneven)
+        .map(|(name, at)| (name.clone(), at.clone()))
+        .collect();
     if upto.is_empty() || pipeline.source_store.has_stable_positions() {
         return Ok(());
     }
-    claimed.edit_checkpoint(&upto.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>(), &upto).await
+    claimed
+        .edit_checkpoint(
+            &upto
+                .iter()
+                .map(|(name, _)| name.clone())
+                .collect::<Vec<_>>(),
+            &upto,
+        )
+        .await
 }
 
 /// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen
@@ -62,15 +79,32 @@ pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> 
 }
 
 /// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
-pub(crate) fn range_entries(walk: WalkId, ranges: &[Range]) -> impl Iterator<Item = (PartitionId, Position)> {
-    ranges.iter().map(move |range| (walk.range(&range.name), Position::Start))
+pub(crate) fn range_entries(
+    walk: WalkId,
+    ranges: &[Range],
+) -> impl Iterator<Item = (PartitionId, Position)> {
+    ranges
+        .iter()
+        .map(move |range| (walk.range(&range.name), Position::Start))
 }
 
 /// Records a walk as finished in every lane's checkpoint. The same commit adds `entries` and removes the walk's ranges.
-pub(crate) async fn finish(claimed: &mut ClaimedLanes<'_>, walk: WalkId, entries: &[PartitionId]) -> Result<()> {
+pub(crate) async fn finish(
+    claimed: &mut ClaimedLanes<'_>,
+    walk: WalkId,
+    entries: &[PartitionId],
+) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint();
-    let forget: Vec<_> = walk.ranges(frontier).map(|(name, _)| walk.range(name)).collect();
-    let finished: Vec<_> = entries.iter().cloned().chain([walk.id()]).map(|entry| (entry, Position::End)).collect();
+    let forget: Vec<_> = walk
+        .ranges(frontier)
+        .map(|(name, _)| walk.range(name))
+        .collect();
+    let finished: Vec<_> = entries
+        .iter()
+        .cloned()
+        .chain([walk.id()])
+        .map(|entry| (entry, Position::End))
+        .collect();
     claimed.edit_checkpoint(&forget, &finished).await
 }
 
@@ -88,13 +122,25 @@ pub(crate) async fn copy(
         status.walk.ranges_done = status.walk.ranges - unread.len();
     });
     unread.reverse();
-    let at_once = claimed.pipeline.settings.parallel.clamp(1, AT_ONCE_MAX).min(claimed.pool.count() / 2).max(1);
+    let at_once = claimed
+        .pipeline
+        .settings
+        .parallel
+        .clamp(1, AT_ONCE_MAX)
+        .min(claimed.pool.count() / 2)
+        .max(1);
     let mut pages = FuturesUnordered::new();
     loop {
         while pages.len() < at_once
             && let Some((range, after)) = unread.pop()
         {
-            pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, after));
+            pages.push(page(
+                Arc::clone(store),
+                claimed.pool.clone(),
+                walk,
+                range,
+                after,
+            ));
         }
         if pages.is_empty() {
             break;
@@ -116,7 +162,13 @@ pub(crate) async fn copy(
         on_page(&batch)?;
         claimed.dispatcher.batch(batch)?;
         if upto != Position::End {
-            pages.push(page(Arc::clone(store), claimed.pool.clone(), walk, range, upto));
+            pages.push(page(
+                Arc::clone(store),
+                claimed.pool.clone(),
+                walk,
+                range,
+                upto,
+            ));
         }
     }
     claimed.flush().await

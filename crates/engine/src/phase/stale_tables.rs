@@ -18,7 +18,9 @@ use std::slice;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Table};
+use driftless_core::model::{
+    Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Table,
+};
 use driftless_core::pages::each_row_of;
 use driftless_core::transform::Transform;
 
@@ -34,8 +36,12 @@ use crate::{preflight, report};
 
 /// Returns whether a table may become stale now. The walks of a generation need all their tables.
 pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
-    let (settings, routed) = (&claimed.pipeline.settings, slice::from_ref(claimed.dispatcher.routed()));
-    settings.isolates_tables && plan::plan(routed, &settings.scope.extent, false, claimed.foreign) == Plan::Follow
+    let (settings, routed) = (
+        &claimed.pipeline.settings,
+        slice::from_ref(claimed.dispatcher.routed()),
+    );
+    settings.isolates_tables
+        && plan::plan(routed, &settings.scope.extent, false, claimed.foreign) == Plan::Follow
 }
 
 /// Takes over the stale tables of the checkpoint, unless `plan` resyncs all tables anyway.
@@ -44,31 +50,53 @@ pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
 /// PositionLost, if there are some and they cannot be resynced alone.
 pub(crate) fn resume(claimed: &ClaimedLanes<'_>, plan: &Plan) -> Result<()> {
     if matches!(plan, Plan::Begin { .. }) {
-        claimed.pipeline.status.update(|status| status.stale_tables.clear());
+        claimed
+            .pipeline
+            .status
+            .update(|status| status.stale_tables.clear());
         return Ok(());
     }
     let routed = claimed.dispatcher.routed();
-    add(claimed.pipeline, routed.stale_tables(), "the destination has it as unfinished");
+    add(
+        claimed.pipeline,
+        routed.stale_tables(),
+        "the destination has it as unfinished",
+    );
     let names = Vec::from_iter(claimed.pipeline.status.get().stale_tables.into_keys()).join(", ");
     // Within a transaction, a position counts the changes of the tables that the last tail had.
     if names.is_empty() || may_isolate(claimed) && !routed.is_within_transaction() {
         return Ok(());
     }
-    Err(Error::position_lost(format!("cannot continue the replica: changes are missing in {names}")))
+    Err(Error::position_lost(format!(
+        "cannot continue the replica: changes are missing in {names}"
+    )))
 }
 
 /// Makes tables stale. Returns those that already were.
-fn add<'n>(pipeline: &Pipeline, names: impl IntoIterator<Item = &'n str>, why: &str) -> Vec<&'n str> {
-    let (stale, table) =
-        (pipeline.status.get().stale_tables, StaleTable { since: pipeline.clock.now(), error: None, is_due: true });
-    let (old, new): (Vec<_>, Vec<_>) =
-        BTreeSet::from_iter(names).into_iter().partition(|name| stale.contains_key(*name));
+fn add<'n>(
+    pipeline: &Pipeline,
+    names: impl IntoIterator<Item = &'n str>,
+    why: &str,
+) -> Vec<&'n str> {
+    let (stale, table) = (
+        pipeline.status.get().stale_tables,
+        StaleTable {
+            since: pipeline.clock.now(),
+            error: None,
+            is_due: true,
+        },
+    );
+    let (old, new): (Vec<_>, Vec<_>) = BTreeSet::from_iter(names)
+        .into_iter()
+        .partition(|name| stale.contains_key(*name));
     if !new.is_empty() {
         report::tables_stale(pipeline.settings.id.as_str(), &new.join(", "), why);
     }
-    pipeline
-        .status
-        .update(|status| status.stale_tables.extend(new.into_iter().map(|name| (name.to_owned(), table.clone()))));
+    pipeline.status.update(|status| {
+        status
+            .stale_tables
+            .extend(new.into_iter().map(|name| (name.to_owned(), table.clone())))
+    });
     old
 }
 
@@ -91,19 +119,41 @@ pub(crate) fn isolate(claimed: &ClaimedLanes<'_>, error: Error) -> Error {
     }
     // Other errors have advice for an operator, who may not be needed.
     let is_lost = error.fault() == Fault::PositionLost;
-    let why = if is_lost { error.to_string() } else { "its changes could not be applied".to_owned() };
-    let again = add(claimed.pipeline, error.tables().iter().map(String::as_str), &why);
+    let why = if is_lost {
+        error.to_string()
+    } else {
+        "its changes could not be applied".to_owned()
+    };
+    let again = add(
+        claimed.pipeline,
+        error.tables().iter().map(String::as_str),
+        &why,
+    );
     if !is_lost {
-        again.into_iter().for_each(|name| stop(claimed.pipeline, name, &error));
+        again
+            .into_iter()
+            .for_each(|name| stop(claimed.pipeline, name, &error));
     }
-    Error::new(Fault::StageLost, "some tables leave the stream until they are resynced")
+    Error::new(
+        Fault::StageLost,
+        "some tables leave the stream until they are resynced",
+    )
 }
 
 /// Blames the tables that the source leaves out, so that the checkpoint and the status say that they lack changes.
 pub(crate) fn refuse_unfollowed(claimed: &ClaimedLanes<'_>) -> Result<()> {
     let mut names = claimed.pipeline.source.unfollowed();
-    names.retain(|name| claimed.pipeline.status.update(|status| !status.stale_tables.contains_key(name)));
-    if names.is_empty() || !may_isolate(claimed) { Ok(()) } else { Err(unfollowed().in_tables(names)) }
+    names.retain(|name| {
+        claimed
+            .pipeline
+            .status
+            .update(|status| !status.stale_tables.contains_key(name))
+    });
+    if names.is_empty() || !may_isolate(claimed) {
+        Ok(())
+    } else {
+        Err(unfollowed().in_tables(names))
+    }
 }
 
 fn unfollowed() -> Error {
@@ -112,7 +162,13 @@ fn unfollowed() -> Error {
 
 /// Fails if the source cannot be trusted. All tables of a wiped source look new, and the replica's are not stale for that.
 pub(crate) async fn refuse_wiped(pipeline: &Pipeline) -> Result<()> {
-    if pipeline.source_store.tables().await?.iter().all(|table| table.is_pseudo()) {
+    if pipeline
+        .source_store
+        .tables()
+        .await?
+        .iter()
+        .all(|table| table.is_pseudo())
+    {
         // The stores show only streamed tables. If none can be streamed, `refit` reports why.
         drop(pipeline.source.resync_position().await);
     }
@@ -121,7 +177,9 @@ pub(crate) async fn refuse_wiped(pipeline: &Pipeline) -> Result<()> {
 
 async fn refuse_untrusted(pipeline: &Pipeline) -> Result<()> {
     match preflight::untrusted_source(pipeline).await? {
-        Some(fact) if pipeline.settings.brake.is_some() && !pipeline.permissions().overrides(&fact) => {
+        Some(fact)
+            if pipeline.settings.brake.is_some() && !pipeline.permissions().overrides(&fact) =>
+        {
             Err(for_the_brake(&fact.harm()))
         }
         fact => fact.map_or(Ok(()), |fact| pipeline.admit(preflight::UPDATE, fact)),
@@ -138,21 +196,34 @@ pub(crate) struct WithoutTables(pub(crate) BTreeSet<String>);
 
 impl Transform for WithoutTables {
     fn rows(&self, batch: &mut Batch) -> Result<()> {
-        batch.edit(|row, _| Ok(if self.0.contains(&row.table.name) { Edit::LeaveOut } else { Edit::Keep }))
+        batch.edit(|row, _| {
+            Ok(if self.0.contains(&row.table.name) {
+                Edit::LeaveOut
+            } else {
+                Edit::Keep
+            })
+        })
     }
 }
 
 /// Removes the stale tables from `tables`.
 pub(crate) fn without(pipeline: &Pipeline, mut tables: Vec<Arc<Table>>) -> Vec<Arc<Table>> {
-    pipeline.status.update(|status| tables.retain(|table| !status.stale_tables.contains_key(&table.name)));
+    pipeline
+        .status
+        .update(|status| tables.retain(|table| !status.stale_tables.contains_key(&table.name)));
     tables
 }
 
 /// Returns the entries of the tables that a tail must leave out.
-pub(crate) fn left_out(pipeline: &Pipeline, refitted: Option<&Refitted>) -> Vec<(PartitionId, Position)> {
+pub(crate) fn left_out(
+    pipeline: &Pipeline,
+    refitted: Option<&Refitted>,
+) -> Vec<(PartitionId, Position)> {
     let names = pipeline.status.get().stale_tables.into_keys();
     let names = names.filter(|name| refitted.is_none_or(|refitted| !refitted.names.contains(name)));
-    names.map(|name| (CheckpointEntry::Stale(&name).id(), Position::End)).collect()
+    names
+        .map(|name| (CheckpointEntry::Stale(&name).id(), Position::End))
+        .collect()
 }
 
 /// Stale tables that are ready for their resync.
@@ -180,7 +251,10 @@ pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<R
             pipeline.clock.sleep(periods.tables).await;
         }
         let stale = pipeline.status.get().stale_tables.into_iter();
-        let names: BTreeSet<_> = stale.filter(|(_, table)| is_retry || table.is_due).map(|(name, _)| name).collect();
+        let names: BTreeSet<_> = stale
+            .filter(|(_, table)| is_retry || table.is_due)
+            .map(|(name, _)| name)
+            .collect();
         let refitted = match refuse_untrusted(pipeline).await {
             Ok(()) => try_refit(pipeline, names.clone(), brake.as_ref()).await,
             Err(error) if error.fault().is_recoverable() => Err(error),
@@ -191,7 +265,10 @@ pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<R
             Ok(Ok(refitted)) if refitted.names.is_empty() => {}
             Ok(Ok(refitted)) => {
                 pipeline.status.update(|status| {
-                    status.stale_tables.iter_mut().for_each(|(name, one)| one.is_due = refitted.names.contains(name));
+                    status
+                        .stale_tables
+                        .iter_mut()
+                        .for_each(|(name, one)| one.is_due = refitted.names.contains(name));
                 });
                 return Ok(refitted);
             }
@@ -205,13 +282,23 @@ pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<R
 }
 
 fn is_overdue(pipeline: &Pipeline, names: &BTreeSet<String>) -> bool {
-    let (stale, limit) = (pipeline.status.get().stale_tables, pipeline.settings.timing.limits.progress);
-    names.iter().filter_map(|name| stale.get(name)).all(|table| pipeline.clock.now() > table.since + limit)
+    let (stale, limit) = (
+        pipeline.status.get().stale_tables,
+        pipeline.settings.timing.limits.progress,
+    );
+    names
+        .iter()
+        .filter_map(|name| stale.get(name))
+        .all(|table| pipeline.clock.now() > table.since + limit)
 }
 
 /// Returns the damage that a resync of `tables` would do. Reads the sink again: if the source did not stream a table when
 /// the session began, the census lacks it.
-async fn judge(pipeline: &Pipeline, tables: &[Arc<Table>], brake: &Brake) -> Result<Option<Damage>> {
+async fn judge(
+    pipeline: &Pipeline,
+    tables: &[Arc<Table>],
+    brake: &Brake,
+) -> Result<Option<Damage>> {
     let mut brake = brake.without_census();
     each_row_of(&*pipeline.sink_store, tables, |row| brake.note(row, true)).await?;
     let mut removed = brake.clone();
@@ -226,8 +313,11 @@ async fn try_refit(
 ) -> Result<Result<Refitted, Damage>> {
     pipeline.source.resync_position().await?;
     let store = &*pipeline.source_store;
-    let (tables, others): (Vec<_>, Vec<_>) =
-        store.tables().await?.into_iter().partition(|one| names.contains(&one.name));
+    let (tables, others): (Vec<_>, Vec<_>) = store
+        .tables()
+        .await?
+        .into_iter()
+        .partition(|one| names.contains(&one.name));
     for name in pipeline.source.unfollowed() {
         if tables.iter().all(|table| table.name != name) && names.remove(&name) {
             stop(pipeline, &name, &unfollowed());
@@ -235,7 +325,10 @@ async fn try_refit(
     }
     // Take the stamps at once: they must not be newer than the definitions.
     let stamp = |tables| Checkpoint::from_iter(covered_tables::entries(store, tables));
-    let (others, stamps) = (stamp(&others), tables.chunks(1).map(stamp).collect::<Vec<_>>());
+    let (others, stamps) = (
+        stamp(&others),
+        tables.chunks(1).map(stamp).collect::<Vec<_>>(),
+    );
     // The sink may drop partitions.
     if let Some(brake) = brake
         && let Some(damage) = judge(pipeline, &tables, brake).await?
@@ -245,7 +338,11 @@ async fn try_refit(
     let all_fit = tables.len() > 1 && pipeline.sink.refit(&tables).await.is_ok();
     let (mut fitting, mut entries) = (Vec::new(), Checkpoint::default());
     for (table, stamp) in tables.into_iter().zip(stamps) {
-        match if all_fit { Ok(()) } else { pipeline.sink.refit(slice::from_ref(&table)).await } {
+        match if all_fit {
+            Ok(())
+        } else {
+            pipeline.sink.refit(slice::from_ref(&table)).await
+        } {
             Ok(()) => {
                 entries.merge(&stamp);
                 fitting.push(table);
@@ -257,7 +354,13 @@ async fn try_refit(
             }
         }
     }
-    Ok(Ok(Refitted { names, head: pipeline.source.head().await?.tail(), tables: fitting, entries, others }))
+    Ok(Ok(Refitted {
+        names,
+        head: pipeline.source.head().await?.tail(),
+        tables: fitting,
+        entries,
+        others,
+    }))
 }
 
 impl Refitted {
@@ -267,10 +370,16 @@ impl Refitted {
     /// PositionLost for those that were altered meanwhile: the tail and the store may have encoded a key differently.
     pub(crate) async fn compare(&self, comparer: Comparer<'_>) -> Result<Tally> {
         let store = Arc::clone(&comparer.source);
-        let tally = comparer.repair_tables(|table| self.tables.iter().any(|one| one.name == table.name)).await;
+        let tally = comparer
+            .repair_tables(|table| self.tables.iter().any(|one| one.name == table.name))
+            .await;
         let now = store.tables().await?;
-        let altered: Vec<_> =
-            self.tables.iter().filter(|table| !now.contains(table)).map(|table| &table.name).collect();
+        let altered: Vec<_> = self
+            .tables
+            .iter()
+            .filter(|table| !now.contains(table))
+            .map(|table| &table.name)
+            .collect();
         if altered.is_empty() {
             return tally;
         }
@@ -284,15 +393,32 @@ impl Refitted {
             CheckpointEntry::Table(id) => !id.is_empty() && !self.others.names(&entry.id()),
             _ => false,
         };
-        let entries = claimed.dispatcher.routed().entries().map(|(entry, _)| entry);
-        let forget: Vec<_> = entries.filter(is_outdated).map(CheckpointEntry::id).collect();
-        let upto: Vec<_> = self.entries.iter().map(|(entry, at)| (entry.clone(), at.clone())).collect();
+        let entries = claimed
+            .dispatcher
+            .routed()
+            .entries()
+            .map(|(entry, _)| entry);
+        let forget: Vec<_> = entries
+            .filter(is_outdated)
+            .map(CheckpointEntry::id)
+            .collect();
+        let upto: Vec<_> = self
+            .entries
+            .iter()
+            .map(|(entry, at)| (entry.clone(), at.clone()))
+            .collect();
         claimed.dispatcher.edit_checkpoint(&forget, &upto)
     }
 
     /// Shows that the tables are consistent. [`Self::record`] must be durable.
     pub(crate) fn publish(&self, pipeline: &Pipeline) {
-        self.tables.iter().for_each(|table| report::table_resynced(pipeline.settings.id.as_str(), &table.name));
-        pipeline.status.update(|status| status.stale_tables.retain(|name, _| !self.names.contains(name)));
+        self.tables
+            .iter()
+            .for_each(|table| report::table_resynced(pipeline.settings.id.as_str(), &table.name));
+        pipeline.status.update(|status| {
+            status
+                .stale_tables
+                .retain(|name, _| !self.names.contains(name))
+        });
     }
 }

@@ -34,10 +34,14 @@ pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
         compare_seed(pipeline).await?;
         return Ok(false);
     }
-    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref(), |_| true).await? else { return Ok(false) };
+    let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref(), |_| true).await? else {
+        return Ok(false);
+    };
     let admitted = pipeline.admit(OPEN, Fact::ForeignData(range.table.name.clone()));
     if admitted.is_err() && pipeline.sink.inspect(&settings.id).await?.is_some() {
-        return Err(Error::transient("cannot open the destination: another process began to fill it in the meantime"));
+        return Err(Error::transient(
+            "cannot open the destination: another process began to fill it in the meantime",
+        ));
     }
     admitted?;
     report::written_over(settings.id.as_str());
@@ -59,7 +63,10 @@ pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
 /// is not fit for one, the pipeline keeps the number in its `record`, and so its positions.
 pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<u16> {
     let wanted = pipeline.settings.scope.lanes;
-    let Some(recorded) = record.map(|record| record.scope.lanes).filter(|lanes| *lanes != wanted) else {
+    let Some(recorded) = record
+        .map(|record| record.scope.lanes)
+        .filter(|lanes| *lanes != wanted)
+    else {
         return Ok(wanted);
     };
     let fit = async {
@@ -72,13 +79,19 @@ pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) 
         fit = fit => fit,
         () = late => Err(Error::transient("the source is silent")),
     };
-    report::lane_count(pipeline.settings.id.as_str(), recorded, wanted, fit.as_ref().err());
+    report::lane_count(
+        pipeline.settings.id.as_str(),
+        recorded,
+        wanted,
+        fit.as_ref().err(),
+    );
     Ok(if fit.is_ok() { wanted } else { recorded })
 }
 
 /// Returns whether the first copy starts from data that the destination already holds.
 pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
-    Ok(pipeline.settings.permissions.starts_with_diff && holds_any(pipeline.sink_store.as_ref()).await?)
+    Ok(pipeline.settings.permissions.starts_with_diff
+        && holds_any(pipeline.sink_store.as_ref()).await?)
 }
 
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
@@ -89,7 +102,9 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
         return Ok(None);
     }
     let sample = SampleComparison::of(pipeline).await?;
-    let refused = sample.fact().map_or(Ok(()), |fact| pipeline.admit(OPEN, fact));
+    let refused = sample
+        .fact()
+        .map_or(Ok(()), |fact| pipeline.admit(OPEN, fact));
     if refused.is_ok() {
         return Ok(Some(sample));
     }
@@ -107,7 +122,11 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
 /// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
 pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
     match plan {
-        Plan::Begin { generation, resync: true } | Plan::Resync { generation } => !foreign || *generation > 1,
+        Plan::Begin {
+            generation,
+            resync: true,
+        }
+        | Plan::Resync { generation } => !foreign || *generation > 1,
         Plan::Begin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
     }
 }
@@ -117,7 +136,10 @@ async fn holds_any(store: &dyn Store) -> Result<bool> {
     Ok(first_range_with_rows(store, |_| true).await?.is_some())
 }
 
-async fn first_range_with_rows(store: &dyn Store, counts: fn(&Range) -> bool) -> Result<Option<Range>> {
+async fn first_range_with_rows(
+    store: &dyn Store,
+    counts: fn(&Range) -> bool,
+) -> Result<Option<Range>> {
     for range in store.ranges(1).await? {
         if counts(&range) && has_rows(store, &range).await? {
             return Ok(Some(range));

@@ -26,14 +26,22 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
     let mut found = Refusals::default();
     let foreign = match record {
         Some(record) => record.foreign,
-        None => ok_or_record(&mut found.sink, preflight::holds_data(pipeline).await).unwrap_or_default(),
+        None => {
+            ok_or_record(&mut found.sink, preflight::holds_data(pipeline).await).unwrap_or_default()
+        }
     };
     let settings = &pipeline.settings;
     let lanes = record.map_or_else(|| vec![Checkpoint::default()], PipelineRecord::checkpoints);
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
-    if let Plan::Begin { resync: resync @ false, .. } = &mut plan {
-        *resync = ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
-        if let (true, None, Ok(Some(sample))) = (*resync, record, preflight::compare_seed(pipeline).await)
+    if let Plan::Begin {
+        resync: resync @ false,
+        ..
+    } = &mut plan
+    {
+        *resync =
+            ok_or_record(&mut found.sink, preflight::is_seeded(pipeline).await).unwrap_or_default();
+        if let (true, None, Ok(Some(sample))) =
+            (*resync, record, preflight::compare_seed(pipeline).await)
             && sample != SampleComparison::default()
         {
             found.sink.push(Finding::note(sample.to_string()));
@@ -43,30 +51,44 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         ok_or_record(&mut found.source, pipeline.source_store.begin().await);
     }
     if preflight::needs_source_check(&plan, foreign) {
-        ok_or_record(&mut found.source, preflight::refuse_untrusted_source(pipeline).await);
+        ok_or_record(
+            &mut found.source,
+            preflight::refuse_untrusted_source(pipeline).await,
+        );
     } else if record.is_some() {
         // With a source that cannot be trusted, the session would find a gap and then refuse the resync. Report that
         // now.
-        let fact = ok_or_record(&mut found.source, preflight::distrust(pipeline, record).await).flatten();
+        let fact = ok_or_record(
+            &mut found.source,
+            preflight::distrust(pipeline, record).await,
+        )
+        .flatten();
         // The stream may empty a table.
         if let Some(fact) = fact.filter(|fact| *fact != Fact::EmptySource) {
             ok_or_record(&mut found.source, pipeline.admit(preflight::UPDATE, fact));
         }
     }
-    let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else { return found };
+    let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else {
+        return found;
+    };
     let claim = Claim {
         pipeline: settings.id.clone(),
         lane: 0,
         owner: settings.owner.clone(),
         scope: settings.scope.clone(),
-        seen_epoch: record.and_then(|record| record.lanes.first()).map(|lane| lane.epoch),
+        seen_epoch: record
+            .and_then(|record| record.lanes.first())
+            .map(|lane| lane.epoch),
         seen_commit: None,
         foreign,
     };
     let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
     if let Some(refused) = ok_or_record(
         &mut found.sink,
-        pipeline.sink.preflight(&claim, pipeline.converter.sink_tables(&tables), first).await,
+        pipeline
+            .sink
+            .preflight(&claim, pipeline.converter.sink_tables(&tables), first)
+            .await,
     ) {
         found.sink.extend(refused);
     }
@@ -75,5 +97,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
 
 /// Returns the value of `result`. If it is an error, adds it to `findings` instead.
 fn ok_or_record<T>(findings: &mut Vec<Finding>, result: Result<T>) -> Option<T> {
-    result.map_err(|error| findings.push(Finding::of_error(&error))).ok()
+    result
+        .map_err(|error| findings.push(Finding::of_error(&error)))
+        .ok()
 }

@@ -36,12 +36,20 @@ impl SampleComparison {
     /// Compares a sample of the destination's rows with the source.
     pub(crate) async fn of(pipeline: &Pipeline) -> Result<Self> {
         let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
-        let tables: HashMap<_, _> =
-            source.tables().await?.into_iter().map(|table| (table.name.clone(), table)).collect();
+        let tables: HashMap<_, _> = source
+            .tables()
+            .await?
+            .into_iter()
+            .map(|table| (table.name.clone(), table))
+            .collect();
         let mut found = Self::default();
         for range in pipeline.settings.mode.swept_ranges(sink, RANGES).await? {
-            let Some(table) = tables.get(&range.table.name).filter(|_| found.rows < ROWS) else { continue };
-            let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else { continue };
+            let Some(table) = tables.get(&range.table.name).filter(|_| found.rows < ROWS) else {
+                continue;
+            };
+            let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else {
+                continue;
+            };
             let mut others = Lookup::new(source, table, page.rows().map(|row| row.key).collect());
             let mut there = 0;
             while let Some((asked, rows)) = others.next().await? {
@@ -50,7 +58,8 @@ impl SampleComparison {
                 there += rows.len();
                 let extras = compare::extras(&page, &asked, &rows, converter, now)?;
                 found.expired += extras.iter().filter(|(_, is_expired)| *is_expired).count();
-                found.same += rows.len() - compare::against_sink(&rows, &all, &page, converter, now)?.len();
+                found.same +=
+                    rows.len() - compare::against_sink(&rows, &all, &page, converter, now)?.len();
             }
             found.rows += page.len();
             found.extra += page.len().saturating_sub(there);
@@ -66,14 +75,23 @@ impl SampleComparison {
 
 impl std::fmt::Display for SampleComparison {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { rows, same, extra, expired } = *self;
+        let Self {
+            rows,
+            same,
+            extra,
+            expired,
+        } = *self;
         write!(
             f,
             "of {rows} rows that were compared there, {extra} are not in the source and would be removed, {} differ \
              and would be overwritten, and {same} are the same",
             rows - extra - same
         )?;
-        if expired > 0 { write!(f, "; {expired} of the compared rows have expired") } else { Ok(()) }
+        if expired > 0 {
+            write!(f, "; {expired} of the compared rows have expired")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -83,7 +101,15 @@ mod tests {
 
     #[test]
     fn copy_with_under_one_percent_equal_rows_is_refused() {
-        let refused = |rows, same| SampleComparison { rows, same, ..SampleComparison::default() }.fact().is_some();
+        let refused = |rows, same| {
+            SampleComparison {
+                rows,
+                same,
+                ..SampleComparison::default()
+            }
+            .fact()
+            .is_some()
+        };
         assert!(refused(1000, 9) && refused(1, 0));
         assert!(!refused(1000, 10) && !refused(1, 1) && !refused(0, 0));
     }

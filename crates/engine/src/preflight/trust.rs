@@ -29,7 +29,10 @@ pub(super) enum Kinship {
 ///
 /// # Errors
 /// When a side does not answer.
-pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<Option<Fact>> {
+pub async fn distrust(
+    pipeline: &Pipeline,
+    record: Option<&PipelineRecord>,
+) -> Result<Option<Fact>> {
     if let Some(source) = &pipeline.source_identity
         && let Some(damage) = source.damage().await?
     {
@@ -47,7 +50,9 @@ pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
             is_emptied.then_some(Fact::EmptySource)
         }
     };
-    let (None, Some(record)) = (&found, record) else { return Ok(found) };
+    let (None, Some(record)) = (&found, record) else {
+        return Ok(found);
+    };
     Ok(rollback(pipeline, record).await?.map(Fact::RolledBack))
 }
 
@@ -56,23 +61,34 @@ pub async fn distrust(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
 /// # Errors
 /// When the source does not answer, or may still catch up.
 pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Option<String>> {
-    let Some(source) = &pipeline.source_identity else { return Ok(None) };
+    let Some(source) = &pipeline.source_identity else {
+        return Ok(None);
+    };
     let frontier = record.frontier();
-    let lineage = frontier
-        .entries()
-        .find_map(|(entry, _)| if let CheckpointEntry::Lineage(text) = entry { Some(text) } else { None });
+    let lineage = frontier.entries().find_map(|(entry, _)| {
+        if let CheckpointEntry::Lineage(text) = entry {
+            Some(text)
+        } else {
+            None
+        }
+    });
     source.rollback(lineage, &frontier.tail()).await
 }
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.
 pub(crate) async fn refuse_untrusted_source(pipeline: &Pipeline) -> Result<()> {
-    untrusted_source(pipeline).await?.map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
+    untrusted_source(pipeline)
+        .await?
+        .map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
 }
 
 /// Calls [`distrust`], unless the operator lets the source replace the replica.
 pub(crate) async fn untrusted_source(pipeline: &Pipeline) -> Result<Option<Fact>> {
-    let record =
-        if pipeline.source_identity.is_some() { pipeline.sink.inspect(&pipeline.settings.id).await? } else { None };
+    let record = if pipeline.source_identity.is_some() {
+        pipeline.sink.inspect(&pipeline.settings.id).await?
+    } else {
+        None
+    };
     if pipeline.permissions().replace_copy {
         return Ok(None);
     }
@@ -80,7 +96,10 @@ pub(crate) async fn untrusted_source(pipeline: &Pipeline) -> Result<Option<Fact>
 }
 
 /// Fails if the source is not the one that was copied, unless the operator lets it replace the replica.
-pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<()> {
+pub(crate) async fn refuse_other_source(
+    pipeline: &Pipeline,
+    record: Option<&PipelineRecord>,
+) -> Result<()> {
     if !pipeline.permissions().replace_copy
         && let Kinship::Other(fact) = kinship(pipeline, record).await?
     {
@@ -91,10 +110,15 @@ pub(crate) async fn refuse_other_source(pipeline: &Pipeline, record: Option<&Pip
 
 /// Finds out whether the source has lost the replica's cluster while no session ran. Its stream would now bring the
 /// deletes, and some would pass the brake. Finds nothing if the source does not answer.
-pub(crate) async fn lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table>]) -> Result<Option<Fact>> {
-    let (Some(_), Some(key), Some(table)) =
-        (&pipeline.source_identity, pipeline.converter.identity_key(), tables.last())
-    else {
+pub(crate) async fn lost_cluster(
+    pipeline: &Pipeline,
+    tables: &[Arc<Table>],
+) -> Result<Option<Fact>> {
+    let (Some(_), Some(key), Some(table)) = (
+        &pipeline.source_identity,
+        pipeline.converter.identity_key(),
+        tables.last(),
+    ) else {
         return Ok(None);
     };
     let found = async {
@@ -110,11 +134,20 @@ pub(crate) async fn lost_cluster(pipeline: &Pipeline, tables: &[Arc<Table>]) -> 
     }
 }
 
-pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<Kinship> {
+pub(super) async fn kinship(
+    pipeline: &Pipeline,
+    record: Option<&PipelineRecord>,
+) -> Result<Kinship> {
     let Some(key) = pipeline.converter.identity_key() else {
         let known = record.zip(identity(pipeline).await?);
-        let is_other = known.is_some_and(|(record, identity)| !plan::may_come_from(&record.checkpoints(), &identity));
-        return Ok(if is_other { Kinship::Other(Fact::OtherSource) } else { Kinship::Unknown });
+        let is_other = known.is_some_and(|(record, identity)| {
+            !plan::may_come_from(&record.checkpoints(), &identity)
+        });
+        return Ok(if is_other {
+            Kinship::Other(Fact::OtherSource)
+        } else {
+            Kinship::Unknown
+        });
     };
     match pipeline.source_store.tables().await?.last() {
         Some(table) => compare_clusters(pipeline, table, key).await,
@@ -126,23 +159,36 @@ pub(super) async fn kinship(pipeline: &Pipeline, record: Option<&PipelineRecord>
 async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -> Result<Kinship> {
     let [source, sink] = get_both(pipeline, table, &[key]).await?;
     let id = |rows: &Batch, from_sink| {
-        rows.rows().next().map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
+        rows.rows()
+            .next()
+            .map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
     };
     Ok(match (id(&source, false)?, id(&sink, true)?) {
         (_, None) => Kinship::Unknown,
         (None, Some(_)) => Kinship::Other(Fact::ClusterGone),
         (source, sink) if source != sink => Kinship::Other(Fact::OtherCluster),
-        _ => Kinship::SameCluster(Arc::clone(table), pipeline.converter.vital_keys(sink.row(0))?),
+        _ => Kinship::SameCluster(
+            Arc::clone(table),
+            pipeline.converter.vital_keys(sink.row(0))?,
+        ),
     })
 }
 
 /// Whether a table of `store` has a row. Sequences do not count: they outlive a `truncate`.
 async fn holds_records(store: &dyn Store) -> Result<bool> {
-    Ok(super::first_range_with_rows(store, |range| !range.table.is_pseudo()).await?.is_some())
+    Ok(
+        super::first_range_with_rows(store, |range| !range.table.is_pseudo())
+            .await?
+            .is_some(),
+    )
 }
 
 /// Names the `vital` items that are intact in the replica, and not at the source.
-async fn missing(pipeline: &Pipeline, table: &Arc<Table>, vital: &[String]) -> Result<Option<Fact>> {
+async fn missing(
+    pipeline: &Pipeline,
+    table: &Arc<Table>,
+    vital: &[String],
+) -> Result<Option<Fact>> {
     if vital.is_empty() {
         return Ok(None);
     }
@@ -152,7 +198,9 @@ async fn missing(pipeline: &Pipeline, table: &Arc<Table>, vital: &[String]) -> R
         let is_intact = |rows: &Batch, from_sink| {
             rows.rows()
                 .find(|row| row.key == key.as_bytes())
-                .map_or(Ok(false), |row| pipeline.converter.is_intact(row, from_sink))
+                .map_or(Ok(false), |row| {
+                    pipeline.converter.is_intact(row, from_sink)
+                })
         };
         if is_intact(&sink, true)? && !is_intact(&source, false)? {
             lost.push(key.as_str());
@@ -163,16 +211,36 @@ async fn missing(pipeline: &Pipeline, table: &Arc<Table>, vital: &[String]) -> R
 
 /// Reads `keys` from the source and from the sink of a key-value layout.
 async fn get_both(pipeline: &Pipeline, table: &Arc<Table>, keys: &[&[u8]]) -> Result<[Batch; 2]> {
-    let source = pipeline.source_store.get(table, keys, Batch::unpooled()).await?;
-    Ok([source, pipeline.sink_store.get(table, keys, Batch::unpooled()).await?])
+    let source = pipeline
+        .source_store
+        .get(table, keys, Batch::unpooled())
+        .await?;
+    Ok([
+        source,
+        pipeline
+            .sink_store
+            .get(table, keys, Batch::unpooled())
+            .await?,
+    ])
 }
 
 /// Returns the checkpoint entries that record the source's identity and lineage.
 pub(crate) async fn source_entries(pipeline: &Pipeline) -> Result<Vec<(PartitionId, Position)>> {
-    let Some(source) = &pipeline.source_identity else { return Ok(Vec::new()) };
-    let identity = identity(pipeline).await?.map(|identity| plan::source(&identity));
-    let lineage = source.lineage().await?.map(|text| CheckpointEntry::Lineage(&text).id());
-    Ok(identity.into_iter().chain(lineage).map(|entry| (entry, Position::End)).collect())
+    let Some(source) = &pipeline.source_identity else {
+        return Ok(Vec::new());
+    };
+    let identity = identity(pipeline)
+        .await?
+        .map(|identity| plan::source(&identity));
+    let lineage = source
+        .lineage()
+        .await?
+        .map(|text| CheckpointEntry::Lineage(&text).id());
+    Ok(identity
+        .into_iter()
+        .chain(lineage)
+        .map(|entry| (entry, Position::End))
+        .collect())
 }
 
 /// Returns the identity of the source's store, or `None` if the data identifies itself, as a cluster does.

@@ -44,7 +44,13 @@ pub struct Swarm {
 impl Swarm {
     pub fn new(rng: &mut Rng, on: &Arc<AtomicBool>) -> Self {
         let calm = rng.chance(150);
-        let mut weight = |wild: &[usize]| if calm || rng.coin() { 0 } else { rng.pick(wild) };
+        let mut weight = |wild: &[usize]| {
+            if calm || rng.coin() {
+                0
+            } else {
+                rng.pick(wild)
+            }
+        };
         let weights = SITES
             .into_iter()
             .map(|site| {
@@ -59,7 +65,11 @@ impl Swarm {
                 (site, weights)
             })
             .collect();
-        Self { rng: rng.fork(), weights, on: Arc::clone(on) }
+        Self {
+            rng: rng.fork(),
+            weights,
+            on: Arc::clone(on),
+        }
     }
 }
 

@@ -9,7 +9,11 @@ use crate::run::Run;
 /// Writes enough keys that every shard has records.
 fn put_all(run: &Run, value: &str) {
     for n in 0..40 {
-        run.world.transact(&[Write::Put(0, format!("/k/{n}").into(), [value.into(), vec![]])]);
+        run.world.transact(&[Write::Put(
+            0,
+            format!("/k/{n}").into(),
+            [value.into(), vec![]],
+        )]);
     }
 }
 
@@ -17,7 +21,13 @@ fn put_all(run: &Run, value: &str) {
 fn named(run: &Run, partition: &PartitionId) -> (usize, usize) {
     let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     let entry = PartitionId::new(format!("!over/{partition}"));
-    let count = |name: &PartitionId| record.lanes.iter().filter(|lane| lane.checkpoint.names(name)).count();
+    let count = |name: &PartitionId| {
+        record
+            .lanes
+            .iter()
+            .filter(|lane| lane.checkpoint.names(name))
+            .count()
+    };
     (count(partition), count(&entry))
 }
 
@@ -30,7 +40,9 @@ fn ended(run: &mut Run) -> (PartitionId, Pid) {
     assert!(run.world.split(0));
     put_all(run, "in a child");
     let all = run.world.newest();
-    run.until("the source may forget all of it", |run| run.world.released().is_some_and(|at| at.covers(&all)));
+    run.until("the source may forget all of it", |run| {
+        run.world.released().is_some_and(|at| at.covers(&all))
+    });
     run.world.prune();
     assert!(!run.world.newest().names(&parent));
     (parent, pid)
@@ -38,10 +50,16 @@ fn ended(run: &mut Run) -> (PartitionId, Pid) {
 
 fn goes_on(run: &mut Run, parent: &PartitionId) {
     run.start("first", false);
-    run.until("all lanes have forgotten it", |run| named(run, parent) == (0, 0));
+    run.until("all lanes have forgotten it", |run| {
+        named(run, parent) == (0, 0)
+    });
     put_all(run, "later");
     run.quiet().unwrap();
-    assert_eq!((run.report.gaps, run.oracle.generation()), (0, 1), "nothing must be read again");
+    assert_eq!(
+        (run.report.gaps, run.oracle.generation()),
+        (0, 1),
+        "nothing must be read again"
+    );
 }
 
 /// The process is killed when some lanes have begun to forget a shard, and the others still have its end.
@@ -51,8 +69,13 @@ fn crash_after_one_lane_began_to_forget_loses_nothing() {
         let mut run = Run::story(lanes, 1);
         let (parent, pid) = ended(&mut run);
         let all = usize::from(lanes);
-        run.until("a lane has begun to forget the shard", |run| named(run, &parent).0 < all);
-        assert!(named(&run, &parent).0 > 0, "other lanes must still have its end");
+        run.until("a lane has begun to forget the shard", |run| {
+            named(run, &parent).0 < all
+        });
+        assert!(
+            named(&run, &parent).0 > 0,
+            "other lanes must still have its end"
+        );
         run.kill(pid);
         goes_on(&mut run, &parent);
     }
@@ -66,13 +89,19 @@ fn crash_after_one_lane_has_forgotten_is_repaired() {
         let mut run = Run::story(lanes, 1);
         let (parent, pid) = ended(&mut run);
         let all = usize::from(lanes);
-        run.until("all lanes have begun to forget the shard", |run| named(run, &parent) == (0, all));
-        run.until("a lane has forgotten the shard", |run| named(run, &parent).1 < all);
+        run.until("all lanes have begun to forget the shard", |run| {
+            named(run, &parent) == (0, all)
+        });
+        run.until("a lane has forgotten the shard", |run| {
+            named(run, &parent).1 < all
+        });
         run.kill(pid);
         let before = named(&run, &parent);
         assert!(before.0 == 0 && before.1 > 0, "{before:?}");
         let pid = run.start("first", false);
-        run.until("a lane has caught up with the others", |run| named(run, &parent).1 > before.1);
+        run.until("a lane has caught up with the others", |run| {
+            named(run, &parent).1 > before.1
+        });
         run.kill(pid);
         goes_on(&mut run, &parent);
     }
@@ -83,15 +112,23 @@ fn crash_after_one_lane_has_forgotten_is_repaired() {
 fn partition_unknown_to_one_lane_is_not_forgotten() {
     let mut run = Run::story(2, 1);
     let (gone, pid) = ended(&mut run);
-    run.until("all lanes have forgotten the shard", |run| named(run, &gone) == (0, 0));
+    run.until("all lanes have forgotten the shard", |run| {
+        named(run, &gone) == (0, 0)
+    });
     let child = run.world.newest().iter().next().unwrap().0.clone();
     assert!(run.world.split(0));
     put_all(&run, "in a grandchild");
     let lane_of = |run: &Run, at: &Position| {
         let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
-        record.lanes.iter().filter(|lane| lane.checkpoint.get(&child) == at).count()
+        record
+            .lanes
+            .iter()
+            .filter(|lane| lane.checkpoint.get(&child) == at)
+            .count()
     };
-    run.until("one lane has the end of the child", |run| lane_of(run, &Position::End) == 1);
+    run.until("one lane has the end of the child", |run| {
+        lane_of(run, &Position::End) == 1
+    });
     run.kill(pid);
     run.start("first", false);
     run.quiet().unwrap();
@@ -107,11 +144,17 @@ fn end_is_kept_until_the_child_shards_are_known() {
     run.until_equal();
     let parent = run.world.newest().iter().next().unwrap().0.clone();
     assert!(run.world.split(0));
-    let has_ended = |run: &Run| run.world.released().is_some_and(|at| *at.get(&parent) == Position::End);
+    let has_ended = |run: &Run| {
+        run.world
+            .released()
+            .is_some_and(|at| *at.get(&parent) == Position::End)
+    };
     run.until("the end of the parent is released", |run| has_ended(run));
     run.world.prune();
     let begun = run.now();
-    run.until("half a minute has passed", |run| run.now() > begun + std::time::Duration::from_secs(30));
+    run.until("half a minute has passed", |run| {
+        run.now() > begun + std::time::Duration::from_secs(30)
+    });
     assert_eq!(named(&run, &parent), (2, 0));
     run.kill(pid);
     put_all(&run, "in a child");
@@ -127,19 +170,34 @@ fn lane_checkpoints_do_not_grow_with_closed_shards() {
     run.until_equal();
     let mut sizes = Vec::new();
     for round in 0..60 {
-        assert!(if round % 2 == 0 { run.world.split(0) } else { run.world.merge() });
+        assert!(if round % 2 == 0 {
+            run.world.split(0)
+        } else {
+            run.world.merge()
+        });
         put_all(&run, "v");
         let all = run.world.newest();
-        run.until("the source may forget all of it", |run| run.world.released().is_some_and(|at| at.covers(&all)));
+        run.until("the source may forget all of it", |run| {
+            run.world.released().is_some_and(|at| at.covers(&all))
+        });
         run.world.prune();
         if round % 7 == 3 {
             run.kill(pid);
             pid = run.start("first", false);
         }
         if round % 10 == 9 {
-            run.until("all closed shards are forgotten", |run| run.oracle.is_tidy());
+            run.until("all closed shards are forgotten", |run| {
+                run.oracle.is_tidy()
+            });
             let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
-            sizes.push(record.lanes.iter().map(|lane| lane.checkpoint.len()).max().unwrap());
+            sizes.push(
+                record
+                    .lanes
+                    .iter()
+                    .map(|lane| lane.checkpoint.len())
+                    .max()
+                    .unwrap(),
+            );
         }
     }
     assert!(sizes.iter().all(|size| *size <= sizes[0] + 4), "{sizes:?}");

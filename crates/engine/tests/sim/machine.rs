@@ -30,7 +30,9 @@ pub type Pid = u32;
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    mutex
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 #[derive(Default)]
@@ -59,7 +61,11 @@ impl VirtualClock {
     /// How long until the next alarm.
     pub fn until_next(&self) -> Option<Duration> {
         let alarms = lock(&self.0);
-        alarms.set.keys().next().map(|(at, _)| at.saturating_sub(alarms.now))
+        alarms
+            .set
+            .keys()
+            .next()
+            .map(|(at, _)| at.saturating_sub(alarms.now))
     }
 }
 
@@ -74,7 +80,11 @@ impl Clock for VirtualClock {
 
     fn sleep(&self, pause: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + 'static>> {
         let until = self.now() + pause;
-        Box::pin(Sleep { clock: self.clone(), until, alarm: None })
+        Box::pin(Sleep {
+            clock: self.clone(),
+            until,
+            alarm: None,
+        })
     }
 }
 
@@ -129,7 +139,12 @@ struct Slot {
 
 impl Slot {
     fn new(pid: Pid, is_lane: bool, task: Task) -> Self {
-        Self { pid, is_lane, task, woken: Arc::new(Woken(AtomicBool::new(true))) }
+        Self {
+            pid,
+            is_lane,
+            task,
+            woken: Arc::new(Woken(AtomicBool::new(true))),
+        }
     }
 }
 
@@ -149,7 +164,13 @@ pub struct Machine {
 impl Machine {
     pub fn new() -> Self {
         let clock = VirtualClock::default();
-        Self { clock, slots: vec![], spawned: Spawned::default(), frozen: vec![], polls: 0 }
+        Self {
+            clock,
+            slots: vec![],
+            spawned: Spawned::default(),
+            frozen: vec![],
+            polls: 0,
+        }
     }
 
     /// Starts a task of a process.
@@ -159,14 +180,20 @@ impl Machine {
 
     /// The host on which a process runs its lanes.
     pub fn host(&self, pid: Pid) -> Arc<dyn Host> {
-        Arc::new(LaneHost { pid, spawned: Arc::clone(&self.spawned), clock: self.clock.clone() })
+        Arc::new(LaneHost {
+            pid,
+            spawned: Arc::clone(&self.spawned),
+            clock: self.clock.clone(),
+        })
     }
 
     /// Kills a process between two polls.
     pub fn kill(&mut self, pid: Pid) {
         self.adopt();
         // A dropped task may wake or spawn others, so drop it only when the list is in order.
-        let (dead, alive) = std::mem::take(&mut self.slots).into_iter().partition(|slot| slot.pid == pid);
+        let (dead, alive) = std::mem::take(&mut self.slots)
+            .into_iter()
+            .partition(|slot| slot.pid == pid);
         self.slots = alive;
         self.frozen.retain(|frozen| *frozen != pid);
         drop::<Vec<Slot>>(dead);
@@ -182,30 +209,47 @@ impl Machine {
     }
 
     pub fn is_alive(&self, pid: Pid) -> bool {
-        self.slots.iter().any(|slot| slot.pid == pid) || lock(&self.spawned).iter().any(|(spawned, ..)| *spawned == pid)
+        self.slots.iter().any(|slot| slot.pid == pid)
+            || lock(&self.spawned)
+                .iter()
+                .any(|(spawned, ..)| *spawned == pid)
     }
 
     fn adopt(&mut self) {
-        let spawned = lock(&self.spawned).drain(..).map(|(pid, lane)| Slot::new(pid, true, lane)).collect::<Vec<_>>();
+        let spawned = lock(&self.spawned)
+            .drain(..)
+            .map(|(pid, lane)| Slot::new(pid, true, lane))
+            .collect::<Vec<_>>();
         self.slots.extend(spawned);
     }
 
     /// Polls one task; false if none was woken.
     pub fn step(&mut self, rng: &mut Rng) -> bool {
         self.adopt();
-        let runs = |slot: &Slot| slot.woken.0.load(Ordering::Relaxed) && !self.frozen.contains(&slot.pid);
+        let runs =
+            |slot: &Slot| slot.woken.0.load(Ordering::Relaxed) && !self.frozen.contains(&slot.pid);
         let count = self.slots.iter().filter(|slot| runs(slot)).count();
         if count == 0 {
             return false;
         }
         let pick = rng.below(count);
-        let index = self.slots.iter().enumerate().filter(|(_, slot)| runs(slot)).nth(pick).map(|(index, _)| index);
+        let index = self
+            .slots
+            .iter()
+            .enumerate()
+            .filter(|(_, slot)| runs(slot))
+            .nth(pick)
+            .map(|(index, _)| index);
         let index = index.expect("the pick is below the count");
         let slot = &mut self.slots[index];
         slot.woken.0.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&slot.woken));
         self.polls += 1;
-        let ended = slot.task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+        let ended = slot
+            .task
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_ready();
         let (pid, is_lane) = (slot.pid, slot.is_lane);
         if ended {
             drop(self.slots.swap_remove(index));
@@ -213,7 +257,11 @@ impl Machine {
         if !is_lane {
             // A real lane is a thread that blocks on its channel. Here the channel does not wake the lane, so each poll
             // of its process does: only that process feeds it.
-            for lane in self.slots.iter().filter(|slot| slot.pid == pid && slot.is_lane) {
+            for lane in self
+                .slots
+                .iter()
+                .filter(|slot| slot.pid == pid && slot.is_lane)
+            {
                 lane.woken.0.store(true, Ordering::Relaxed);
             }
         }
@@ -222,7 +270,9 @@ impl Machine {
 
     /// Moves the clock to the next alarm; false if there is none.
     pub fn jump(&mut self) -> bool {
-        let Some(pause) = self.clock.until_next() else { return false };
+        let Some(pause) = self.clock.until_next() else {
+            return false;
+        };
         self.clock.advance(pause);
         true
     }
@@ -264,7 +314,11 @@ async fn run_lane(mut runner: Runner, clock: VirtualClock) -> Result<()> {
         }
         let mut alarm = match runner.turn().await? {
             Turn::Worked => clock.sleep(Duration::ZERO),
-            Turn::Idle(until) => clock.sleep(until.saturating_sub(clock.now()).max(Duration::from_millis(1))),
+            Turn::Idle(until) => clock.sleep(
+                until
+                    .saturating_sub(clock.now())
+                    .max(Duration::from_millis(1)),
+            ),
         };
         let mut looked = false;
         // Yield until the alarm is due or work may have arrived. Other tasks may run first.

@@ -38,12 +38,17 @@ const OF_THE_COMMIT: u64 = 100;
 const FAILURES: usize = 3;
 
 fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
+    std::env::var(name).ok().map(|text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} is a number, not {text:?}"))
+    })
 }
 
 /// Seeds that are new with every commit, and the same in every run of it.
 fn seeds_of_the_commit() -> impl Iterator<Item = u64> {
-    let git = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
+    let git = std::process::Command::new("git")
+        .args(["rev-parse", "HEAD"])
+        .output();
     let commit = git.map(|git| git.stdout).unwrap_or_default();
     let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let base = commit.iter().fold(0xcbf2_9ce4_8422_2325, fnv);
@@ -62,7 +67,9 @@ fn one(seed: u64, trace: bool) -> Result<Report, String> {
 fn every_seed_keeps_the_promises() {
     match number("DRIFTLESS_SEED") {
         Some(seed) => simulate(&[seed]),
-        None => simulate(&Vec::from_iter(1..=number("DRIFTLESS_SEEDS").unwrap_or(GATE))),
+        None => simulate(&Vec::from_iter(
+            1..=number("DRIFTLESS_SEEDS").unwrap_or(GATE),
+        )),
     }
 }
 
@@ -75,20 +82,28 @@ fn seeds_that_once_failed_keep_the_promises() {
 #[test]
 #[ignore = "make test-long"]
 fn more_seeds_and_those_of_the_commit_keep_the_promises() {
-    simulate(&Vec::from_iter((GATE + 1..=LONG).chain(seeds_of_the_commit())));
+    simulate(&Vec::from_iter(
+        (GATE + 1..=LONG).chain(seeds_of_the_commit()),
+    ));
 }
 
 fn simulate(seeds: &[u64]) {
     let trace = std::env::var_os("DRIFTLESS_TRACE").is_some();
     if trace {
-        let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).without_time();
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(tracing::Level::TRACE)
+            .without_time();
         subscriber.with_writer(std::io::stderr).init();
     }
     let next = AtomicUsize::new(0);
     let failed = Mutex::new(Vec::new());
     let total = Mutex::new(Report::default());
     let begun = std::time::Instant::now();
-    let workers = if trace { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
+    let workers = if trace {
+        1
+    } else {
+        std::thread::available_parallelism().map_or(1, usize::from)
+    };
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
@@ -107,6 +122,13 @@ fn simulate(seeds: &[u64]) {
         }
     });
     let (total, failed) = (total.into_inner().unwrap(), failed.into_inner().unwrap());
-    assert!(failed.is_empty(), "these seeds failed, and later ones may not have run: {failed:?}");
-    println!("{} seeds in {:.1}s: {total:?}", seeds.len(), begun.elapsed().as_secs_f64());
+    assert!(
+        failed.is_empty(),
+        "these seeds failed, and later ones may not have run: {failed:?}"
+    );
+    println!(
+        "{} seeds in {:.1}s: {total:?}",
+        seeds.len(),
+        begun.elapsed().as_secs_f64()
+    );
 }

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId};
+use driftless_core::model::{
+    Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId,
+};
 use driftless_core::sink::Sink;
 use driftless_engine::lane::route::Router;
 use driftless_engine::plan::{self, Plan};
@@ -103,7 +105,11 @@ impl Oracle {
     /// Call after the source was restored.
     pub fn forget_source(&mut self, new_lineage: bool) {
         self.forget();
-        self.durable = self.sink.record(&self.pipeline).map(|record| record.frontier()).unwrap_or_default();
+        self.durable = self
+            .sink
+            .record(&self.pipeline)
+            .map(|record| record.frontier())
+            .unwrap_or_default();
         self.stale = (!new_lineage).then(|| self.generation());
     }
 
@@ -111,18 +117,35 @@ impl Oracle {
     /// the source may have been released up to there.
     pub fn forget(&mut self) {
         drop(self.sink.landed());
-        self.mirror = self.sink.rows().into_iter().map(|((table, key), body)| (self.row(&table, &key), body)).collect();
+        self.mirror = self
+            .sink
+            .rows()
+            .into_iter()
+            .map(|((table, key), body)| (self.row(&table, &key), body))
+            .collect();
         self.seen.clear();
         self.is_whole = None;
         let record = self.sink.record(&self.pipeline);
         for (number, lane) in self.lanes.iter_mut().enumerate() {
-            let stands = record.as_ref().and_then(|record| record.lanes.get(number)).cloned().unwrap_or_default();
+            let stands = record
+                .as_ref()
+                .and_then(|record| record.lanes.get(number))
+                .cloned()
+                .unwrap_or_default();
             let generation = plan::generation(std::slice::from_ref(&stands.checkpoint));
             let pins = std::mem::take(&mut lane.pins);
             let mut passed = pins.get(&generation).cloned().unwrap_or_default();
             passed.merge(&stands.checkpoint);
             let (epoch, number, checkpoint) = (stands.epoch, stands.number, stands.checkpoint);
-            *lane = Lane { epoch, number, checkpoint, passed, generation, pins, ..Lane::default() };
+            *lane = Lane {
+                epoch,
+                number,
+                checkpoint,
+                passed,
+                generation,
+                pins,
+                ..Lane::default()
+            };
         }
     }
 
@@ -133,14 +156,19 @@ impl Oracle {
 
     /// Call after the sink was restored to the moment at which [`Self::passed`] returned this.
     pub fn recall(&mut self, passed: &[Checkpoint]) {
-        self.lanes.iter_mut().zip(passed).for_each(|(lane, passed)| lane.passed.merge(passed));
+        self.lanes
+            .iter_mut()
+            .zip(passed)
+            .for_each(|(lane, passed)| lane.passed.merge(passed));
     }
 
     /// Whether the source has dropped a partition that a lane has not read to its end: a gap that no process has found
     /// yet.
     pub fn has_hidden_gap(&self) -> bool {
         let head = self.world.newest();
-        self.lanes.iter().any(|lane| !is_open_to(&lane.checkpoint, &head))
+        self.lanes
+            .iter()
+            .any(|lane| !is_open_to(&lane.checkpoint, &head))
     }
 
     /// Call after another writer has changed a row of the sink.
@@ -154,7 +182,11 @@ impl Oracle {
     }
 
     fn row(&self, table: &str, key: &[u8]) -> Row {
-        let index = self.tables.iter().position(|name| name == table).expect("the sink has the world's tables");
+        let index = self
+            .tables
+            .iter()
+            .position(|name| name == table)
+            .expect("the sink has the world's tables");
         (index as u16, key.to_vec())
     }
 
@@ -165,7 +197,11 @@ impl Oracle {
 
     /// The number of the newest generation that any lane has.
     pub fn generation(&self) -> u64 {
-        self.lanes.iter().map(|lane| lane.generation).max().unwrap_or(0)
+        self.lanes
+            .iter()
+            .map(|lane| lane.generation)
+            .max()
+            .unwrap_or(0)
     }
 
     /// The checkpoint that all lanes have passed.
@@ -192,10 +228,16 @@ impl Oracle {
         }
         let lane = &mut self.lanes[number];
         if landed.epoch < lane.epoch {
-            return Err(format!("P5: lane {number} took a commit of epoch {} after {}", landed.epoch, lane.epoch));
+            return Err(format!(
+                "P5: lane {number} took a commit of epoch {} after {}",
+                landed.epoch, lane.epoch
+            ));
         }
         if landed.number != lane.number + 1 {
-            return Err(format!("invariant 2: lane {number} took commit {} after {}", landed.number, lane.number));
+            return Err(format!(
+                "invariant 2: lane {number} took commit {} after {}",
+                landed.number, lane.number
+            ));
         }
         lane.epoch = landed.epoch;
         lane.number = landed.number;
@@ -220,7 +262,9 @@ impl Oracle {
         let lane = &mut self.lanes[number];
         let generation = plan::generation(std::slice::from_ref(&landed.checkpoint));
         if generation < lane.generation {
-            return Err(format!("P2: lane {number} went back to generation {generation}"));
+            return Err(format!(
+                "P2: lane {number} went back to generation {generation}"
+            ));
         }
         if generation > lane.generation {
             lane.generation = generation;
@@ -231,13 +275,21 @@ impl Oracle {
         }
         for (partition, position) in landed.checkpoint.iter() {
             // When a walk has ended, the engine drops the names of its ranges. Another walk may use them again.
-            let before = if partition.is_engine() { &lane.checkpoint } else { &lane.passed };
+            let before = if partition.is_engine() {
+                &lane.checkpoint
+            } else {
+                &lane.passed
+            };
             let before = before.get(partition);
             if before > position {
-                return Err(format!("P2: lane {number} went back from {before} to {position} in {partition}"));
+                return Err(format!(
+                    "P2: lane {number} went back from {before} to {position} in {partition}"
+                ));
             }
             if self.sink.limits().stage && !partition.is_engine() && position.ordinal() > 0 {
-                return Err(format!("P4: lane {number} shows half a transaction: {partition} {position}"));
+                return Err(format!(
+                    "P4: lane {number} shows half a transaction: {partition} {position}"
+                ));
             }
         }
         lane.passed.merge(&landed.checkpoint);
@@ -253,16 +305,33 @@ impl Oracle {
     /// Finds out which lanes are consistent.
     fn settle(&mut self) {
         let checkpoints = || self.lanes.iter().map(|lane| &lane.checkpoint);
-        let plan = || plan::plan(&Vec::from_iter(checkpoints().cloned()), &self.extent, false, false);
+        let plan = || {
+            plan::plan(
+                &Vec::from_iter(checkpoints().cloned()),
+                &self.extent,
+                false,
+                false,
+            )
+        };
         if !*self.is_whole.get_or_insert_with(|| plan() == Plan::Follow) {
-            return self.lanes.iter_mut().for_each(|lane| (lane.settling, lane.consistent) = (None, false));
+            return self
+                .lanes
+                .iter_mut()
+                .for_each(|lane| (lane.settling, lane.consistent) = (None, false));
         }
         let head = self.world.newest();
         let moves = self.moves;
 
-        let ours = head.iter().next().and_then(|(partition, _)| lineage(partition));
-        let tails = checkpoints().flat_map(Checkpoint::iter).map(|(partition, _)| partition);
-        let foreign = tails.filter(|partition| !partition.is_engine()).any(|partition| lineage(partition) != ours);
+        let ours = head
+            .iter()
+            .next()
+            .and_then(|(partition, _)| lineage(partition));
+        let tails = checkpoints()
+            .flat_map(Checkpoint::iter)
+            .map(|(partition, _)| partition);
+        let foreign = tails
+            .filter(|partition| !partition.is_engine())
+            .any(|partition| lineage(partition) != ours);
         let stale = foreign || self.stale.is_some_and(|stale| self.generation() <= stale);
         for lane in &mut self.lanes {
             if stale {
@@ -274,7 +343,9 @@ impl Oracle {
                 continue;
             }
             lane.consistent = match moves {
-                true => lane.checkpoint.names(&CheckpointEntry::Settled(lane.generation).id()),
+                true => lane
+                    .checkpoint
+                    .names(&CheckpointEntry::Settled(lane.generation).id()),
                 // If the source stops listing a partition before the lane has read its end, that is a gap. The engine
                 // may not have noticed it yet.
                 false => lane.passed.covers(settling) && is_open_to(&lane.checkpoint, &head),
@@ -298,7 +369,13 @@ impl Oracle {
                 let state = mirror.get(row).map(|body| &body[..]);
                 let name = || format!("lane {number}, {table}{}", String::from_utf8_lossy(key));
                 let due = due(versions, &lane.passed);
-                let shown = |index: isize| if index < 0 { None } else { versions[index as usize].body.as_deref() };
+                let shown = |index: isize| {
+                    if index < 0 {
+                        None
+                    } else {
+                        versions[index as usize].body.as_deref()
+                    }
+                };
                 if lane.consistent && state == shown(due) {
                     meddled.remove(row);
                 }
@@ -317,7 +394,10 @@ impl Oracle {
                 // The first copy is complete. A row may be newer than the checkpoint, but not older. During a resync it
                 // may be older, because the walk skips rows that the tail is about to correct.
                 let is_newer = |index| moment(shown(index)) == moment(state);
-                if lane.settling.is_some() && !resyncs && !(due..versions.len() as isize).any(is_newer) {
+                if lane.settling.is_some()
+                    && !resyncs
+                    && !(due..versions.len() as isize).any(is_newer)
+                {
                     return Err(format!(
                         "P2: {} is {} at {}, older than {}",
                         name(),
@@ -329,13 +409,16 @@ impl Oracle {
                 if lane.consistent {
                     seen.entry(row.clone()).or_insert(due);
                 }
-                let Some(before) = seen.get_mut(row) else { continue };
+                let Some(before) = seen.get_mut(row) else {
+                    continue;
+                };
                 // During a resync, a patch may change a row that lacks earlier changes. The row then has the right
                 // version but is incomplete until the walk reaches it.
                 if self.moves && !lane.consistent {
                     continue;
                 }
-                let Some(index) = (*before..versions.len() as isize).find(|i| moment(shown(*i)) == moment(state))
+                let Some(index) =
+                    (*before..versions.len() as isize).find(|i| moment(shown(*i)) == moment(state))
                 else {
                     return Err(format!("P3: {} went back to {}", name(), describe(state)));
                 };
@@ -347,7 +430,9 @@ impl Oracle {
 
     /// P8, and the half of P1 that no repair can restore: the source is never told to forget what is not durable.
     fn released(&self) -> Result<(), String> {
-        let Some(released) = self.world.released() else { return Ok(()) };
+        let Some(released) = self.world.released() else {
+            return Ok(());
+        };
         if self.durable.covers(&released) {
             return Ok(());
         }
@@ -356,25 +441,37 @@ impl Oracle {
         if allowed.covers(&released) {
             return Ok(());
         }
-        Err(format!("P1: the source was released up to {released} while {allowed} was durable"))
+        Err(format!(
+            "P1: the source was released up to {released} while {allowed} was durable"
+        ))
     }
 
     /// Drops damaged rows from the list if they equal the source again, although the engine has not written them.
     pub fn forgive(&mut self) {
         let (source, mirror, tables) = (self.world.rows(), &self.mirror, &self.tables);
-        self.meddled.retain(|row| source.get(&(tables[usize::from(row.0)].clone(), row.1.clone())) != mirror.get(row));
+        self.meddled.retain(|row| {
+            source.get(&(tables[usize::from(row.0)].clone(), row.1.clone())) != mirror.get(row)
+        });
     }
 
     /// Whether all lanes have forgotten the closed partitions that the source no longer lists. Also true while a lane
     /// does not know every listed partition, because no lane may forget before that.
     pub fn is_tidy(&self) -> bool {
         let listed = self.world.newest();
-        let knows_all = |lane: &Lane| listed.iter().all(|(partition, _)| lane.checkpoint.names(partition));
+        let knows_all = |lane: &Lane| {
+            listed
+                .iter()
+                .all(|(partition, _)| lane.checkpoint.names(partition))
+        };
         let is_over = |(partition, at): (&PartitionId, &Position)| {
             let ended = !partition.is_engine() && *at == Position::End && !listed.names(partition);
             ended || partition.as_str().starts_with("!over/")
         };
-        !self.lanes.iter().all(knows_all) || !self.lanes.iter().any(|lane| lane.checkpoint.iter().any(is_over))
+        !self.lanes.iter().all(knows_all)
+            || !self
+                .lanes
+                .iter()
+                .any(|lane| lane.checkpoint.iter().any(is_over))
     }
 
     /// Whether the lanes are consistent and tidy.
@@ -385,9 +482,13 @@ impl Oracle {
     /// P1: the sink equals the source.
     pub fn equal(&self) -> Result<(), String> {
         let (source, sink) = (self.world.rows(), self.sink.rows());
-        let seen = sink.iter().map(|((table, key), body)| (self.row(table, key), body));
+        let seen = sink
+            .iter()
+            .map(|((table, key), body)| (self.row(table, key), body));
         if !seen.eq(self.mirror.iter().map(|(row, body)| (row.clone(), body))) {
-            return Err("the sink differs from the oracle's mirror: the oracle has missed a commit".into());
+            return Err(
+                "the sink differs from the oracle's mirror: the oracle has missed a commit".into(),
+            );
         }
         let keys: BTreeSet<_> = source.keys().chain(sink.keys()).collect();
         for row in keys {
@@ -395,7 +496,10 @@ impl Oracle {
             if is != due {
                 let key = String::from_utf8_lossy(&row.1);
                 let (is, due) = (describe(is.map(|b| &b[..])), describe(due.map(|b| &b[..])));
-                return Err(format!("P1: {}{key} is {is} at the sink and {due} at the source", row.0));
+                return Err(format!(
+                    "P1: {}{key} is {is} at the sink and {due} at the source",
+                    row.0
+                ));
             }
         }
         Ok(())
@@ -409,20 +513,27 @@ fn before_the_pin(world: &World, checkpoint: &Checkpoint) -> Checkpoint {
     world.history(|history| {
         let all = history.values().flatten().map(|version| &version.partition);
         let gone = all.filter(|partition| !listed.names(partition) && !checkpoint.names(partition));
-        gone.map(|partition| (partition.clone(), Position::End)).collect()
+        gone.map(|partition| (partition.clone(), Position::End))
+            .collect()
     })
 }
 
 /// Whether the source still lists every partition that a lane has not read to its end.
 fn is_open_to(checkpoint: &Checkpoint, head: &Checkpoint) -> bool {
-    let left = checkpoint.iter().filter(|(partition, at)| !partition.is_engine() && **at != Position::End);
-    left.map(|(partition, _)| partition).all(|partition| head.names(partition))
+    let left = checkpoint
+        .iter()
+        .filter(|(partition, at)| !partition.is_engine() && **at != Position::End);
+    left.map(|(partition, _)| partition)
+        .all(|partition| head.names(partition))
 }
 
 /// The index of the newest version at or before a checkpoint; -1 if there is none.
 fn due(versions: &[Version], passed: &Checkpoint) -> isize {
     let covered = |version: &Version| *passed.get(&version.partition) >= version.position;
-    versions.iter().rposition(covered).map_or(-1, |index| index as isize)
+    versions
+        .iter()
+        .rposition(covered)
+        .map_or(-1, |index| index as isize)
 }
 
 /// The version of a body.
@@ -441,10 +552,13 @@ fn describe(body: Option<&[u8]>) -> String {
 }
 
 fn tell(landed: &Landed) {
-    let rows = landed
-        .rows
-        .iter()
-        .map(|((table, key), body)| format!("{table}{} {}", String::from_utf8_lossy(key), describe(body.as_deref())));
+    let rows = landed.rows.iter().map(|((table, key), body)| {
+        format!(
+            "{table}{} {}",
+            String::from_utf8_lossy(key),
+            describe(body.as_deref())
+        )
+    });
     eprintln!(
         "  landed lane {} epoch {} number {}{}: cleared {:?}, {}; at {}",
         landed.lane,
@@ -458,5 +572,8 @@ fn tell(landed: &Landed) {
 }
 
 fn lineage(partition: &PartitionId) -> Option<&str> {
-    partition.as_str().rsplit_once('/').map(|(lineage, _)| lineage)
+    partition
+        .as_str()
+        .rsplit_once('/')
+        .map(|(lineage, _)| lineage)
 }

@@ -92,7 +92,11 @@ impl Shape {
             lanes: rng.pick(&[1, 1, 2, 4]),
             limits: Limits {
                 changes: if small { rng.between(1, 6) } else { 1000 },
-                bytes: if small { rng.pick(&[64, 300, 1 << 20]) } else { 1 << 20 },
+                bytes: if small {
+                    rng.pick(&[64, 300, 1 << 20])
+                } else {
+                    1 << 20
+                },
                 stage: rng.coin(),
                 in_flight: rng.between(1, 4),
             },
@@ -191,7 +195,12 @@ impl Run {
 
     /// Prepares a run for a story, in which only scripted events happen.
     pub fn story(lanes: u16, shards: u8) -> Self {
-        let limits = Limits { changes: 8, bytes: 1 << 20, stage: true, in_flight: 2 };
+        let limits = Limits {
+            changes: 8,
+            bytes: 1 << 20,
+            stage: true,
+            in_flight: 2,
+        };
         let shape = Shape {
             tables: vec![""],
             shards,
@@ -207,7 +216,8 @@ impl Run {
         };
         let mut rng = Rng::new(7);
         let writer = Writer::new(&mut rng, 1, false);
-        let traced = std::env::var_os("DRIFTLESS_TRACE").is_some() && std::env::var_os("DRIFTLESS_SEED").is_none();
+        let traced = std::env::var_os("DRIFTLESS_TRACE").is_some()
+            && std::env::var_os("DRIFTLESS_SEED").is_none();
         let run = Self::with(shape, writer, rng, traced);
         run.faults_on.store(false, Ordering::Relaxed);
         run
@@ -218,7 +228,9 @@ impl Run {
             .with_lagging_readers(shape.lagging)
             .with_frozen_views(shape.frozen_views)
             .with_batch_bytes(shape.batch_bytes);
-        let sink = MemorySink::new(shape.limits).with_page_bytes(shape.batch_bytes).recording();
+        let sink = MemorySink::new(shape.limits)
+            .with_page_bytes(shape.batch_bytes)
+            .recording();
         let faults_on = Arc::new(AtomicBool::new(true));
         world.plan(Swarm::new(&mut rng, &faults_on));
         sink.plan(Swarm::new(&mut rng, &faults_on));
@@ -255,7 +267,12 @@ impl Run {
 
     fn say(&self, what: impl FnOnce(&Self) -> String) {
         if self.trace {
-            eprintln!("{:>9.3}s {:>6} {}", self.now().as_secs_f64(), self.machine.polls, what(self));
+            eprintln!(
+                "{:>9.3}s {:>6} {}",
+                self.now().as_secs_f64(),
+                self.machine.polls,
+                what(self)
+            );
         }
     }
 
@@ -296,14 +313,22 @@ impl Run {
     pub fn look(&mut self) -> Result<(), String> {
         self.oracle.look()?;
         for process in &mut self.processes {
-            let told = process.status.update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
+            let told = process
+                .status
+                .update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
             let (consistent, state, gaps, its_epoch) = told;
             if consistent && state == Phase::Gap {
-                return Err(format!("P6: process {} reports a consistent replica during a gap", process.pid));
+                return Err(format!(
+                    "P6: process {} reports a consistent replica during a gap",
+                    process.pid
+                ));
             }
-            let record =
-                (consistent && process.fresh && !self.oracle.moves).then(|| self.sink.record(&self.id)).flatten();
-            let owned = record.filter(|record| record.lanes.iter().map(|lane| lane.epoch).max() == Some(its_epoch));
+            let record = (consistent && process.fresh && !self.oracle.moves)
+                .then(|| self.sink.record(&self.id))
+                .flatten();
+            let owned = record.filter(|record| {
+                record.lanes.iter().map(|lane| lane.epoch).max() == Some(its_epoch)
+            });
             if owned.is_some() && !self.oracle.is_consistent() && !self.oracle.has_hidden_gap() {
                 return Err(format!(
                     "process {} reports a consistent replica, but the sink is not consistent",
@@ -311,16 +336,28 @@ impl Run {
                 ));
             }
             // A process that starts without the source has only the record to go by.
-            let lanes = owned.map(|record| Vec::from_iter(record.lanes.into_iter().map(|lane| lane.checkpoint)));
-            if lanes.is_some_and(|lanes| !plan::was_consistent(&lanes)) && !self.oracle.has_hidden_gap() {
-                return Err(format!("process {} reports a consistent replica, but the record does not", process.pid));
+            let lanes = owned
+                .map(|record| Vec::from_iter(record.lanes.into_iter().map(|lane| lane.checkpoint)));
+            if lanes.is_some_and(|lanes| !plan::was_consistent(&lanes))
+                && !self.oracle.has_hidden_gap()
+            {
+                return Err(format!(
+                    "process {} reports a consistent replica, but the record does not",
+                    process.pid
+                ));
             }
             self.report.gaps += gaps - process.gaps;
             process.gaps = gaps;
         }
         if self.report.gaps > 0 && !self.gap_is_due {
-            let reasons: Vec<_> = self.processes.iter().map(|process| process.status.get().reason).collect();
-            return Err(format!("P6: a gap was reported, but there was none: {reasons:?}"));
+            let reasons: Vec<_> = self
+                .processes
+                .iter()
+                .map(|process| process.status.get().reason)
+                .collect();
+            return Err(format!(
+                "P6: a gap was reported, but there was none: {reasons:?}"
+            ));
         }
         self.bury()
     }
@@ -370,7 +407,12 @@ impl Run {
         let pid = self.next_pid;
         self.next_pid += 1;
         self.say(|_| format!("process {pid} starts as {owner:?}, takeover {takeover}"));
-        let scope = Scope { layout: "memory".into(), extent: EXTENT.into(), lanes: self.shape.lanes, history: None };
+        let scope = Scope {
+            layout: "memory".into(),
+            extent: EXTENT.into(),
+            lanes: self.shape.lanes,
+            history: None,
+        };
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
         let status = StatusHandle::new(self.id.as_str());
@@ -384,7 +426,10 @@ impl Run {
                 mode: Mode::Mirror,
                 brake: None,
                 isolates_tables: false,
-                permissions: Permissions { takeover, ..Permissions::default() },
+                permissions: Permissions {
+                    takeover,
+                    ..Permissions::default()
+                },
                 timing: Timing::default(),
             },
             source: Arc::new(self.world.clone()),
@@ -408,7 +453,17 @@ impl Run {
             let result = pipeline.run(&mut requests).await;
             *told.lock().unwrap() = Some(result);
         });
-        self.processes.push(Process { pid, owner, status, stop, repairs, exit, frozen: false, fresh: true, gaps: 0 });
+        self.processes.push(Process {
+            pid,
+            owner,
+            status,
+            stop,
+            repairs,
+            exit,
+            frozen: false,
+            fresh: true,
+            gaps: 0,
+        });
         pid
     }
 
@@ -436,30 +491,43 @@ impl Run {
 
     /// Runs the machine until every lane is consistent and the sink equals the source.
     pub fn until_equal(&mut self) {
-        self.until("the sink equals the source", |run| run.oracle.is_consistent() && run.oracle.equal().is_ok());
+        self.until("the sink equals the source", |run| {
+            run.oracle.is_consistent() && run.oracle.equal().is_ok()
+        });
     }
 
     /// The status that a process reports; `None` once it has ended.
     pub fn status(&self, pid: Pid) -> Option<Status> {
-        self.processes.iter().find(|process| process.pid == pid).map(|process| process.status.get())
+        self.processes
+            .iter()
+            .find(|process| process.pid == pid)
+            .map(|process| process.status.get())
     }
 
     /// Tells a process to stop.
     pub fn stop(&self, pid: Pid) {
         self.say(|_| format!("process {pid} is told to stop"));
-        self.processes.iter().filter(|process| process.pid == pid).for_each(Process::stop);
+        self.processes
+            .iter()
+            .filter(|process| process.pid == pid)
+            .for_each(Process::stop);
     }
 
     /// Changes or removes a row at the sink, as another writer would.
     pub fn damage(&mut self, key: &str, body: Option<Vec<u8>>) {
-        self.sink.write_directly("", key.as_bytes(), body.as_deref());
-        self.oracle.write_directly((String::new(), key.as_bytes().to_vec()), body);
+        self.sink
+            .write_directly("", key.as_bytes(), body.as_deref());
+        self.oracle
+            .write_directly((String::new(), key.as_bytes().to_vec()), body);
     }
 
     /// Suspends a process, or resumes it.
     pub fn freeze_one(&mut self, pid: Pid, frozen: bool) {
         self.machine.freeze(pid, frozen);
-        self.processes.iter_mut().filter(|process| process.pid == pid).for_each(|process| process.frozen = frozen);
+        self.processes
+            .iter_mut()
+            .filter(|process| process.pid == pid)
+            .for_each(|process| process.frozen = frozen);
     }
 
     /// Restores the sink from a backup, and kills all processes.
@@ -476,7 +544,9 @@ impl Run {
         self.say(|_| "the source is restored from a backup".into());
         self.world.restore(backup, new_lineage);
         self.gap_is_due = true;
-        self.processes.iter_mut().for_each(|process| process.fresh = false);
+        self.processes
+            .iter_mut()
+            .for_each(|process| process.fresh = false);
         self.oracle.forget_source(new_lineage);
     }
 
@@ -600,13 +670,20 @@ impl Run {
     }
 
     fn freeze(&mut self) {
-        let Some(pid) = self.any_process() else { return };
+        let Some(pid) = self.any_process() else {
+            return;
+        };
         let process = self.processes.iter_mut().find(|process| process.pid == pid);
         let process = process.expect("the process was picked from this list");
         process.frozen = !process.frozen;
         let frozen = process.frozen;
         self.machine.freeze(pid, frozen);
-        self.say(|_| format!("process {pid} is {}", if frozen { "suspended" } else { "resumed" }));
+        self.say(|_| {
+            format!(
+                "process {pid} is {}",
+                if frozen { "suspended" } else { "resumed" }
+            )
+        });
     }
 
     fn second(&mut self) {
@@ -648,11 +725,22 @@ impl Run {
             return;
         }
         let rows: Vec<_> = self.sink.rows().into_keys().collect();
-        let Some(pick) = (self.rng.next() as usize).checked_rem(rows.len()) else { return };
+        let Some(pick) = (self.rng.next() as usize).checked_rem(rows.len()) else {
+            return;
+        };
         let row = rows[pick].clone();
-        let body = Body { version: 0, fields: [Some(b"meddled"), Some(b"")] }.bytes();
+        let body = Body {
+            version: 0,
+            fields: [Some(b"meddled"), Some(b"")],
+        }
+        .bytes();
         let body = self.rng.coin().then_some(body);
-        self.say(|_| format!("another writer changes {} at the sink", String::from_utf8_lossy(&row.1)));
+        self.say(|_| {
+            format!(
+                "another writer changes {} at the sink",
+                String::from_utf8_lossy(&row.1)
+            )
+        });
         self.sink.write_directly(&row.0, &row.1, body.as_deref());
         self.oracle.write_directly(row, body);
         self.ask_for_repair();
@@ -660,7 +748,9 @@ impl Run {
 
     pub fn ask_for_repair(&mut self) {
         let (sender, answer) = oneshot::channel();
-        let Some(process) = self.processes.first() else { return };
+        let Some(process) = self.processes.first() else {
+            return;
+        };
         if process.repairs.try_send(sender).is_ok() {
             self.repair = Some(answer);
         }
@@ -699,25 +789,43 @@ impl Run {
                 return self.farewell();
             }
         }
-        let why = self.oracle.equal().err().unwrap_or_else(|| "both are equal".into());
+        let why = self
+            .oracle
+            .equal()
+            .err()
+            .unwrap_or_else(|| "both are equal".into());
         let status = |process: &Process| {
             let status = process.status.get();
-            format!("{:?}, consistent {}, at {}, {:?}", status.phase, status.consistent, status.frontier, status.reason)
+            format!(
+                "{:?}, consistent {}, at {}, {:?}",
+                status.phase, status.consistent, status.frontier, status.reason
+            )
         };
         let status: Vec<_> = self.processes.iter().map(status).collect();
         let free = self.world.pool().map(|pool| (pool.free(), pool.count()));
         let (head, late) = (self.world.newest(), self.sink.late());
-        Err(format!("P1: not quiet after {polls} polls; {why}; head {head}; late {late}, free {free:?}; {status:?}"))
+        Err(format!(
+            "P1: not quiet after {polls} polls; {why}; head {head}; late {late}, free {free:?}; {status:?}"
+        ))
     }
 
     fn is_quiet(&mut self) -> bool {
-        if self.sink.late() > 0 || !self.oracle.is_settled() || !self.oracle.frontier().covers(&self.world.newest()) {
+        if self.sink.late() > 0
+            || !self.oracle.is_settled()
+            || !self.oracle.frontier().covers(&self.world.newest())
+        {
             return false;
         }
-        let [process] = &self.processes[..] else { return false };
-        let epoch = self.sink.record(&self.id).and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
-        let follows =
-            |status: &mut Status| status.consistent && status.phase == Phase::Following && Some(status.epoch) == epoch;
+        let [process] = &self.processes[..] else {
+            return false;
+        };
+        let epoch = self
+            .sink
+            .record(&self.id)
+            .and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
+        let follows = |status: &mut Status| {
+            status.consistent && status.phase == Phase::Following && Some(status.epoch) == epoch
+        };
         if !process.status.update(follows) {
             return false;
         }
@@ -729,7 +837,9 @@ impl Run {
             return false;
         }
         // P7: every batch is back in the pool.
-        self.world.pool().is_some_and(|pool| pool.free() == pool.count())
+        self.world
+            .pool()
+            .is_some_and(|pool| pool.free() == pool.count())
     }
 
     fn farewell(&mut self) -> Result<(), String> {
@@ -749,7 +859,10 @@ impl Run {
         let exit = self.processes[0].exit.lock().unwrap().take();
         match exit {
             Some(Ok(())) => self.oracle.equal(),
-            other => Err(format!("told to stop, process {pid} as {} ended with {other:?}", self.processes[0].owner)),
+            other => Err(format!(
+                "told to stop, process {pid} as {} ended with {other:?}",
+                self.processes[0].owner
+            )),
         }
     }
 }

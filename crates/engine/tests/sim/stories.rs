@@ -15,7 +15,8 @@ use driftless_testkit::memory::{Body, Outcome, Plan, Script, Site, Write};
 use crate::run::Run;
 
 fn put(run: &Run, key: &str, value: &str) {
-    run.world.transact(&[Write::Put(0, key.into(), [value.into(), vec![]])]);
+    run.world
+        .transact(&[Write::Put(0, key.into(), [value.into(), vec![]])]);
 }
 
 fn remove(run: &Run, key: &str) {
@@ -23,7 +24,9 @@ fn remove(run: &Run, key: &str) {
 }
 
 fn has(run: &Run, key: &str) -> bool {
-    run.sink.rows().contains_key(&(String::new(), key.as_bytes().to_vec()))
+    run.sink
+        .rows()
+        .contains_key(&(String::new(), key.as_bytes().to_vec()))
 }
 
 fn script(all: &[(Site, Outcome)]) -> Script {
@@ -38,7 +41,11 @@ impl Plan for HoldAfter {
         if site == self.0 {
             self.2.store(true, Ordering::Relaxed);
         }
-        if site == self.1 && self.2.load(Ordering::Relaxed) { Outcome::Hold } else { Outcome::Go }
+        if site == self.1 && self.2.load(Ordering::Relaxed) {
+            Outcome::Hold
+        } else {
+            Outcome::Go
+        }
     }
 }
 
@@ -47,17 +54,25 @@ struct Always(&'static [Site], Outcome);
 
 impl Plan for Always {
     fn draw(&mut self, site: Site) -> Outcome {
-        if self.0.contains(&site) { self.1 } else { Outcome::Go }
+        if self.0.contains(&site) {
+            self.1
+        } else {
+            Outcome::Go
+        }
     }
 }
 
 /// Patches a row of the source all the time, while reads of the source are slow, until a repair is done.
 fn repair_while_updated(run: &mut Run, key: &str) {
-    run.world.plan(Always(&[Site::Scan, Site::Get, Site::Head], Outcome::Slow(3)));
+    run.world.plan(Always(
+        &[Site::Scan, Site::Get, Site::Head],
+        Outcome::Slow(3),
+    ));
     run.ask_for_repair();
     run.until("the repair is done", |run| {
         if run.machine.polls.is_multiple_of(4) {
-            run.world.transact(&[Write::Touch(0, key.into(), "again".into())]);
+            run.world
+                .transact(&[Write::Touch(0, key.into(), "again".into())]);
         }
         run.machine.clock.advance(Duration::from_millis(1));
         run.report.repairs == 1
@@ -70,10 +85,23 @@ fn repair_while_updated(run: &mut Run, key: &str) {
 #[test]
 fn constantly_patched_row_is_repaired() {
     let mut run = Run::story(1, 1);
-    run.world.transact(&[Write::Put(0, "/hot".into(), ["first".into(), "large".into()])]);
+    run.world.transact(&[Write::Put(
+        0,
+        "/hot".into(),
+        ["first".into(), "large".into()],
+    )]);
     run.start("first", false);
     run.until_equal();
-    run.damage("/hot", Some(Body { version: 0, fields: [Some(b"first"), Some(b"damaged")] }.bytes()));
+    run.damage(
+        "/hot",
+        Some(
+            Body {
+                version: 0,
+                fields: [Some(b"first"), Some(b"damaged")],
+            }
+            .bytes(),
+        ),
+    );
     repair_while_updated(&mut run, "/hot");
 }
 
@@ -82,12 +110,14 @@ fn constantly_patched_row_is_repaired() {
 #[test]
 fn row_missing_for_a_patch_is_restored_by_a_repair() {
     let mut run = Run::story(1, 1);
-    run.world.transact(&[Write::Put(0, "/k".into(), ["first".into(), "large".into()])]);
+    run.world
+        .transact(&[Write::Put(0, "/k".into(), ["first".into(), "large".into()])]);
     let pid = run.start("first", false);
     run.until_equal();
     run.kill(pid);
     run.damage("/k", None);
-    run.world.transact(&[Write::Touch(0, "/k".into(), "second".into())]);
+    run.world
+        .transact(&[Write::Touch(0, "/k".into(), "second".into())]);
     run.start("first", false);
     repair_while_updated(&mut run, "/k");
 }
@@ -101,12 +131,19 @@ fn late_duplicate_of_a_commit_changes_nothing() {
     run.until_equal();
     run.sink.plan(script(&[(Site::Commit, Outcome::Late)]));
     put(&run, "/k", "older");
-    run.until("the initial snapshot of the commit is still under way", |run| run.sink.late() == 1);
+    run.until(
+        "the initial snapshot of the commit is still under way",
+        |run| run.sink.late() == 1,
+    );
     run.until_equal();
     put(&run, "/k", "newer");
     run.until_equal();
     run.sink.land_late(0);
-    assert_eq!((run.sink.late(), run.sink.refused()), (0, 0), "the sink answers it as a commit that it already has");
+    assert_eq!(
+        (run.sink.late(), run.sink.refused()),
+        (0, 0),
+        "the sink answers it as a commit that it already has"
+    );
     run.look().unwrap();
     run.oracle.equal().unwrap();
     run.quiet().unwrap();
@@ -122,16 +159,30 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     run.until_equal();
     let waiting = run.start("second", false);
     run.until("the second process is standing by", |run| {
-        run.status(waiting).is_some_and(|status| status.phase == Phase::Passive)
+        run.status(waiting)
+            .is_some_and(|status| status.phase == Phase::Passive)
     });
     run.sink.plan(script(&[(Site::Stage, Outcome::Hold)]));
     run.world.transact(
-        &(0..200).map(|n| Write::Put(0, format!("/much/{n}").into(), [vec![b'v'; 40], vec![]])).collect::<Vec<_>>(),
+        &(0..200)
+            .map(|n| Write::Put(0, format!("/much/{n}").into(), [vec![b'v'; 40], vec![]]))
+            .collect::<Vec<_>>(),
     );
-    let epoch = |run: &Run| run.sink.record(&PipelineId::new("simulated")).map(|record| record.lanes[0].epoch);
+    let epoch = |run: &Run| {
+        run.sink
+            .record(&PipelineId::new("simulated"))
+            .map(|record| record.lanes[0].epoch)
+    };
     let (before, begun) = (epoch(&run), run.machine.clock.now());
-    let number = run.sink.record(&PipelineId::new("simulated")).unwrap().lanes[0].number;
-    run.until("a minute has passed", |run| run.machine.clock.now() >= begun + Duration::from_secs(60));
+    let number = run
+        .sink
+        .record(&PipelineId::new("simulated"))
+        .unwrap()
+        .lanes[0]
+        .number;
+    run.until("a minute has passed", |run| {
+        run.machine.clock.now() >= begun + Duration::from_secs(60)
+    });
     let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     assert!(
         record.lanes[0].number <= number + 1 && record.lanes[0].keepalive > 10,
@@ -140,10 +191,15 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
     assert_eq!(epoch(&run), before, "no process must take over");
     run.freeze_one(owner, true);
     let stopped = run.machine.clock.now();
-    run.until("the passive process has taken over", |run| epoch(run) > before);
+    run.until("the passive process has taken over", |run| {
+        epoch(run) > before
+    });
     let took = run.machine.clock.now() - stopped;
     // The last keepalive was up to two and a half seconds old.
-    assert!(took > Duration::from_secs(7) && took < Duration::from_secs(13), "{took:?}");
+    assert!(
+        took > Duration::from_secs(7) && took < Duration::from_secs(13),
+        "{took:?}"
+    );
     run.sink.release_held();
     run.kill(owner);
     run.quiet().unwrap();
@@ -155,13 +211,21 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
 fn a_crash_between_the_pins_of_two_lanes_pins_again() {
     let mut run = Run::story(2, 1);
     (0..20).for_each(|n| put(&run, &format!("/old/{n}"), "v"));
-    run.sink.plan(script(&[(Site::Commit, Outcome::Go), (Site::Commit, Outcome::Hold)]));
+    run.sink.plan(script(&[
+        (Site::Commit, Outcome::Go),
+        (Site::Commit, Outcome::Hold),
+    ]));
     let pid = run.start("first", false);
     let snapshot_position = PartitionId::new("!snapshot/1");
     run.until("one lane is pinned and the other is not", |run| {
         let record = run.sink.record(&PipelineId::new("simulated"));
         record.is_some_and(|record| {
-            record.lanes.iter().filter(|lane| lane.checkpoint.names(&snapshot_position)).count() == 1
+            record
+                .lanes
+                .iter()
+                .filter(|lane| lane.checkpoint.names(&snapshot_position))
+                .count()
+                == 1
         })
     });
     run.kill(pid);
@@ -183,7 +247,9 @@ fn shard_split_during_the_copy_keeps_key_order() {
     scans[10].1 = Outcome::Hold;
     run.world.plan(script(&scans));
     run.start("first", false);
-    run.until("the replica has some of the rows", |run| (1..30).contains(&run.sink.rows().len()));
+    run.until("the replica has some of the rows", |run| {
+        (1..30).contains(&run.sink.rows().len())
+    });
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "in the parent"));
     assert!(run.world.split(0));
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "in a child"));
@@ -207,10 +273,16 @@ fn sweep_keeps_a_key_that_was_created_again() {
     remove(&run, "/k");
     run.trim();
     let looked = Arc::new(AtomicBool::new(false));
-    run.world.plan(HoldAfter(Site::Get, Site::Head, Arc::clone(&looked)));
+    run.world
+        .plan(HoldAfter(Site::Get, Site::Head, Arc::clone(&looked)));
     run.start("first", false);
-    run.until("the sweep has looked for the key at the source", |_| looked.load(Ordering::Relaxed));
-    assert!(has(&run, "/k"), "the sink still has the key, because the delete was lost");
+    run.until("the sweep has looked for the key at the source", |_| {
+        looked.load(Ordering::Relaxed)
+    });
+    assert!(
+        has(&run, "/k"),
+        "the sink still has the key, because the delete was lost"
+    );
     put(&run, "/k", "second life");
     run.world.plan(script(&[]));
     run.world.release_held();
@@ -232,7 +304,9 @@ fn restored_sink_causes_a_gap_and_a_resync() {
     (10..20).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
     run.until_equal();
     let newest = run.world.newest();
-    run.until("the source may forget all changes", |run| run.world.released().is_some_and(|at| at.covers(&newest)));
+    run.until("the source may forget all changes", |run| {
+        run.world.released().is_some_and(|at| at.covers(&newest))
+    });
     run.restore_sink(&backup);
     assert_eq!(run.sink.rows().len(), 10);
     run.start("first", false);
@@ -255,7 +329,9 @@ fn restored_source_causes_a_gap_and_a_resync() {
     run.restore_source(&backup, false);
     let pid = run.start("first", false);
     run.until("the gap is reported", |run| run.report.gaps == 1);
-    run.until("the resync has ended", |run| run.status(pid).is_some_and(|status| status.consistent));
+    run.until("the resync has ended", |run| {
+        run.status(pid).is_some_and(|status| status.consistent)
+    });
     put(&run, "/k/new", "v");
     run.quiet().unwrap();
     assert_eq!(run.sink.rows().len(), 11);
@@ -272,12 +348,16 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     run.kill(pid);
     let backup = run.world.backup();
     run.trim();
-    run.world.plan(script(&[(Site::SnapshotPosition, Outcome::Hold)]));
+    run.world
+        .plan(script(&[(Site::SnapshotPosition, Outcome::Hold)]));
     let pid = run.start("first", false);
     let scope = plan::scope("everything");
     run.until("the stream's record shows the gap", |run| {
         let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
-        record.lanes.iter().all(|lane| !lane.checkpoint.names(&scope))
+        record
+            .lanes
+            .iter()
+            .all(|lane| !lane.checkpoint.names(&scope))
     });
     run.kill(pid);
     run.world.plan(script(&[]));
@@ -302,14 +382,21 @@ fn suspended_owner_is_fenced_when_it_resumes() {
     }
     run.freeze_one(first, true);
     let second = run.start("second", false);
-    let is_passive = |run: &mut Run| run.status(second).is_some_and(|status| status.phase == Phase::Passive);
+    let is_passive = |run: &mut Run| {
+        run.status(second)
+            .is_some_and(|status| status.phase == Phase::Passive)
+    };
     run.until("the second process is standing by", is_passive);
-    run.until("the second process has taken over", |run| run.status(second).is_some_and(|status| status.consistent));
+    run.until("the second process has taken over", |run| {
+        run.status(second).is_some_and(|status| status.consistent)
+    });
     put(&run, "/k", "newer");
     run.until_equal();
     run.sink.release_held();
     run.freeze_one(first, false);
-    run.until("the first one has stopped", |run| run.status(first).is_none());
+    run.until("the first one has stopped", |run| {
+        run.status(first).is_none()
+    });
     assert!(run.status(second).is_some());
     run.quiet().unwrap();
 }
@@ -322,14 +409,21 @@ fn second_process_is_passive_until_the_first_dies() {
     run.until_equal();
     let second = run.start("second", false);
     let begun = run.now();
-    run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
+    run.until("a minute has passed", |run| {
+        run.now() > begun + Duration::from_secs(60)
+    });
     let passive = run.status(second).unwrap();
     assert_eq!(passive.phase, Phase::Passive);
-    assert!(!passive.frontier.tail().is_empty(), "the status of a passive process must show what the replica holds");
+    assert!(
+        !passive.frontier.tail().is_empty(),
+        "the status of a passive process must show what the replica holds"
+    );
     assert!(run.status(first).is_some_and(|status| status.consistent));
     run.kill(first);
     let died = run.now();
-    run.until("the second process has taken over", |run| run.status(second).is_some_and(|status| status.consistent));
+    run.until("the second process has taken over", |run| {
+        run.status(second).is_some_and(|status| status.consistent)
+    });
     assert!(run.now() < died + Duration::from_secs(15));
     put(&run, "/k", "v");
     run.quiet().unwrap();
@@ -344,14 +438,24 @@ fn one_passive_takes_over_and_the_other_keeps_waiting() {
     run.until_equal();
     let others = [run.start("second", false), run.start("third", false)];
     let is = |run: &Run, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
-    run.until("both processes are standing by", |run| others.iter().all(|pid| is(run, *pid, Phase::Passive)));
+    run.until("both processes are standing by", |run| {
+        others.iter().all(|pid| is(run, *pid, Phase::Passive))
+    });
     run.sink.plan(Always(&[Site::Claim], Outcome::Slow(200)));
     run.kill(first);
-    run.until("one process has taken over", |run| others.iter().any(|pid| is(run, *pid, Phase::Following)));
+    run.until("one process has taken over", |run| {
+        others.iter().any(|pid| is(run, *pid, Phase::Following))
+    });
     let begun = run.now();
-    run.until("a minute has passed", |run| run.now() > begun + Duration::from_secs(60));
+    run.until("a minute has passed", |run| {
+        run.now() > begun + Duration::from_secs(60)
+    });
     for state in [Phase::Following, Phase::Passive] {
-        assert_eq!(others.iter().filter(|pid| is(&run, **pid, state)).count(), 1, "{state:?}");
+        assert_eq!(
+            others.iter().filter(|pid| is(&run, **pid, state)).count(),
+            1,
+            "{state:?}"
+        );
     }
     run.sink.plan(script(&[]));
     run.quiet().unwrap();
@@ -368,13 +472,17 @@ fn process_stops_although_its_sink_refuses_commits() {
         run.sink.plan(Always(&[Site::Commit], Outcome::Reject));
         (0..20).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
         run.until("the sink has refused a commit", |run| {
-            run.status(pid).is_some_and(|status| status.refusal.is_some())
+            run.status(pid)
+                .is_some_and(|status| status.refusal.is_some())
         });
         run.stop(pid);
         let told = run.now();
         run.until("the process has ended", |run| run.status(pid).is_none());
         let took = run.now() - told;
-        assert!(took > Duration::from_secs(5) && took < Duration::from_secs(20), "{took:?}");
+        assert!(
+            took > Duration::from_secs(5) && took < Duration::from_secs(20),
+            "{took:?}"
+        );
         run.sink.plan(script(&[]));
         run.quiet().unwrap();
         assert_eq!(run.sink.rows().len(), 20);
@@ -391,7 +499,13 @@ fn idle_source_is_released_by_keepalives() {
         run.world.transact(&[]);
     }
     let newest = run.world.newest();
-    assert!(newest.iter().all(|(_, position)| *position != Position::Start));
-    run.until("the keepalives are released", |run| run.world.released().is_some_and(|at| at.covers(&newest)));
+    assert!(
+        newest
+            .iter()
+            .all(|(_, position)| *position != Position::Start)
+    );
+    run.until("the keepalives are released", |run| {
+        run.world.released().is_some_and(|at| at.covers(&newest))
+    });
     assert!(run.oracle.frontier().covers(&newest));
 }

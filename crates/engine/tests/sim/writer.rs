@@ -35,7 +35,11 @@ impl Writer {
 
     /// Commits one transaction.
     pub fn write(&mut self, world: &World) {
-        let size = if self.rng.chance(60) { 0 } else { self.rng.between(1, self.largest) };
+        let size = if self.rng.chance(60) {
+            0
+        } else {
+            self.rng.between(1, self.largest)
+        };
         let writes: Vec<_> = (0..size).map(|_| self.one()).collect();
         world.transact(&writes);
     }
@@ -46,7 +50,11 @@ impl Writer {
     }
 
     fn key(&mut self) -> Vec<u8> {
-        let few = if self.rng.chance(self.hot) { 2 } else { self.keys };
+        let few = if self.rng.chance(self.hot) {
+            2
+        } else {
+            self.keys
+        };
         format!("/key/{:02}", self.rng.below(few)).into_bytes()
     }
 

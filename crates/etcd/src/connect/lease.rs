@@ -51,7 +51,11 @@ pub(crate) struct LeaseCache {
 
 impl LeaseCache {
     pub(crate) fn new(budget: u32) -> Self {
-        Self { limiter: Mutex::new(RateLimiter::new(budget)), known: Mutex::default(), term: AtomicU64::new(0) }
+        Self {
+            limiter: Mutex::new(RateLimiter::new(budget)),
+            known: Mutex::default(),
+            term: AtomicU64::new(0),
+        }
     }
 
     /// Drops all cached answers.
@@ -110,9 +114,19 @@ impl Leases {
 
     /// Returns when each of these leases ends. If the cluster does not answer, retries for up to `limit`, because the
     /// caller holds events that the watch will not send again.
-    pub(crate) async fn ends_within(&self, leases: &BTreeSet<i64>, limit: Duration) -> Result<HashMap<i64, LeaseEnd>> {
-        let should_retry = |ends: &Result<_>| ends.as_ref().is_err_and(|error| error.fault() == Fault::Transient);
-        Backoff::new(RETRY_PAUSE, RETRY_PAUSE).within(limit).retry(|| self.ends(leases), should_retry).await
+    pub(crate) async fn ends_within(
+        &self,
+        leases: &BTreeSet<i64>,
+        limit: Duration,
+    ) -> Result<HashMap<i64, LeaseEnd>> {
+        let should_retry = |ends: &Result<_>| {
+            ends.as_ref()
+                .is_err_and(|error| error.fault() == Fault::Transient)
+        };
+        Backoff::new(RETRY_PAUSE, RETRY_PAUSE)
+            .within(limit)
+            .retry(|| self.ends(leases), should_retry)
+            .await
     }
 
     /// Returns when each of these leases ends. Asks the cluster only if there is no valid cached answer.
@@ -129,7 +143,9 @@ impl Leases {
                 }
             }
         }
-        let mut asked = stream::iter(open).map(|lease| self.ask(lease, false)).buffer_unordered(AT_ONCE);
+        let mut asked = stream::iter(open)
+            .map(|lease| self.ask(lease, false))
+            .buffer_unordered(AT_ONCE);
         while let Some((lease, info)) = asked.try_next().await? {
             answers.insert(lease, info.ends);
         }
@@ -147,10 +163,18 @@ impl Leases {
             async move { live.client.lease_time_to_live(lease, options).await }
         });
         let mut answer = asked.await?;
-        self.observe_term(answer.header().map_or(0, etcd_client::ResponseHeader::raft_term));
+        self.observe_term(
+            answer
+                .header()
+                .map_or(0, etcd_client::ResponseHeader::raft_term),
+        );
         let left = left(answer.ttl(), answer.granted_ttl());
         let granted = u32::try_from(answer.granted_ttl()).unwrap_or(u32::MAX);
-        let ends = if left < 0 { LeaseEnd::Gone } else { LeaseEnd::At(end(wall_clock(), left), granted) };
+        let ends = if left < 0 {
+            LeaseEnd::Gone
+        } else {
+            LeaseEnd::At(end(wall_clock(), left), granted)
+        };
         let mut known = cache.known.lock();
         let ends = stable_end(known.get(&lease).map(|known| known.ends), ends);
         if known.len() >= MAX_CACHED {
@@ -160,8 +184,20 @@ impl Leases {
         if known.len() >= MAX_CACHED {
             known.clear();
         }
-        known.insert(lease, Cached { ends, stale: Instant::now() + good_for(left) });
-        Ok((lease, LeaseInfo { ends, keys: std::mem::take(&mut answer.0.keys) }))
+        known.insert(
+            lease,
+            Cached {
+                ends,
+                stale: Instant::now() + good_for(left),
+            },
+        );
+        Ok((
+            lease,
+            LeaseInfo {
+                ends,
+                keys: std::mem::take(&mut answer.0.keys),
+            },
+        ))
     }
 }
 
@@ -175,7 +211,9 @@ pub(crate) fn left(ttl: i64, granted: i64) -> i64 {
 /// second makes up for etcd, which rounds `left` down. The other lets [`stable_end`] keep an end one second earlier.
 fn end(now: Micros, left: i64) -> Micros {
     let at = now.saturating_add(left.saturating_add(2).saturating_mul(SECOND));
-    at.saturating_add(SECOND - 1).div_euclid(SECOND).saturating_mul(SECOND)
+    at.saturating_add(SECOND - 1)
+        .div_euclid(SECOND)
+        .saturating_mul(SECOND)
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
@@ -211,7 +249,10 @@ struct RateLimiter {
 
 impl RateLimiter {
     fn new(budget: u32) -> Self {
-        Self { gap: Duration::from_secs(1) / budget.max(1), free: None }
+        Self {
+            gap: Duration::from_secs(1) / budget.max(1),
+            free: None,
+        }
     }
 
     /// Returns when the next request may be sent.
@@ -237,7 +278,11 @@ mod tests {
                 let (now, left) = (T + micros, 600);
                 let truth = now + left * SECOND + cut_off;
                 let told = end(now, left);
-                assert!(told > truth && told - truth <= 3 * SECOND, "{}", told - truth);
+                assert!(
+                    told > truth && told - truth <= 3 * SECOND,
+                    "{}",
+                    told - truth
+                );
                 assert_eq!(told % SECOND, 0);
             }
         }
@@ -246,9 +291,14 @@ mod tests {
 
     #[test]
     fn remaining_time_never_exceeds_the_granted_time() {
-        for (told, granted, wanted) in
-            [(0, 10, 0), (10, 10, 10), (9_223_372_036, 600, 600), (-1, 0, -1), (-1, 600, -1), (-5, 600, -1)]
-        {
+        for (told, granted, wanted) in [
+            (0, 10, 0),
+            (10, 10, 10),
+            (9_223_372_036, 600, 600),
+            (-1, 0, -1),
+            (-1, 600, -1),
+            (-5, 600, -1),
+        ] {
             assert_eq!(left(told, granted), wanted, "{told} of {granted}");
         }
     }
@@ -271,7 +321,9 @@ mod tests {
             let truth = now + granted;
             let asked = end(now, (truth - now) / SECOND);
             let now_told = stable_end(told, LeaseEnd::At(asked, 10));
-            let LeaseEnd::At(instant, _) = now_told else { panic!("the lease exists") };
+            let LeaseEnd::At(instant, _) = now_told else {
+                panic!("the lease exists")
+            };
             assert!(instant >= truth, "step {step}: {}", instant - truth);
             told = Some(now_told);
         }
@@ -281,10 +333,18 @@ mod tests {
     fn lease_requests_stay_within_their_budget() {
         let mut limiter = RateLimiter::new(10);
         let now = Instant::now() + Duration::from_secs(10);
-        let waits: Vec<_> = (0..12).map(|_| limiter.next(now).saturating_duration_since(now).as_millis()).collect();
-        assert_eq!(waits, [0, 0, 100, 200, 300, 400, 500, 600, 700, 800, 900, 1000]);
+        let waits: Vec<_> = (0..12)
+            .map(|_| limiter.next(now).saturating_duration_since(now).as_millis())
+            .collect();
+        assert_eq!(
+            waits,
+            [0, 0, 100, 200, 300, 400, 500, 600, 700, 800, 900, 1000]
+        );
         let later = now + Duration::from_secs(60);
-        assert!(limiter.next(later) <= later, "a pause must save up requests for one moment only");
+        assert!(
+            limiter.next(later) <= later,
+            "a pause must save up requests for one moment only"
+        );
         assert!(limiter.next(later) <= later && limiter.next(later) > later);
     }
 

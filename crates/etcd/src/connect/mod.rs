@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use etcd_client::{
-    Channel, Client, ConnectOptions, Error as ClientError, GetOptions, GetResponse, KvClient, ResponseHeader, Txn,
-    TxnResponse,
+    Channel, Client, ConnectOptions, Error as ClientError, GetOptions, GetResponse, KvClient,
+    ResponseHeader, Txn, TxnResponse,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::error::Elapsed;
@@ -136,7 +136,11 @@ impl Connection {
     }
 
     /// Reads a key or a range of keys from this member.
-    pub(crate) fn get(self, key: Vec<u8>, options: GetOptions) -> impl Future<Output = Reply<GetResponse>> {
+    pub(crate) fn get(
+        self,
+        key: Vec<u8>,
+        options: GetOptions,
+    ) -> impl Future<Output = Reply<GetResponse>> {
         let mut kv = self.kv;
         async move { kv.get(key, Some(options)).await }
     }
@@ -156,7 +160,12 @@ impl Cluster {
         tls::endpoints(options)?;
         user(options)?;
         let leases = LeaseCache::new(options.lease_budget);
-        Ok(Self(Arc::new(Inner { options: options.clone(), state: Mutex::default(), leases, recent })))
+        Ok(Self(Arc::new(Inner {
+            options: options.clone(),
+            state: Mutex::default(),
+            leases,
+            recent,
+        })))
     }
 
     /// Returns the cached answers about the cluster's leases.
@@ -175,7 +184,12 @@ impl Cluster {
         let (next, cluster) = {
             let mut state = self.state();
             if state.made == 0
-                && let Some(Made { at, options, index, live }) = &*self.0.recent.0.lock()
+                && let Some(Made {
+                    at,
+                    options,
+                    index,
+                    live,
+                }) = &*self.0.recent.0.lock()
                 && at.elapsed() < RECENT
                 && options.connects_like(self.options())
             {
@@ -194,10 +208,15 @@ impl Cluster {
         let (mut failure, mut others): (Option<Error>, Vec<u64>) = (None, Vec::new());
         for step in 0..endpoints.len() {
             let index = (next + step) % endpoints.len();
-            let Some(endpoint) = endpoints.get(index) else { continue };
+            let Some(endpoint) = endpoints.get(index) else {
+                continue;
+            };
             let connected = self.connect_peer(endpoint, user.as_ref()).await;
             others.extend(
-                connected.iter().map(|live| live.cluster).filter(|now| cluster.is_some_and(|known| known != *now)),
+                connected
+                    .iter()
+                    .map(|live| live.cluster)
+                    .filter(|now| cluster.is_some_and(|known| known != *now)),
             );
             match connected.and_then(|live| same_cluster(cluster, live, endpoints.len())) {
                 Ok(mut live) => {
@@ -214,8 +233,12 @@ impl Cluster {
                     state.other_cluster_since = None;
                     live.number = state.made;
                     (state.next, state.cluster) = (index, Some(live.cluster));
-                    *self.0.recent.0.lock() =
-                        Some(Made { at: Instant::now(), options: self.options().clone(), index, live: live.clone() });
+                    *self.0.recent.0.lock() = Some(Made {
+                        at: Instant::now(),
+                        options: self.options().clone(),
+                        index,
+                        live: live.clone(),
+                    });
                     return Ok(state.live.insert(live).clone());
                 }
                 Err(error) => {
@@ -228,7 +251,9 @@ impl Cluster {
         }
         if self.is_replaced(&others, endpoints.len()) {
             self.0.leases.forget();
-            return Err(Error::transient("cannot connect to etcd: the peers now belong to another cluster"));
+            return Err(Error::transient(
+                "cannot connect to etcd: the peers now belong to another cluster",
+            ));
         }
         Err(failure.unwrap_or_else(|| Error::config("cannot connect to etcd: `peers` is empty")))
     }
@@ -257,7 +282,11 @@ impl Cluster {
     /// Drops a connection, so that the next request goes to another peer.
     pub fn forget(&self, live: &Connection) {
         let mut state = self.state();
-        if state.live.as_ref().is_some_and(|held| held.number == live.number) {
+        if state
+            .live
+            .as_ref()
+            .is_some_and(|held| held.number == live.number)
+        {
             (state.live, *self.0.recent.0.lock()) = (None, None);
             state.next = (state.next + 1) % self.options().peers.len();
         }
@@ -268,12 +297,17 @@ impl Cluster {
     where
         F: Future<Output = Reply<T>>,
     {
-        self.try_ask(attempt, request).await?.map_err(|error| self.fault(attempt, &error))
+        self.try_ask(attempt, request)
+            .await?
+            .map_err(|error| self.fault(attempt, &error))
     }
 
     /// Runs a conditional transaction once, without a retry. Returns `None` if its conditions did not hold.
     pub(crate) async fn write(&self, attempt: &str, txn: Txn) -> Result<Option<TxnResponse>> {
-        let answer = self.once(attempt, |live| live.txn(txn)).await?.map_err(|error| self.fault(attempt, &error))?;
+        let answer = self
+            .once(attempt, |live| live.txn(txn))
+            .await?
+            .map_err(|error| self.fault(attempt, &error))?;
         Ok(answer.succeeded().then_some(answer))
     }
 
@@ -298,7 +332,11 @@ impl Cluster {
     /// Sends a request that is safe to repeat, and tries the next peer if one does not answer. Returns connection
     /// errors in the outer result. Unlike [`Cluster::ask`], returns etcd's own errors untranslated, in the inner
     /// result.
-    pub(crate) async fn try_ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<Reply<T>>
+    pub(crate) async fn try_ask<T, F>(
+        &self,
+        attempt: &str,
+        request: impl Fn(Connection) -> F,
+    ) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {
@@ -317,7 +355,11 @@ impl Cluster {
 
     /// Sends a write request once, without a retry. Returns etcd's own errors untranslated in the inner result. After a
     /// connection error the outcome is unknown, and the next request goes to another peer.
-    pub async fn once<T, F>(&self, attempt: &str, request: impl FnOnce(Connection) -> F) -> Result<Reply<T>>
+    pub async fn once<T, F>(
+        &self,
+        attempt: &str,
+        request: impl FnOnce(Connection) -> F,
+    ) -> Result<Reply<T>>
     where
         F: Future<Output = Reply<T>>,
     {
@@ -328,7 +370,12 @@ impl Cluster {
 
     /// Classifies a failed request. If a new connection may help, drops the connection `live` and returns the error
     /// in the outer result. Returns any other error untranslated in the inner result.
-    fn triage<T>(&self, attempt: &str, live: &Connection, answer: Result<Reply<T>, Elapsed>) -> Result<Reply<T>> {
+    fn triage<T>(
+        &self,
+        attempt: &str,
+        live: &Connection,
+        answer: Result<Reply<T>, Elapsed>,
+    ) -> Result<Reply<T>> {
         let failed = match answer {
             Ok(Ok(answer)) => return Ok(Ok(answer)),
             Ok(Err(error)) => match cause(&error) {
@@ -337,7 +384,9 @@ impl Cluster {
                 }
                 // Users were enabled on the cluster after we connected.
                 Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
-                    Error::transient(format!("cannot {attempt}: the cluster now requires a login; reconnecting"))
+                    Error::transient(format!(
+                        "cannot {attempt}: the cluster now requires a login; reconnecting"
+                    ))
                 }
                 _ => return Ok(Err(error)),
             },
@@ -348,8 +397,16 @@ impl Cluster {
     }
 
     /// Connects to one peer, logs in and asks for its status.
-    async fn connect_peer(&self, endpoint: &Endpoint, user: Option<&(String, String)>) -> Result<Connection> {
-        let peer = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
+    async fn connect_peer(
+        &self,
+        endpoint: &Endpoint,
+        user: Option<&(String, String)>,
+    ) -> Result<Connection> {
+        let peer = endpoint
+            .uri()
+            .authority()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let attempt = format!("connect to etcd at {peer}");
         let channel = match timeout(self.options().dial_timeout, endpoint.connect()).await {
             Ok(Ok(channel)) => channel,
@@ -358,7 +415,8 @@ impl Cluster {
         };
         let handshake = async {
             let mut logged_in = user.is_some();
-            let enter = |user| Client::from_channel(Channel::Tonic(channel.clone()), Some(settings(user)));
+            let enter =
+                |user| Client::from_channel(Channel::Tonic(channel.clone()), Some(settings(user)));
             let mut client = match enter(user).await {
                 Err(error) if cause(&error) == Cause::AuthOff => {
                     logged_in = false;
@@ -369,29 +427,50 @@ impl Cluster {
             let member = self.member(&mut client).await?;
             Ok((client, member, logged_in))
         };
-        let (client, member, logged_in) = match timeout(self.options().timing.limits.request, handshake).await {
+        let (client, member, logged_in) = match timeout(
+            self.options().timing.limits.request,
+            handshake,
+        )
+        .await
+        {
             Ok(Ok(connected)) => connected,
             Ok(Err(error)) => {
                 let failure = self.translate(&attempt, &error);
-                let hint = endpoint.uri().scheme_str() == Some("https") && cause(&error) == Cause::Unavailable;
+                let hint = endpoint.uri().scheme_str() == Some("https")
+                    && cause(&error) == Cause::Unavailable;
                 // Perhaps the cluster rejected our certificate, and the connection ended before that answer arrived.
-                let advice = "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
+                let advice =
+                    "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
                 return Err(if hint { failure.with(advice) } else { failure });
             }
             Err(_) => return Err(timed_out(&attempt, self.options().timing.limits.request)),
         };
         let version = member.version;
         if version < OLDEST {
-            let what = format!("cannot {attempt}: driftless needs etcd {OLDEST} or later, and this is {version}");
+            let what = format!(
+                "cannot {attempt}: driftless needs etcd {OLDEST} or later, and this is {version}"
+            );
             return Err(Error::config(what));
         }
         if !member.ready {
-            return Err(Error::transient(format!("cannot {attempt}: the member has no leader, or is still a learner")));
+            return Err(Error::transient(format!(
+                "cannot {attempt}: the member has no leader, or is still a learner"
+            )));
         }
-        let unnamed = || Error::corrupt(format!("cannot {attempt}: the response has no cluster id"));
+        let unnamed =
+            || Error::corrupt(format!("cannot {attempt}: the response has no cluster id"));
         let cluster = member.cluster.ok_or_else(unnamed)?;
         let kv = client.kv_client().max_decoding_message_size(MAX_ANSWER);
-        Ok(Connection { client, kv, peer, cluster, version, logged_in, health: member.health, number: 0 })
+        Ok(Connection {
+            client,
+            kv,
+            peer,
+            cluster,
+            version,
+            logged_in,
+            health: member.health,
+            number: 0,
+        })
     }
 
     /// Asks a member for its status. If only the role `root` may read the status, reads a key instead. That read fails
@@ -399,10 +478,18 @@ impl Cluster {
     async fn member(&self, client: &mut Client) -> Result<Member, ClientError> {
         let status = match client.status().await {
             Err(error) if cause(&error) == Cause::Denied => {
-                let key = Keys::new(self.options().layout, self.options().prefix.as_bytes()).first(b"");
-                let read = client.get(key, Some(GetOptions::new().with_keys_only())).await?;
+                let key =
+                    Keys::new(self.options().layout, self.options().prefix.as_bytes()).first(b"");
+                let read = client
+                    .get(key, Some(GetOptions::new().with_keys_only()))
+                    .await?;
                 let cluster = read.header().map(ResponseHeader::cluster_id);
-                return Ok(Member { cluster, version: STATUS_ROOT_ONLY, ready: true, health: None });
+                return Ok(Member {
+                    cluster,
+                    version: STATUS_ROOT_ONLY,
+                    ready: true,
+                    health: None,
+                });
             }
             status => status?,
         };
@@ -447,7 +534,9 @@ fn settings(user: Option<&(String, String)>) -> ConnectOptions {
     let settings = ConnectOptions::new().with_require_leader(true);
     match user {
         // Lets the client log in again when its token expires. For that, the client copies each request.
-        Some((name, password)) => settings.with_user(name, password).with_auto_token_refresh(true),
+        Some((name, password)) => settings
+            .with_user(name, password)
+            .with_auto_token_refresh(true),
         None => settings,
     }
 }
@@ -455,9 +544,17 @@ fn settings(user: Option<&(String, String)>) -> ConnectOptions {
 /// Returns the name and the password of the configured user, if there is one. Reads the password file each time,
 /// because passwords change.
 fn user(options: &Options) -> Result<Option<(String, String)>> {
-    let Some((name, path)) = &options.user else { return Ok(None) };
-    let wrong = |what: &str| Error::config(format!("cannot read password_file {}: {what}", path.display()));
-    let text = String::from_utf8(tls::read("password_file", path)?).map_err(|_| wrong("it is not UTF-8 text"))?;
+    let Some((name, path)) = &options.user else {
+        return Ok(None);
+    };
+    let wrong = |what: &str| {
+        Error::config(format!(
+            "cannot read password_file {}: {what}",
+            path.display()
+        ))
+    };
+    let text = String::from_utf8(tls::read("password_file", path)?)
+        .map_err(|_| wrong("it is not UTF-8 text"))?;
     // Teleport trims the password too.
     let password = text.trim();
     if password.is_empty() {

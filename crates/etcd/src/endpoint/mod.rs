@@ -4,7 +4,9 @@ pub(crate) mod settings;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Capacity, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of};
+use driftless_core::endpoint::{
+    Capacity, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of,
+};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Finding};
 use driftless_core::source::Fut;
@@ -14,40 +16,76 @@ use crate::fault::{Cause, cause};
 use crate::read::KeyReader;
 use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check, position};
 
-pub(crate) fn source(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
+pub(crate) fn source(
+    settings: &EtcdSettings,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SourceEndpoint> {
     let (place, prefix) = open(settings, pipeline, Side::Source)?;
-    let (source, store) = (Arc::new(EtcdSource::new(&prefix.cluster)), Arc::new(EtcdStore::new(&prefix.cluster)));
-    Ok(SourceEndpoint { inspector: Arc::new(prefix), ..SourceEndpoint::new(place, source, store) })
+    let (source, store) = (
+        Arc::new(EtcdSource::new(&prefix.cluster)),
+        Arc::new(EtcdStore::new(&prefix.cluster)),
+    );
+    Ok(SourceEndpoint {
+        inspector: Arc::new(prefix),
+        ..SourceEndpoint::new(place, source, store)
+    })
 }
 
-pub(crate) fn sink(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+pub(crate) fn sink(
+    settings: &EtcdSettings,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SinkEndpoint> {
     let (place, prefix) = open(settings, pipeline, Side::Sink)?;
-    let (sink, store) = (Arc::new(EtcdSink::new(&prefix.cluster)), Arc::new(EtcdStore::new(&prefix.cluster)));
+    let (sink, store) = (
+        Arc::new(EtcdSink::new(&prefix.cluster)),
+        Arc::new(EtcdStore::new(&prefix.cluster)),
+    );
     let limit = "1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster";
     Ok(SinkEndpoint {
         control: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
-        capacity: Some(Capacity { limit, largest: sink.records().largest(), write_units: None, unit_price: None }),
+        capacity: Some(Capacity {
+            limit,
+            largest: sink.records().largest(),
+            write_units: None,
+            unit_price: None,
+        }),
         inspector: Arc::new(prefix),
         ..SinkEndpoint::new(place, sink, store)
     })
 }
 
 /// Returns the side's name in messages, and its prefix.
-fn open(settings: &EtcdSettings, pipeline: &PipelineOptions<'_>, side: Side) -> Result<(String, Prefix)> {
-    let [src, dst] = [Some(pipeline.source), pipeline.sink].map(|side| settings_of::<EtcdSettings>(side?));
-    let prefix = settings.prefix.as_deref().or(src.and_then(|src| src.prefix.as_deref()));
-    let missing = || Error::config("cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`");
+fn open(
+    settings: &EtcdSettings,
+    pipeline: &PipelineOptions<'_>,
+    side: Side,
+) -> Result<(String, Prefix)> {
+    let [src, dst] =
+        [Some(pipeline.source), pipeline.sink].map(|side| settings_of::<EtcdSettings>(side?));
+    let prefix = settings
+        .prefix
+        .as_deref()
+        .or(src.and_then(|src| src.prefix.as_deref()));
+    let missing = || {
+        Error::config(
+            "cannot open `dst`: the source topic's keys have no prefix; set `prefix` in `dst`",
+        )
+    };
     let prefix = prefix.ok_or_else(missing)?;
     let options = Options {
         pipeline: pipeline.name.to_owned(),
-        role: if side == Side::Source { Role::Source } else { Role::Sink },
+        role: if side == Side::Source {
+            Role::Source
+        } else {
+            Role::Sink
+        },
         prefix: prefix.to_owned(),
         journaled: pipeline.journaled,
         ..settings.options.clone()
     };
-    let cluster =
-        Cluster::sharing(&options, settings.recent.clone()).map_err(|error| error.during(format!("open `{side}`")))?;
+    let cluster = Cluster::sharing(&options, settings.recent.clone())
+        .map_err(|error| error.during(format!("open `{side}`")))?;
 
     let place = format!("etcd {} {}", options.peers.join(","), options.prefix);
     let apart = src.zip(dst).is_some_and(|(src, dst)| src.is_apart(dst));
@@ -72,7 +110,11 @@ impl Inspect for Prefix {
                 Err(error) if error.fault() == Fault::Refused => live.cluster,
                 number => number?,
             };
-            let prefix = if self.apart { self.cluster.options().prefix.as_str() } else { "" };
+            let prefix = if self.apart {
+                self.cluster.options().prefix.as_str()
+            } else {
+                ""
+            };
             Ok(Some(format!("etcd/{number:016x}{prefix}")))
         })
     }
@@ -81,14 +123,21 @@ impl Inspect for Prefix {
         Box::pin(async { Ok(Some(format!("{:016x}", self.cluster.current_id().await?))) })
     }
 
-    fn rollback<'a>(&'a self, lineage: Option<&'a str>, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn rollback<'a>(
+        &'a self,
+        lineage: Option<&'a str>,
+        reached: &'a Checkpoint,
+    ) -> Fut<'a, Option<String>> {
         Box::pin(async move {
             let (cluster, newest) = KeyReader::new(&self.cluster).newest().await?;
             if lineage.is_some_and(|known| known != format!("{cluster:016x}")) {
-                return Ok(Some("etcd has a new cluster id, as after `snapshot restore`".to_owned()));
+                return Ok(Some(
+                    "etcd has a new cluster id, as after `snapshot restore`".to_owned(),
+                ));
             }
             let reached = position::revision(reached.get(&position::partition(cluster)))?;
-            Ok((newest < reached).then(|| format!("etcd is at revision {newest}, and the replica at {reached}")))
+            Ok((newest < reached)
+                .then(|| format!("etcd is at revision {newest}, and the replica at {reached}")))
         })
     }
 
@@ -104,14 +153,21 @@ impl Inspect for Prefix {
             let reader = KeyReader::new(&self.cluster);
             let ((cluster, newest), source) = (reader.newest().await?, position::reached(reached)?);
             let last = source.unwrap_or(0);
-            match reader.probe_revision(ATTEMPT, last.saturating_add(MARGIN)).await? {
+            match reader
+                .probe_revision(ATTEMPT, last.saturating_add(MARGIN))
+                .await?
+            {
                 _ if reached.names(&position::partition(cluster)) => return Ok(None),
                 Err(error) if cause(&error) == Cause::Compacted => return Ok(None),
-                Err(error) if cause(&error) != Cause::Future => return Err(self.cluster.fault(ATTEMPT, &error)),
+                Err(error) if cause(&error) != Cause::Future => {
+                    return Err(self.cluster.fault(ATTEMPT, &error));
+                }
                 _ => {}
             }
-            let source =
-                source.map_or_else(|| "an unknown one (add it to the number below)".into(), |at| at.to_string());
+            let source = source.map_or_else(
+                || "an unknown one (add it to the number below)".into(),
+                |at| at.to_string(),
+            );
             Ok(Some(format!(
                 "the destination is at revision {newest} and the source at {source} or later, so a client that keeps \
                  running may miss changes. Stop driftless, run `etcdctl snapshot save replica.db` at the destination, \
@@ -127,7 +183,11 @@ impl Inspect for Prefix {
         Box::pin(async {
             // A member reports its alarms when a client connects.
             let live = Cluster::new(self.cluster.options())?.live().await?;
-            let is_corrupt = live.health.iter().flat_map(|health| &health.problems).any(|one| one.contains("CORRUPT"));
+            let is_corrupt = live
+                .health
+                .iter()
+                .flat_map(|health| &health.problems)
+                .any(|one| one.contains("CORRUPT"));
             Ok(is_corrupt.then(|| "`etcdctl alarm list` shows CORRUPT".to_owned()))
         })
     }

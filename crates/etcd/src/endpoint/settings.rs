@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use driftless_core::convert::columns::{Columns, ItemColumns};
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::model::{Dataset, Layout, is_loopback};
@@ -39,8 +40,15 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     // These control Teleport's own cache and client pool.
     keys.accept(&["buffer_size", "client_pool_size"]);
     let (layout, insecure) = (dataset.layout(), keys.boolean("insecure")?.unwrap_or(false));
-    let file = |key| Ok(keys.text(key)?.filter(|path| !path.is_empty()).map(PathBuf::from));
-    let both = |one: &'static str, other: &'static str, has_one: bool, has_other: bool| match (has_one, has_other) {
+    let file = |key| {
+        Ok(keys
+            .text(key)?
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from))
+    };
+    let both = |one: &'static str, other: &'static str, has_one: bool, has_other: bool| match (
+        has_one, has_other,
+    ) {
         (true, false) => Err(keys.wrong(one, format!("needs `{other}` beside it"))),
         (false, true) => Err(keys.wrong(other, format!("needs `{one}` beside it"))),
         _ => Ok(()),
@@ -51,17 +59,38 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     (options.layout, options.insecure) = (layout, insecure);
     let (certificate, key) = (file("tls_cert_file")?, file("tls_key_file")?);
     options.authorities = file("tls_ca_file")?;
-    let (user, password) = (keys.text("username")?.filter(|name| !name.is_empty()), file("password_file")?);
+    let (user, password) = (
+        keys.text("username")?.filter(|name| !name.is_empty()),
+        file("password_file")?,
+    );
     options.dial_timeout = dial_timeout(&keys)?.unwrap_or(options.timing.limits.connect);
     let bytes = keys.number("etcd_max_client_msg_size_bytes", 0, i64::from(i32::MAX))?;
-    options.max_message = bytes.and_then(|bytes| usize::try_from(bytes).ok()).filter(|bytes| *bytes > 0);
-    let budget = keys.number("lease_budget", 1, 100_000)?.and_then(|requests| u32::try_from(requests).ok());
+    options.max_message = bytes
+        .and_then(|bytes| usize::try_from(bytes).ok())
+        .filter(|bytes| *bytes > 0);
+    let budget = keys
+        .number("lease_budget", 1, 100_000)?
+        .and_then(|requests| u32::try_from(requests).ok());
     options.lease_budget = budget.unwrap_or(options.lease_budget);
-    both("tls_cert_file", "tls_key_file", certificate.is_some(), key.is_some())?;
-    both("username", "password_file", user.is_some(), password.is_some())?;
+    both(
+        "tls_cert_file",
+        "tls_key_file",
+        certificate.is_some(),
+        key.is_some(),
+    )?;
+    both(
+        "username",
+        "password_file",
+        user.is_some(),
+        password.is_some(),
+    )?;
     (options.identity, options.user) = (certificate.zip(key), user.zip(password));
     keys.finish()?;
-    Ok(Arc::new(EtcdSettings { prefix, options, recent: RecentConnection::default() }))
+    Ok(Arc::new(EtcdSettings {
+        prefix,
+        options,
+        recent: RecentConnection::default(),
+    }))
 }
 
 impl Settings for EtcdSettings {
@@ -74,8 +103,14 @@ impl Settings for EtcdSettings {
     }
 
     fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
-        let prefix = self.prefix.clone().or(settings_of::<Self>(source)?.prefix.clone());
-        Some(Arc::new(Self { prefix, ..self.clone() }))
+        let prefix = self
+            .prefix
+            .clone()
+            .or(settings_of::<Self>(source)?.prefix.clone());
+        Some(Arc::new(Self {
+            prefix,
+            ..self.clone()
+        }))
     }
 
     fn columns(&self) -> Option<Arc<dyn Columns>> {
@@ -83,39 +118,74 @@ impl Settings for EtcdSettings {
     }
 
     fn equals(&self, other: &dyn Settings) -> bool {
-        settings_of::<Self>(other).is_some_and(|other| self.prefix == other.prefix && self.options == other.options)
+        settings_of::<Self>(other)
+            .is_some_and(|other| self.prefix == other.prefix && self.options == other.options)
     }
 
     /// Source and destination may be the same cluster if their prefixes do not overlap.
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         let other = settings_of::<Self>(other)?;
-        let is_one = self.options.peers.iter().any(|peer| other.options.peers.contains(peer));
+        let is_one = self
+            .options
+            .peers
+            .iter()
+            .any(|peer| other.options.peers.contains(peer));
         (is_one && !self.is_apart(other)).then_some("keys of one cluster")
     }
 
     fn traits(&self) -> SourceTraits {
-        let extent = self.prefix.iter().map(|prefix| format!("prefix {prefix:?}")).collect();
-        SourceTraits { forgets: true, lacks_commit_times: true, extent, ..SourceTraits::default() }
+        let extent = self
+            .prefix
+            .iter()
+            .map(|prefix| format!("prefix {prefix:?}"))
+            .collect();
+        SourceTraits {
+            forgets: true,
+            lacks_commit_times: true,
+            extent,
+            ..SourceTraits::default()
+        }
     }
 
     /// Returns the destination's prefix as text. driftless records it, and refuses to continue if the prefix changes
     /// later. Otherwise it would write a second copy under the new prefix, and never delete the first.
     fn written_part(&self, source: &dyn Settings) -> String {
-        let source = settings_of::<Self>(source).map(|source| source.prefix.as_deref().unwrap_or_default());
-        self.prefix.as_deref().or(source).map_or_else(String::new, |prefix| format!(", under {prefix:?}"))
+        let source =
+            settings_of::<Self>(source).map(|source| source.prefix.as_deref().unwrap_or_default());
+        self.prefix
+            .as_deref()
+            .or(source)
+            .map_or_else(String::new, |prefix| format!(", under {prefix:?}"))
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        let Options { peers, identity, authorities, user, insecure, max_message, .. } = &self.options;
-        let mut keys = vec![("peers", peers.as_slice().into()), ("prefix", self.prefix.as_deref().into())];
+        let Options {
+            peers,
+            identity,
+            authorities,
+            user,
+            insecure,
+            max_message,
+            ..
+        } = &self.options;
+        let mut keys = vec![
+            ("peers", peers.as_slice().into()),
+            ("prefix", self.prefix.as_deref().into()),
+        ];
         let mut file = |key, path: &Path| keys.push((key, path.display().to_string().into()));
         if let Some((certificate, private)) = identity {
             file("tls_cert_file", certificate);
             file("tls_key_file", private);
         }
-        authorities.iter().for_each(|path| file("tls_ca_file", path));
-        user.iter().for_each(|(_, path)| file("password_file", path));
-        keys.extend(user.iter().map(|(name, _)| ("username", name.as_str().into())));
+        authorities
+            .iter()
+            .for_each(|path| file("tls_ca_file", path));
+        user.iter()
+            .for_each(|(_, path)| file("password_file", path));
+        keys.extend(
+            user.iter()
+                .map(|(name, _)| ("username", name.as_str().into())),
+        );
         keys.extend(insecure.then(|| ("insecure", true.into())));
         keys.extend(max_message.map(|bytes| ("etcd_max_client_msg_size_bytes", bytes.into())));
         keys
@@ -134,7 +204,10 @@ impl EtcdSettings {
     /// Returns whether the two prefixes do not overlap, so that source and destination can share one cluster.
     pub(crate) fn is_apart(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
-        let (ours, theirs) = (ours.or(theirs).unwrap_or_default(), theirs.or(ours).unwrap_or_default());
+        let (ours, theirs) = (
+            ours.or(theirs).unwrap_or_default(),
+            theirs.or(ours).unwrap_or_default(),
+        );
         !overlap(&span(self.layout(), ours), &span(other.layout(), theirs))
     }
 }
@@ -147,7 +220,10 @@ fn peers(keys: &Section<'_>, insecure: bool) -> Result<Vec<String>> {
         return Err(if keys.has("peers") {
             keys.wrong("peers", EXPECTED)
         } else {
-            keys.missing("peers", "a list of addresses such as [\"https://etcd-1:2379\"]")
+            keys.missing(
+                "peers",
+                "a list of addresses such as [\"https://etcd-1:2379\"]",
+            )
         });
     }
     let mut peers = Vec::with_capacity(named.len());
@@ -202,17 +278,30 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
         (Layout::Cluster, _) => {
             let prefix = keys.required("prefix", MEANING)?;
             // Like Teleport, adds a missing first slash, and leaves the rest as it is, even two slashes.
-            Some(if prefix.starts_with('/') { prefix } else { format!("/{prefix}") })
+            Some(if prefix.starts_with('/') {
+                prefix
+            } else {
+                format!("/{prefix}")
+            })
         }
         (Layout::Raw, Side::Sink) => keys.text("prefix")?,
         (Layout::Raw, _) => Some(keys.text("prefix")?.ok_or_else(|| {
-            keys.missing("prefix", "the beginning of every key to copy; \"\" copies every key of the cluster")
+            keys.missing(
+                "prefix",
+                "the beginning of every key to copy; \"\" copies every key of the cluster",
+            )
         })?),
     };
     // In Teleport's layout, the rest of a key begins with a slash.
     let after = if layout == Layout::Cluster { "/" } else { "" };
-    if prefix.as_ref().is_some_and(|prefix| format!("{prefix}{after}").starts_with(OURS)) {
-        return Err(keys.wrong("prefix", format!("is under {OURS}, where driftless keeps its own records")));
+    if prefix
+        .as_ref()
+        .is_some_and(|prefix| format!("{prefix}{after}").starts_with(OURS))
+    {
+        return Err(keys.wrong(
+            "prefix",
+            format!("is under {OURS}, where driftless keeps its own records"),
+        ));
     }
     Ok(prefix)
 }
@@ -239,7 +328,10 @@ mod tests {
         for (text, wanted) in [
             ("a", Some(("a", 2379))),
             ("a:1", Some(("a", 1))),
-            ("etcd-1.example.com:2379/", Some(("etcd-1.example.com", 2379))),
+            (
+                "etcd-1.example.com:2379/",
+                Some(("etcd-1.example.com", 2379)),
+            ),
             ("[::1]:9", Some(("[::1]", 9))),
             ("[::1]", Some(("[::1]", 2379))),
             ("user:secret@a:1", None),

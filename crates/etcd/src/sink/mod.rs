@@ -9,7 +9,9 @@ mod writer;
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target};
+use driftless_core::conditional::{
+    Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target,
+};
 use driftless_core::control::{ControlRecord, ControlStore};
 use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Fault, Result};
@@ -65,17 +67,25 @@ impl Prefix {
     /// the control record of this prefix.
     async fn refuse_promoted_overlap(&self) -> Result<()> {
         let (options, root) = (self.cluster.options(), ledger::control(""));
-        let all = self
-            .cluster
-            .ask("read the control records", |live| live.get(root.clone(), GetOptions::new().with_prefix()));
+        let all = self.cluster.ask("read the control records", |live| {
+            live.get(root.clone(), GetOptions::new().with_prefix())
+        });
         for row in all.await?.0.kvs {
             let other = String::from_utf8_lossy(&row.key[root.len()..]);
             if other != options.prefix
-                && overlap(&span(options.layout, &options.prefix), &span(options.layout, &other))
-                && document::decode::<ControlRecord>(&row.value)?.promotion.is_some_and(|promotion| promotion.is_live())
+                && overlap(
+                    &span(options.layout, &options.prefix),
+                    &span(options.layout, &other),
+                )
+                && document::decode::<ControlRecord>(&row.value)?
+                    .promotion
+                    .is_some_and(|promotion| promotion.is_live())
             {
-                let what = format!("it shares keys with prefix {other:?}, which was promoted; choose another `prefix`");
-                return Err(Error::new(Fault::Live, what).during(format!("write under prefix {:?}", options.prefix)));
+                let what = format!(
+                    "it shares keys with prefix {other:?}, which was promoted; choose another `prefix`"
+                );
+                return Err(Error::new(Fault::Live, what)
+                    .during(format!("write under prefix {:?}", options.prefix)));
             }
         }
         Ok(())
@@ -90,17 +100,32 @@ impl Records for Prefix {
     fn target(&self) -> Target<'_> {
         let options = self.cluster.options();
         let (name, layout, pipeline) = (&options.prefix, options.layout, &options.pipeline);
-        Target { name, noun: "prefix", key: "prefix", layout, pipeline }
+        Target {
+            name,
+            noun: "prefix",
+            key: "prefix",
+            layout,
+            pipeline,
+        }
     }
 
     fn limits(&self) -> Limits {
         let options = self.cluster.options();
-        limits(self.measured.max_txn(), options.layout, options.prefix.len(), options.max_message)
+        limits(
+            self.measured.max_txn(),
+            options.layout,
+            options.prefix.len(),
+            options.max_message,
+        )
     }
 
     async fn open(&self, create: bool) -> Result<()> {
         self.refuse_promoted_overlap().await?;
-        if create { self.measured.learn(&self.cluster).await } else { Ok(()) }
+        if create {
+            self.measured.learn(&self.cluster).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
@@ -108,29 +133,51 @@ impl Records for Prefix {
         let names = Names::new(pipeline);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
         let txn = Txn::new().and_then([TxnOp::get(names.pipeline(), None), lanes]);
-        let answer = self.cluster.ask(&attempt, |live| live.txn(txn.clone())).await?;
+        let answer = self
+            .cluster
+            .ask(&attempt, |live| live.txn(txn.clone()))
+            .await?;
         let mut found = ranges(answer).into_iter();
         let mut next = || found.next().unwrap_or_default();
         let (manifest, lanes) = (next().pop(), next());
-        manifest.map(|manifest| names.read(&manifest, &lanes)).transpose().map_err(|error| error.during(&attempt))
+        manifest
+            .map(|manifest| names.read(&manifest, &lanes))
+            .transpose()
+            .map_err(|error| error.during(&attempt))
     }
 
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<i64>> {
         let attempt = "read the records of all pipelines";
-        let asked = self.cluster.ask(attempt, |live| live.get(ledger::pipelines(), GetOptions::new().with_prefix()));
+        let asked = self.cluster.ask(attempt, |live| {
+            live.get(ledger::pipelines(), GetOptions::new().with_prefix())
+        });
         let answer = asked.await?;
-        let proof = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        let proof = answer
+            .header()
+            .map_or(0, etcd_client::ResponseHeader::revision);
         let (options, ours) = (self.cluster.options(), Names::new(pipeline).pipeline());
         let here = span(options.layout, &options.prefix);
         let mut pipelines = Vec::new();
 
         for row in answer.0.kvs.iter().filter(|row| row.key != ours) {
-            let other = PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
-            let layout = if other.scope.layout.starts_with("raw ") { Layout::Raw } else { Layout::Cluster };
+            let other =
+                PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
+            let layout = if other.scope.layout.starts_with("raw ") {
+                Layout::Raw
+            } else {
+                Layout::Cluster
+            };
             if overlap(&here, &span(layout, &other.target)) {
-                let name = row.key.strip_prefix(&ledger::pipelines()[..]).unwrap_or_default();
-                pipelines
-                    .push((percent_encoding::percent_decode(name).decode_utf8_lossy().into_owned(), other.foreign));
+                let name = row
+                    .key
+                    .strip_prefix(&ledger::pipelines()[..])
+                    .unwrap_or_default();
+                pipelines.push((
+                    percent_encoding::percent_decode(name)
+                        .decode_utf8_lossy()
+                        .into_owned(),
+                    other.foreign,
+                ));
             }
         }
         Ok(Neighbours { pipelines, proof })
@@ -152,29 +199,64 @@ impl Records for Prefix {
     ) -> Result<Option<Claimed<EtcdLane>>> {
         let lane = Names::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
         let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &lane)?;
-        let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else { return Ok(None) };
+        let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else {
+            return Ok(None);
+        };
         let rows = ranges(answer).pop().unwrap_or_default();
         let found = StoredLane::read(&lane, &rows).map_err(|error| error.during(claim))?;
         let (record, positions) = (found.record(), found.checkpoint.clone());
-        Ok(Some(Claimed { record, positions, lane: EtcdLane::new(self, claim, lane, &found) }))
+        Ok(Some(Claimed {
+            record,
+            positions,
+            lane: EtcdLane::new(self, claim, lane, &found),
+        }))
     }
 
-    async fn keepalive(&self, pipeline: &PipelineId, lane: u16, known: &StoredPipeline<Own>) -> Result<()> {
-        let Some(found) = known.record.lanes.get(usize::from(lane)) else { return Ok(()) };
+    async fn keepalive(
+        &self,
+        pipeline: &PipelineId,
+        lane: u16,
+        known: &StoredPipeline<Own>,
+    ) -> Result<()> {
+        let Some(found) = known.record.lanes.get(usize::from(lane)) else {
+            return Ok(());
+        };
         let names = Names::new(pipeline).lane(known.record.floor, lane);
         let txn = Txn::new()
-            .when([Compare::value(names.epoch(), CompareOp::Equal, ledger::text(found.epoch))])
-            .and_then([TxnOp::put(names.keepalive(), format!("{} {}", found.epoch, found.keepalive + 1), None)]);
-        self.cluster.write(&format!("send a keepalive for lane {lane} of pipeline {pipeline}"), txn).await.map(drop)
+            .when([Compare::value(
+                names.epoch(),
+                CompareOp::Equal,
+                ledger::text(found.epoch),
+            )])
+            .and_then([TxnOp::put(
+                names.keepalive(),
+                format!("{} {}", found.epoch, found.keepalive + 1),
+                None,
+            )]);
+        self.cluster
+            .write(
+                &format!("send a keepalive for lane {lane} of pipeline {pipeline}"),
+                txn,
+            )
+            .await
+            .map(drop)
     }
 
     async fn forget(&self, pipeline: &PipelineId, known: &StoredPipeline<Own>) -> Result<bool> {
         let names = Names::new(pipeline);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
-            .when([Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision)])
+            .when([Compare::mod_revision(
+                names.pipeline(),
+                CompareOp::Equal,
+                known.own.revision,
+            )])
             .and_then([TxnOp::delete(names.pipeline(), None), lanes]);
-        Ok(self.cluster.write(&format!("forget pipeline {pipeline}"), txn).await?.is_some())
+        Ok(self
+            .cluster
+            .write(&format!("forget pipeline {pipeline}"), txn)
+            .await?
+            .is_some())
     }
 
     async fn create_tables(&self, _: &[Arc<Table>]) -> Result<()> {
@@ -198,32 +280,60 @@ fn claim_txn(
     let names = Names::new(&claim.pipeline);
     let mut compares = vec![match known {
         None => Compare::version(names.pipeline(), CompareOp::Equal, 0),
-        Some(known) => Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision),
+        Some(known) => {
+            Compare::mod_revision(names.pipeline(), CompareOp::Equal, known.own.revision)
+        }
     }];
     // This condition holds only if no pipeline was created or claimed after `revision`.
-    let unchanged = |revision| Compare::mod_revision(ledger::pipelines(), CompareOp::Less, revision + 1).with_prefix();
+    let unchanged = |revision| {
+        Compare::mod_revision(ledger::pipelines(), CompareOp::Less, revision + 1).with_prefix()
+    };
     compares.extend(alone.map(unchanged));
     if let Some((known, number)) = known.zip(claim.seen_commit)
-        && known.record.lanes.get(usize::from(claim.lane)).is_some_and(|lane| lane.epoch > 0)
+        && known
+            .record
+            .lanes
+            .get(usize::from(claim.lane))
+            .is_some_and(|lane| lane.epoch > 0)
     {
         let idle = names.lane(known.record.floor, claim.lane);
-        compares.push(Compare::value(idle.number(), CompareOp::Equal, ledger::text(number)));
+        compares.push(Compare::value(
+            idle.number(),
+            CompareOp::Equal,
+            ledger::text(number),
+        ));
     }
-    let mut ops = vec![TxnOp::put(names.pipeline(), takeover.record.manifest(), None)];
+    let mut ops = vec![TxnOp::put(
+        names.pipeline(),
+        takeover.record.manifest(),
+        None,
+    )];
     if let Some(known) = known.filter(|_| takeover.resets) {
-        let old = [&names.lanes()[..], format!("{}/", known.record.floor).as_bytes()].concat();
+        let old = [
+            &names.lanes()[..],
+            format!("{}/", known.record.floor).as_bytes(),
+        ]
+        .concat();
         ops.push(TxnOp::delete(old, Some(DeleteOptions::new().with_prefix())));
     }
-    ops.push(TxnOp::put(lane.epoch(), ledger::text(takeover.lane.epoch), None));
+    ops.push(TxnOp::put(
+        lane.epoch(),
+        ledger::text(takeover.lane.epoch),
+        None,
+    ));
     if takeover.creates {
         ops.push(TxnOp::put(lane.number(), ledger::text(0), None));
         for slot in 0..SLOTS {
             ops.extend(
-                ledger::slot(&takeover.lane.checkpoint, slot)?.map(|value| TxnOp::put(lane.at(slot), value, None)),
+                ledger::slot(&takeover.lane.checkpoint, slot)?
+                    .map(|value| TxnOp::put(lane.at(slot), value, None)),
             );
         }
     }
-    ops.push(TxnOp::get(lane.all(), Some(GetOptions::new().with_prefix())));
+    ops.push(TxnOp::get(
+        lane.all(),
+        Some(GetOptions::new().with_prefix()),
+    ));
     Ok(Txn::new().when(compares).and_then(ops))
 }
 
@@ -231,9 +341,17 @@ impl ControlStore for Cluster {
     fn load(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
             let key = ledger::control(&self.options().prefix);
-            let mut answer =
-                self.ask("read the control record", |live| live.get(key.clone(), GetOptions::new())).await?;
-            answer.0.kvs.pop().map(|row| String::from_utf8(row.value).map_err(|_| document::damaged())).transpose()
+            let mut answer = self
+                .ask("read the control record", |live| {
+                    live.get(key.clone(), GetOptions::new())
+                })
+                .await?;
+            answer
+                .0
+                .kvs
+                .pop()
+                .map(|row| String::from_utf8(row.value).map_err(|_| document::damaged()))
+                .transpose()
         })
     }
 
@@ -243,7 +361,9 @@ impl ControlStore for Cluster {
             Some(seen) => Compare::value(key.clone(), CompareOp::Equal, seen),
             None => Compare::version(key.clone(), CompareOp::Equal, 0),
         };
-        let txn = Txn::new().when([unchanged]).and_then([TxnOp::put(key, new, None)]);
+        let txn = Txn::new()
+            .when([unchanged])
+            .and_then([TxnOp::put(key, new, None)]);
         Box::pin(async { Ok(self.write("write the control record", txn).await?.is_some()) })
     }
 }

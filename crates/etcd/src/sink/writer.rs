@@ -61,17 +61,32 @@ impl LaneCommits for EtcdLane {
 
     async fn read_state(&self) -> Result<Answer> {
         let txn = Txn::new().and_then(self.gets());
-        let answer = self.prefix.cluster.ask("read the record of a lane", |live| live.txn(txn.clone()));
+        let answer = self
+            .prefix
+            .cluster
+            .ask("read the record of a lane", |live| live.txn(txn.clone()));
         self.read(answer.await?)
     }
 }
 
 impl EtcdLane {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
-    pub fn new(prefix: &Arc<Prefix>, claim: &Claim, names: LaneNames, found: &ledger::StoredLane) -> Self {
+    pub fn new(
+        prefix: &Arc<Prefix>,
+        claim: &Claim,
+        names: LaneNames,
+        found: &ledger::StoredLane,
+    ) -> Self {
         let (prefix, pipeline) = (Arc::clone(prefix), claim.pipeline.clone());
         let (epoch, create_revision) = (found.epoch, found.create_revision);
-        Self { prefix, pipeline, names, epoch, create_revision, repair_task: Mutex::default() }
+        Self {
+            prefix,
+            pipeline,
+            names,
+            epoch,
+            create_revision,
+            repair_task: Mutex::default(),
+        }
     }
 
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
@@ -79,7 +94,11 @@ impl EtcdLane {
         let prefix = &self.prefix;
         let folded = Folded::of(&commit.changes, &prefix.keys, wall_clock())?;
         let leases = prefix.grants.leases(&folded.buckets).await?;
-        let mut ops = vec![TxnOp::put(self.names.number(), ledger::text(commit.number), None)];
+        let mut ops = vec![TxnOp::put(
+            self.names.number(),
+            ledger::text(commit.number),
+            None,
+        )];
         let moved = commit.upto.iter().map(|(partition, _)| partition);
         for slot in ledger::slots(commit.forget.iter().chain(moved)) {
             let key = self.names.at(slot);
@@ -88,7 +107,8 @@ impl EtcdLane {
                 None => TxnOp::delete(key, None),
             });
         }
-        let apart = folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().nested_ops();
+        let apart =
+            folded.clears && folded.len() + ops.len() > prefix.measured.max_txn().nested_ops();
         if apart {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
@@ -103,25 +123,44 @@ impl EtcdLane {
         }
         folded.operations(&leases, apart, &mut ops)?;
         let count = ops.len();
-        match self.compare(commit.number, prefix.measured.max_txn().nest(ops)).await? {
+        match self
+            .compare(commit.number, prefix.measured.max_txn().nest(ops))
+            .await?
+        {
             Ok(answer) => Ok(Some(answer)),
             Err(error) if cause(&error) == Cause::NoLease => {
                 prefix.grants.forget(&leases);
                 Ok(None)
             }
-            Err(error) => Err(self.refused(commit, &error, TxnSize { ops: count, bytes: size(commit, &prefix.keys)? })),
+            Err(error) => Err(self.refused(
+                commit,
+                &error,
+                TxnSize {
+                    ops: count,
+                    bytes: size(commit, &prefix.keys)?,
+                },
+            )),
         }
     }
 
     /// Sends the operations in one transaction. The cluster applies it only if this writer owns the lane and the last
     /// commit was `number - 1`.
     async fn compare(&self, number: u64, ops: Vec<TxnOp>) -> Result<Result<Answer, ClientError>> {
-        let before = number.checked_sub(1).ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
+        let before = number
+            .checked_sub(1)
+            .ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         let [epoch, create_revision] = self.fence();
-        let compares =
-            [epoch, create_revision, Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before))];
+        let compares = [
+            epoch,
+            create_revision,
+            Compare::value(self.names.number(), CompareOp::Equal, ledger::text(before)),
+        ];
         let txn = Txn::new().when(compares).and_then(ops).or_else(self.gets());
-        let answer = self.prefix.cluster.once(ATTEMPT, |live| live.txn(txn)).await?;
+        let answer = self
+            .prefix
+            .cluster
+            .once(ATTEMPT, |live| live.txn(txn))
+            .await?;
         if let Some(header) = answer.as_ref().ok().and_then(|answer| answer.header()) {
             self.start_lease_repair(header.raft_term());
         }
@@ -134,7 +173,10 @@ impl EtcdLane {
 
     /// Returns the operations that read the lane's record.
     fn gets(&self) -> Vec<TxnOp> {
-        vec![TxnOp::get(self.names.epoch(), None), TxnOp::get(self.names.number(), None)]
+        vec![
+            TxnOp::get(self.names.epoch(), None),
+            TxnOp::get(self.names.number(), None),
+        ]
     }
 
     /// Decodes the lane's record: whether this writer still owns the lane, and the number of the last commit.
@@ -145,13 +187,21 @@ impl EtcdLane {
         }
         let lane = ledger::StoredLane::read(&self.names, &rows)?;
         let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
-        Ok(if is_ours { Answer::At(lane.number) } else { Answer::Superseded })
+        Ok(if is_ours {
+            Answer::At(lane.number)
+        } else {
+            Answer::Superseded
+        })
     }
 
     /// Returns the conditions that hold until another process claims the lane.
     fn fence(&self) -> [Compare; 2] {
         [
-            Compare::value(self.names.epoch(), CompareOp::Equal, ledger::text(self.epoch)),
+            Compare::value(
+                self.names.epoch(),
+                CompareOp::Equal,
+                ledger::text(self.epoch),
+            ),
             Compare::create_revision(self.names.epoch(), CompareOp::Equal, self.create_revision),
         ]
     }
@@ -167,7 +217,14 @@ impl EtcdLane {
         // Dropping the old set aborts an earlier repair.
         *repair_task = JoinSet::new();
         repair_task.spawn(async move {
-            lease_repair::repair_all(&prefix.cluster, &prefix.grants, &prefix.repaired, &fence, term).await
+            lease_repair::repair_all(
+                &prefix.cluster,
+                &prefix.grants,
+                &prefix.repaired,
+                &fence,
+                term,
+            )
+            .await
         });
     }
 
@@ -176,9 +233,15 @@ impl EtcdLane {
         let translated = self.prefix.cluster.fault(ATTEMPT, error);
         match cause(error) {
             cause @ (Cause::TooManyOps | Cause::RequestTooLarge) if commit.changes.len() > 1 => {
-                self.prefix.measured.shrink(cause == Cause::TooManyOps, txn_size);
+                self.prefix
+                    .measured
+                    .shrink(cause == Cause::TooManyOps, txn_size);
                 // This error makes the lane start again from its checkpoint, with smaller commits.
-                Error::new(Fault::StageLost, "the destination now accepts only smaller commits").because(translated)
+                Error::new(
+                    Fault::StageLost,
+                    "the destination now accepts only smaller commits",
+                )
+                .because(translated)
             }
             Cause::RequestTooLarge if self.prefix.measured.refused(txn_size.bytes) => {
                 let what = format!(
@@ -188,8 +251,14 @@ impl EtcdLane {
                 Error::new(Fault::StageLost, what).because(translated)
             }
             Cause::RequestTooLarge => {
-                let key = commit.changes.iter().next().map(|row| shown(&row.table.name, row.key)).unwrap_or_default();
-                Error::rejected(format!("{key} is too large ({} bytes)", txn_size.bytes)).because(translated)
+                let key = commit
+                    .changes
+                    .iter()
+                    .next()
+                    .map(|row| shown(&row.table.name, row.key))
+                    .unwrap_or_default();
+                Error::rejected(format!("{key} is too large ({} bytes)", txn_size.bytes))
+                    .because(translated)
             }
             _ => translated,
         }
@@ -199,5 +268,12 @@ impl EtcdLane {
 /// Returns the stored size of all items that a commit writes, in bytes.
 fn size(commit: &Commit, keys: &Keys) -> Result<usize> {
     let puts = commit.changes.iter().filter(|row| row.op == Op::Put);
-    puts.map(|row| Ok(stored(keys.layout(), row.key, Body::decode(row.body)?.value))).sum()
+    puts.map(|row| {
+        Ok(stored(
+            keys.layout(),
+            row.key,
+            Body::decode(row.body)?.value,
+        ))
+    })
+    .sum()
 }

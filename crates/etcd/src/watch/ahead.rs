@@ -61,7 +61,11 @@ pub(super) struct ReadAhead {
 impl ReadAhead {
     /// Creates an empty set of watches. No watch is opened before the time `paused_until`.
     pub(super) fn new(paused_until: Instant) -> Self {
-        Self { links: VecDeque::new(), making: None, paused_until }
+        Self {
+            links: VecDeque::new(),
+            making: None,
+            paused_until,
+        }
     }
 
     /// Begins to open another watch if that helps. The stream reads `link`, and the server is at revision `newest`.
@@ -69,8 +73,13 @@ impl ReadAhead {
         if self.making.is_some() || self.links.len() >= AHEAD || now < self.paused_until {
             return;
         }
-        let begins = self.links.back().map_or(link.assembler.cursor() + 1, |(start, _)| *start);
-        let Some(start) = next(begins, newest) else { return };
+        let begins = self
+            .links
+            .back()
+            .map_or(link.assembler.cursor() + 1, |(start, _)| *start);
+        let Some(start) = next(begins, newest) else {
+            return;
+        };
         let made = link.open_another(reader, start - 1);
         self.making = Some(Box::pin(async move { Ok((start, made.await?)) }));
     }
@@ -107,17 +116,28 @@ impl ReadAhead {
 
     /// Returns the watch to which a stream at `cursor` must switch now, if one has begun to deliver.
     pub(super) fn take_next_watch(&mut self, now: Instant, cursor: i64) -> Option<Box<Link>> {
-        while self.links.front().is_some_and(|(start, _)| !helps(*start, cursor)) {
+        while self
+            .links
+            .front()
+            .is_some_and(|(start, _)| !helps(*start, cursor))
+        {
             self.links.pop_front();
         }
-        let (_, link) = self.links.front_mut().filter(|(start, _)| *start <= cursor + 1)?;
+        let (_, link) = self
+            .links
+            .front_mut()
+            .filter(|(start, _)| *start <= cursor + 1)?;
         if let Err(error) = link.first_response().now_or_never()? {
             tracing::debug!(%error, place = cursor, "dropped a read-ahead watch that failed");
             *self = Self::new(now + RETRY_PAUSE);
             return None;
         }
         let (start, mut link) = self.links.pop_front()?;
-        tracing::debug!(start, place = cursor, "switched to a watch that has read ahead");
+        tracing::debug!(
+            start,
+            place = cursor,
+            "switched to a watch that has read ahead"
+        );
         link.assembler.skip_to(cursor);
         Some(link)
     }
@@ -129,7 +149,11 @@ mod tests {
 
     #[test]
     fn next_watch_starts_a_thousand_revisions_later_if_it_helps() {
-        assert_eq!(next(101, 2_100), None, "the last watch must read these revisions alone");
+        assert_eq!(
+            next(101, 2_100),
+            None,
+            "the last watch must read these revisions alone"
+        );
         assert_eq!(next(101, 2_101), Some(1_101));
         assert_eq!(next(1_101, 9_000), Some(2_101));
     }

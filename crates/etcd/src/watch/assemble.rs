@@ -54,7 +54,13 @@ impl Assembler {
     /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the server's progress
     /// notifications are reliable. `dense`: all keys are watched.
     pub(crate) fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
-        Self { cursor, in_order, dense, held: Vec::new(), bytes: 0 }
+        Self {
+            cursor,
+            in_order,
+            dense,
+            held: Vec::new(),
+            bytes: 0,
+        }
     }
 
     /// Returns the last revision that was delivered whole.
@@ -118,10 +124,14 @@ impl Assembler {
             return Ok(());
         }
         if self.held.last().is_some_and(|last| revision(last) > at) {
-            return Err(Error::transient(format!("cannot {ATTEMPT}: the watch delivered revisions out of order")));
+            return Err(Error::transient(format!(
+                "cannot {ATTEMPT}: the watch delivered revisions out of order"
+            )));
         }
         if self.dense && at > self.held.last().map_or(self.cursor, revision) + 1 {
-            return Err(Error::transient(format!("cannot {ATTEMPT}: the watch left out changes before revision {at}")));
+            return Err(Error::transient(format!(
+                "cannot {ATTEMPT}: the watch left out changes before revision {at}"
+            )));
         }
         self.bytes += size(&event);
         if self.bytes > HELD_MAX && self.held.first().is_some_and(|first| revision(first) == at) {
@@ -141,7 +151,10 @@ fn revision(event: &PbEvent) -> i64 {
 }
 
 fn size(event: &PbEvent) -> usize {
-    event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
+    event
+        .kv
+        .as_ref()
+        .map_or(0, |kv| kv.key.len() + kv.value.len())
 }
 
 #[cfg(test)]
@@ -152,18 +165,40 @@ mod tests {
     use super::*;
 
     fn event(key: usize, mod_revision: i64) -> PbEvent {
-        let kv = PbKeyValue { key: key.to_string().into_bytes(), mod_revision, ..PbKeyValue::default() };
-        PbEvent { kv: Some(kv), ..PbEvent::default() }
+        let kv = PbKeyValue {
+            key: key.to_string().into_bytes(),
+            mod_revision,
+            ..PbKeyValue::default()
+        };
+        PbEvent {
+            kv: Some(kv),
+            ..PbEvent::default()
+        }
     }
 
     fn answer(revisions: &[i64], fragment: bool) -> PbWatchResponse {
-        let events = revisions.iter().enumerate().map(|(key, at)| event(key, *at)).collect();
-        PbWatchResponse { events, fragment, ..PbWatchResponse::default() }
+        let events = revisions
+            .iter()
+            .enumerate()
+            .map(|(key, at)| event(key, *at))
+            .collect();
+        PbWatchResponse {
+            events,
+            fragment,
+            ..PbWatchResponse::default()
+        }
     }
 
     fn quiet(revision: i64) -> PbWatchResponse {
-        let header = PbResponseHeader { revision, ..PbResponseHeader::default() };
-        PbWatchResponse { header: Some(header), watch_id: -1, ..PbWatchResponse::default() }
+        let header = PbResponseHeader {
+            revision,
+            ..PbResponseHeader::default()
+        };
+        PbWatchResponse {
+            header: Some(header),
+            watch_id: -1,
+            ..PbWatchResponse::default()
+        }
     }
 
     fn given(update: &Update) -> Vec<i64> {
@@ -179,7 +214,10 @@ mod tests {
     #[test]
     fn revision_is_held_until_it_is_complete() {
         let mut assembler = Assembler::new(3, true, false);
-        assert_eq!(given(&assembler.take(answer(&[4, 4, 5], true)).unwrap()), [4, 4]);
+        assert_eq!(
+            given(&assembler.take(answer(&[4, 4, 5], true)).unwrap()),
+            [4, 4]
+        );
         assert_eq!(assembler.cursor(), 4);
         assert!(given(&assembler.take(answer(&[5, 5], true)).unwrap()).is_empty());
         assert_eq!(
@@ -187,7 +225,10 @@ mod tests {
             Update::Alive,
             "progress must not count while a revision is incomplete"
         );
-        assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [5, 5, 5, 5, 6]);
+        assert_eq!(
+            given(&assembler.take(answer(&[5, 6], false)).unwrap()),
+            [5, 5, 5, 5, 6]
+        );
         assert_eq!(assembler.take(quiet(9)).unwrap(), Update::Quiet(9));
         assert_eq!(assembler.cursor(), 9);
     }
@@ -196,7 +237,10 @@ mod tests {
     fn progress_moves_the_position_only_on_safe_servers() {
         let mut unsafe_server = Assembler::new(3, false, false);
         assert_eq!(unsafe_server.take(quiet(9)).unwrap(), Update::Alive);
-        assert_eq!(given(&unsafe_server.take(answer(&[5], false)).unwrap()), [5]);
+        assert_eq!(
+            given(&unsafe_server.take(answer(&[5], false)).unwrap()),
+            [5]
+        );
         let mut safe = Assembler::new(3, true, false);
         assert_eq!(safe.take(quiet(3)).unwrap(), Update::Alive);
         assert_eq!(
@@ -204,14 +248,24 @@ mod tests {
             Update::Alive,
             "an answer from a member that is behind must not count"
         );
-        assert_eq!(safe.take(PbWatchResponse { created: true, ..quiet(8) }).unwrap(), Update::Created);
+        assert_eq!(
+            safe.take(PbWatchResponse {
+                created: true,
+                ..quiet(8)
+            })
+            .unwrap(),
+            Update::Created
+        );
         assert_eq!(safe.cursor(), 3);
     }
 
     #[test]
     fn repeated_revisions_are_dropped() {
         let mut assembler = Assembler::new(5, true, false);
-        assert_eq!(assembler.take(answer(&[3, 4, 5], false)).unwrap(), Update::Alive);
+        assert_eq!(
+            assembler.take(answer(&[3, 4, 5], false)).unwrap(),
+            Update::Alive
+        );
         assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [6]);
         assert_eq!(
             assembler.take(answer(&[8, 7], false)).unwrap_err().fault(),
@@ -222,20 +276,45 @@ mod tests {
     #[test]
     fn missing_revision_is_an_error_if_all_keys_are_watched() {
         let mut assembler = Assembler::new(5, false, true);
-        assert_eq!(given(&assembler.take(answer(&[6, 6, 7], false)).unwrap()), [6, 6, 7]);
+        assert_eq!(
+            given(&assembler.take(answer(&[6, 6, 7], false)).unwrap()),
+            [6, 6, 7]
+        );
         assert!(given(&assembler.take(answer(&[7, 8, 8], true)).unwrap()).is_empty());
-        assert_eq!(given(&assembler.take(answer(&[8, 9], false)).unwrap()), [8, 8, 8, 9]);
-        assert_eq!(assembler.take(answer(&[11], false)).unwrap_err().fault(), driftless_core::error::Fault::Transient);
-        assert_eq!(assembler.cursor(), 9, "the next watch must continue after the last complete revision");
+        assert_eq!(
+            given(&assembler.take(answer(&[8, 9], false)).unwrap()),
+            [8, 8, 8, 9]
+        );
+        assert_eq!(
+            assembler.take(answer(&[11], false)).unwrap_err().fault(),
+            driftless_core::error::Fault::Transient
+        );
+        assert_eq!(
+            assembler.cursor(),
+            9,
+            "the next watch must continue after the last complete revision"
+        );
     }
 
     #[test]
     fn canceled_watch_reports_its_reason() {
         let mut assembler = Assembler::new(5, true, false);
-        let compacted = PbWatchResponse { canceled: true, compact_revision: 9, ..PbWatchResponse::default() };
+        let compacted = PbWatchResponse {
+            canceled: true,
+            compact_revision: 9,
+            ..PbWatchResponse::default()
+        };
         assert_eq!(assembler.take(compacted).unwrap(), Update::Compacted(9));
-        let denied = PbWatchResponse { canceled: true, created: true, cancel_reason: "no".into(), ..quiet(1) };
-        assert_eq!(assembler.take(denied).unwrap(), Update::Refused("no".into()));
+        let denied = PbWatchResponse {
+            canceled: true,
+            created: true,
+            cancel_reason: "no".into(),
+            ..quiet(1)
+        };
+        assert_eq!(
+            assembler.take(denied).unwrap(),
+            Update::Refused("no".into())
+        );
     }
 
     proptest! {

@@ -57,7 +57,15 @@ impl LeaseSchedule {
             }
             None => {
                 let (due, late) = plan(ends, now, wall);
-                self.set(lease, Lease { delivered: ends, due, late, gone: ends == LeaseEnd::Gone });
+                self.set(
+                    lease,
+                    Lease {
+                        delivered: ends,
+                        due,
+                        late,
+                        gone: ends == LeaseEnd::Gone,
+                    },
+                );
             }
         }
     }
@@ -65,8 +73,13 @@ impl LeaseSchedule {
     /// Takes up to `most` leases that are due to be read. The caller must pass each to [`LeaseSchedule::answered`] or
     /// [`LeaseSchedule::failed`].
     pub(crate) fn take(&mut self, now: Instant, most: usize) -> Vec<i64> {
-        let due: Vec<i64> =
-            self.order.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, lease)| *lease).collect();
+        let due: Vec<i64> = self
+            .order
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .take(most)
+            .map(|(_, lease)| *lease)
+            .collect();
         for lease in &due {
             if let Some(known) = self.leases.get(lease) {
                 self.order.remove(&(known.due, *lease));
@@ -77,25 +90,55 @@ impl LeaseSchedule {
 
     /// Records etcd's answer about a lease that [`LeaseSchedule::take`] returned. Returns true if the lease now ends at
     /// a different time: the stream must then deliver all its keys again.
-    pub(crate) fn answered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) -> bool {
-        let Some(known) = self.leases.get(&lease).copied() else { return false };
+    pub(crate) fn answered(
+        &mut self,
+        lease: i64,
+        ends: LeaseEnd,
+        now: Instant,
+        wall: Micros,
+    ) -> bool {
+        let Some(known) = self.leases.get(&lease).copied() else {
+            return false;
+        };
         if ends == LeaseEnd::Gone {
             let late = known.late.max(now + 2 * GONE);
             match known.gone {
                 true => self.forget(lease, now),
-                false => self.set(lease, Lease { due: now + GONE, late, gone: true, ..known }),
+                false => self.set(
+                    lease,
+                    Lease {
+                        due: now + GONE,
+                        late,
+                        gone: true,
+                        ..known
+                    },
+                ),
             }
             return false;
         }
         let (due, late) = plan(ends, now, wall);
-        self.set(lease, Lease { delivered: ends, due, late, gone: false });
+        self.set(
+            lease,
+            Lease {
+                delivered: ends,
+                due,
+                late,
+                gone: false,
+            },
+        );
         instant(known.delivered) != instant(ends)
     }
 
     /// Notes that the request about `lease` failed. [`LeaseSchedule::take`] had returned this lease.
     pub(crate) fn failed(&mut self, lease: i64, now: Instant) {
         if let Some(known) = self.leases.get(&lease) {
-            self.set(lease, Lease { due: now + Duration::from_secs(1), ..*known });
+            self.set(
+                lease,
+                Lease {
+                    due: now + Duration::from_secs(1),
+                    ..*known
+                },
+            );
         }
     }
 
@@ -104,7 +147,14 @@ impl LeaseSchedule {
         let leases: Vec<i64> = self.order.iter().map(|(_, lease)| *lease).collect();
         for lease in leases {
             if let Some(known) = self.leases.get(&lease) {
-                self.set(lease, Lease { due: known.due.min(now), gone: false, ..*known });
+                self.set(
+                    lease,
+                    Lease {
+                        due: known.due.min(now),
+                        gone: false,
+                        ..*known
+                    },
+                );
             }
         }
     }
@@ -121,7 +171,10 @@ impl LeaseSchedule {
 
     /// Returns how many tracked leases became overdue before the time `at`, and have not been read since.
     pub(crate) fn late(&self, at: Instant) -> usize {
-        self.leases.values().filter(|lease| lease.late < at && lease.delivered != LeaseEnd::Gone).count()
+        self.leases
+            .values()
+            .filter(|lease| lease.late < at && lease.delivered != LeaseEnd::Gone)
+            .count()
     }
 
     /// Drops a lease that no longer exists. If other leases wait because of [`MAX_TRACKED`], starts to track one of
@@ -130,7 +183,15 @@ impl LeaseSchedule {
         self.leases.remove(&lease);
         if let Some(next) = self.beyond.pop_first() {
             // `LeaseEnd::Gone` differs from every real end, so the stream will deliver all keys of this lease.
-            self.set(next, Lease { delivered: LeaseEnd::Gone, due: now, late: now + GONE, gone: false });
+            self.set(
+                next,
+                Lease {
+                    delivered: LeaseEnd::Gone,
+                    due: now,
+                    late: now + GONE,
+                    gone: false,
+                },
+            );
         }
     }
 
@@ -152,12 +213,17 @@ fn instant(ends: LeaseEnd) -> Option<Micros> {
 /// Returns two times: when the lease is due to be read again, and when it becomes overdue.
 fn plan(ends: LeaseEnd, now: Instant, wall: Micros) -> (Instant, Instant) {
     let left = match ends {
-        LeaseEnd::At(at, _) => Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0)),
+        LeaseEnd::At(at, _) => {
+            Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0))
+        }
         LeaseEnd::Gone => return (now + GONE, now + 2 * GONE),
     };
     // LIMIT: even a lease of many years is read once a day. An `Instant` could not express a time that far away.
     let left = left.min(Duration::from_secs(2 * 86_400));
-    (now + (left / 2).max(MIN_INTERVAL), now + (left / 3 * 2).max(2 * MIN_INTERVAL))
+    (
+        now + (left / 2).max(MIN_INTERVAL),
+        now + (left / 3 * 2).max(2 * MIN_INTERVAL),
+    )
 }
 
 #[cfg(test)]
@@ -181,14 +247,20 @@ mod tests {
         assert!(due.take(begin + secs(29), 9).is_empty());
         assert_eq!(due.next(), Some(begin + secs(30)));
         assert_eq!(due.take(begin + secs(30), 9), [7]);
-        assert!(due.take(begin + secs(31), 9).is_empty(), "a lease must not be requested twice at a time");
+        assert!(
+            due.take(begin + secs(31), 9).is_empty(),
+            "a lease must not be requested twice at a time"
+        );
         assert!(
             !due.answered(7, at(60), begin + secs(30), T + 30_000_000),
             "a lease that was not renewed must not be delivered again"
         );
         assert_eq!(due.next(), Some(begin + secs(45)));
         assert_eq!(due.take(begin + secs(45), 9), [7]);
-        assert!(due.answered(7, at(95), begin + secs(45), T + 45_000_000), "a renewed lease must be delivered again");
+        assert!(
+            due.answered(7, at(95), begin + secs(45), T + 45_000_000),
+            "a renewed lease must be delivered again"
+        );
         assert_eq!(due.next(), Some(begin + secs(70)));
         assert_eq!(due.overdue(begin + secs(78)), 0);
         assert_eq!(due.overdue(begin + secs(79)), 1);
@@ -202,8 +274,14 @@ mod tests {
         assert_eq!(due.next(), Some(begin + secs(30)));
         due.delivered(7, at(90), begin + secs(1), T);
         assert_eq!(due.take(begin + secs(1), 9), [7]);
-        assert!(due.answered(7, at(90), begin + secs(1), T), "the other keys must get the new end, too");
-        assert!(!due.answered(8, at(90), begin, T), "an unknown lease must be ignored");
+        assert!(
+            due.answered(7, at(90), begin + secs(1), T),
+            "the other keys must get the new end, too"
+        );
+        assert!(
+            !due.answered(8, at(90), begin, T),
+            "an unknown lease must be ignored"
+        );
     }
 
     #[test]
@@ -213,7 +291,10 @@ mod tests {
         let mut now = begin + secs(5);
         assert_eq!(due.take(now, 9), [7]);
         assert!(!due.answered(7, LeaseEnd::Gone, now, T));
-        assert!(due.take(now + secs(9), 9).is_empty(), "an ended lease must wait for its next check");
+        assert!(
+            due.take(now + secs(9), 9).is_empty(),
+            "an ended lease must wait for its next check"
+        );
         due.all(now);
         assert_eq!(
             due.take(now, 9),
@@ -239,7 +320,11 @@ mod tests {
         for lease in (1..=MAX_TRACKED as i64).chain([MAX_TRACKED as i64]) {
             due.delivered(lease, at(600), begin, T);
         }
-        assert_eq!(due.overdue(begin), 1, "a lease must count once, however many keys it has");
+        assert_eq!(
+            due.overdue(begin),
+            1,
+            "a lease must count once, however many keys it has"
+        );
         let (ended, now) = (begin + secs(1), begin + secs(1) + GONE);
         for asked in [ended, now] {
             assert_eq!(due.take(asked, 9), [0]);
@@ -247,7 +332,10 @@ mod tests {
         }
         assert_eq!(due.overdue(now), 0);
         assert_eq!(due.take(now, 9), [MAX_TRACKED as i64]);
-        assert!(due.answered(MAX_TRACKED as i64, at(600), now, T), "its keys must get the new end");
+        assert!(
+            due.answered(MAX_TRACKED as i64, at(600), now, T),
+            "its keys must get the new end"
+        );
     }
 
     #[test]

@@ -91,7 +91,11 @@ impl Follower {
         newest: i64,
         partial: bool,
     ) -> TaskTail {
-        let (tail, now, cursor) = (shared.begin(newest), Instant::now(), link.assembler.cursor());
+        let (tail, now, cursor) = (
+            shared.begin(newest),
+            Instant::now(),
+            link.assembler.cursor(),
+        );
         shared.set_watch_warning(link.watch_warning.clone());
         let follower = |out: mpsc::Sender<Result<Batch>>| Self {
             reader: reader.clone(),
@@ -103,7 +107,13 @@ impl Follower {
             partition: position::partition(link.live.cluster),
             table: Arc::default(),
             ahead: ReadAhead::new(now),
-            health: Health::new(now, cursor, link.answering, link.reaching, &reader.cluster.options().timing),
+            health: Health::new(
+                now,
+                cursor,
+                link.answering,
+                link.reaching,
+                &reader.cluster.options().timing,
+            ),
             link,
             newest: 0,
             target: shared.target(),
@@ -141,7 +151,11 @@ impl Follower {
     async fn step(&mut self) -> Result<()> {
         self.send_batch().await?;
         if std::mem::take(&mut self.stalled) {
-            return self.reconnect(&Error::transient("driftless has not read from the watch for a minute")).await;
+            return self
+                .reconnect(&Error::transient(
+                    "driftless has not read from the watch for a minute",
+                ))
+                .await;
         }
         let now = Instant::now();
         if now >= self.next_count {
@@ -151,7 +165,10 @@ impl Follower {
         if self.refresh.next(now).is_some_and(|due| due <= now) {
             self.refresh.begin(now);
         }
-        let mut until = self.refresh.next(now).map_or(self.next_count, |due| due.min(self.next_count));
+        let mut until = self
+            .refresh
+            .next(now)
+            .map_or(self.next_count, |due| due.min(self.next_count));
         match self.health.next_action(now) {
             Action::Wait(due) => until = until.min(due),
             Action::Ask => self.ask(now).await,
@@ -199,7 +216,11 @@ impl Follower {
                 Ok(update) => self.take(update).await?,
                 Err(error) => return self.lost(error).await,
             }
-            if self.batch.as_ref().is_some_and(|batch| batch.bytes() < self.pool.batch_bytes()) {
+            if self
+                .batch
+                .as_ref()
+                .is_some_and(|batch| batch.bytes() < self.pool.batch_bytes())
+            {
                 next = self.link.next().now_or_never();
             }
         }
@@ -208,7 +229,9 @@ impl Follower {
 
     /// Passes a response to the assembler, and updates the watch's health and the read-ahead watches.
     fn assemble(&mut self, answer: PbWatchResponse) -> Result<Update> {
-        self.reader.leases.observe_term(answer.header.as_ref().map_or(0, |header| header.raft_term));
+        self.reader
+            .leases
+            .observe_term(answer.header.as_ref().map_or(0, |header| header.raft_term));
         let newest = answer.header.as_ref().map_or(0, |header| header.revision);
         let update = self.link.assembler.take(answer)?;
         let (now, cursor) = (Instant::now(), self.link.assembler.cursor());
@@ -221,7 +244,10 @@ impl Follower {
 
     /// Switches to a watch that has read ahead, if the stream has reached the start of that watch.
     fn switch_watch(&mut self, now: Instant) {
-        if let Some(link) = self.ahead.take_next_watch(now, self.link.assembler.cursor()) {
+        if let Some(link) = self
+            .ahead
+            .take_next_watch(now, self.link.assembler.cursor())
+        {
             self.link = *link;
         }
     }
@@ -231,14 +257,17 @@ impl Follower {
         self.next_count = now + COUNT_EVERY;
         let overdue = self.refresh.due.overdue(now);
         self.shared.overdue(overdue);
-        gauge!(names::LEASES_OVERDUE, "pipeline" => self.reader.cluster.options().pipeline.clone()).set(overdue as f64);
+        gauge!(names::LEASES_OVERDUE, "pipeline" => self.reader.cluster.options().pipeline.clone())
+            .set(overdue as f64);
     }
 
     async fn take(&mut self, update: Update) -> Result<()> {
         match update {
             Update::Created | Update::Alive => Ok(()),
             Update::Quiet(revision) => {
-                self.current_batch().await.resume_at(position::position(revision));
+                self.current_batch()
+                    .await
+                    .resume_at(position::position(revision));
                 Ok(())
             }
             Update::Revisions(events, _) => self.events(events).await,
@@ -281,7 +310,9 @@ impl Follower {
     async fn lost(&mut self, error: Error) -> Result<()> {
         match error.fault() {
             // An expired login looks like `Config` or `Refused`; the next watch logs in again.
-            Fault::Transient | Fault::Throttled(_) | Fault::Config | Fault::Refused => self.reconnect(&error).await,
+            Fault::Transient | Fault::Throttled(_) | Fault::Config | Fault::Refused => {
+                self.reconnect(&error).await
+            }
             _ => Err(error),
         }
     }
@@ -298,12 +329,22 @@ impl Follower {
         self.send_batch().await?;
         self.ahead = ReadAhead::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
-        let (reader, cluster, out, cursor) = (&self.reader, self.cluster, &self.out, self.link.assembler.cursor());
-        let backoff =
-            Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).within(self.timing().limits.rewatch());
-        let should_retry =
-            |link: &Result<_>| link.as_ref().is_err_and(|error| error.fault() == Fault::Transient) && !out.is_closed();
-        let link = backoff.retry(|| Box::pin(reopen(reader, cluster, cursor)), should_retry).await?;
+        let (reader, cluster, out, cursor) = (
+            &self.reader,
+            self.cluster,
+            &self.out,
+            self.link.assembler.cursor(),
+        );
+        let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1))
+            .within(self.timing().limits.rewatch());
+        let should_retry = |link: &Result<_>| {
+            link.as_ref()
+                .is_err_and(|error| error.fault() == Fault::Transient)
+                && !out.is_closed()
+        };
+        let link = backoff
+            .retry(|| Box::pin(reopen(reader, cluster, cursor)), should_retry)
+            .await?;
         // This machine may have been suspended, which stops its monotonic clock. So read all leases again.
         self.refresh.due.all(Instant::now());
         self.shared.set_watch_warning(link.watch_warning.clone());
@@ -318,11 +359,18 @@ impl Follower {
     async fn events(&mut self, events: Vec<PbEvent>) -> Result<()> {
         let keys = Arc::clone(&self.reader.keys);
         let leased = |event: &PbEvent| {
-            let kv = event.kv.as_ref().filter(|kv| kv.lease != 0 && keys.key(&kv.key).is_some());
+            let kv = event
+                .kv
+                .as_ref()
+                .filter(|kv| kv.lease != 0 && keys.key(&kv.key).is_some());
             kv.map(|kv| kv.lease)
         };
         let leases: BTreeSet<i64> = events.iter().filter_map(leased).collect();
-        let ends = self.reader.leases.ends_within(&leases, self.timing().limits.rewatch()).await?;
+        let ends = self
+            .reader
+            .leases
+            .ends_within(&leases, self.timing().limits.rewatch())
+            .await?;
         let (now, mut at) = (Instant::now(), wall_clock());
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);
@@ -337,11 +385,18 @@ impl Follower {
                 // The lease has ended, so etcd has deleted the key, and the stream will deliver that later. So deliver
                 // a delete instead of this put. If a new leader has restarted the lease, the task reads the key again.
                 let ended = revision < newest && ends.get(&kv.lease) == Some(&LeaseEnd::Gone);
-                unreadable += self.event(if ended { DELETE } else { event.r#type }, kv, &ends, at).await?;
+                unreadable += self
+                    .event(if ended { DELETE } else { event.r#type }, kv, &ends, at)
+                    .await?;
             }
-            let whole = events.peek().and_then(|next| next.kv.as_ref()).is_none_or(|next| next.mod_revision > revision);
+            let whole = events
+                .peek()
+                .and_then(|next| next.kv.as_ref())
+                .is_none_or(|next| next.mod_revision > revision);
             if whole {
-                self.current_batch().await.resume_at(position::position(revision));
+                self.current_batch()
+                    .await
+                    .resume_at(position::position(revision));
                 // A backlog arrives at once. Each revision needs a time of its own, so that `--at` can end between two.
                 at = wall_clock().max(at + 1);
             }
@@ -355,15 +410,27 @@ impl Follower {
 
     /// Adds one event to the batch as a change. A put with an unreadable value becomes a delete. Returns the number of
     /// unreadable values: 0 or 1.
-    async fn event(&mut self, kind: i32, kv: &PbKeyValue, ends: &HashMap<i64, LeaseEnd>, at: Micros) -> Result<u64> {
+    async fn event(
+        &mut self,
+        kind: i32,
+        kv: &PbKeyValue,
+        ends: &HashMap<i64, LeaseEnd>,
+        at: Micros,
+    ) -> Result<u64> {
         self.refresh.touch(&kv.key, kv.mod_revision);
         let mut body = Vec::new();
         let readable = match kind {
             PUT => self.reader.body(kv, ends, &mut body)?,
             DELETE => false,
-            _ => return Err(Error::corrupt(format!("cannot {ATTEMPT}: an event is neither a put nor a delete"))),
+            _ => {
+                return Err(Error::corrupt(format!(
+                    "cannot {ATTEMPT}: an event is neither a put nor a delete"
+                )));
+            }
         };
-        let Some(key) = self.reader.keys.key(&kv.key) else { return Ok(0) };
+        let Some(key) = self.reader.keys.key(&kv.key) else {
+            return Ok(0);
+        };
         let table = Arc::clone(&self.table);
         let batch = self.current_batch().await;
         let table = batch.table(&table);
@@ -383,7 +450,9 @@ impl Follower {
             if !self.reader.body(row, &found.ends, &mut body)? {
                 continue;
             }
-            let Some(key) = self.reader.keys.key(&row.key) else { continue };
+            let Some(key) = self.reader.keys.key(&row.key) else {
+                continue;
+            };
             let table = Arc::clone(&self.table);
             self.stamp = at.max(self.stamp + 1);
             let upto = position::between(revision, self.stamp);
@@ -410,7 +479,9 @@ impl Follower {
     }
 
     fn is_full(&self) -> bool {
-        self.batch.as_ref().is_some_and(|batch| batch.bytes() >= self.pool.batch_bytes())
+        self.batch
+            .as_ref()
+            .is_some_and(|batch| batch.bytes() >= self.pool.batch_bytes())
     }
 
     /// Sends the batch that is being filled, if there is one.
@@ -418,14 +489,18 @@ impl Follower {
     /// # Errors
     /// Stopped if the consumer is gone.
     async fn send_batch(&mut self) -> Result<()> {
-        let Some(batch) = self.batch.take() else { return Ok(()) };
+        let Some(batch) = self.batch.take() else {
+            return Ok(());
+        };
         self.base = match batch.len().checked_sub(1).filter(|_| batch.is_open()) {
             Some(last) => batch.position(last),
             None => batch.upto().clone(),
         };
         self.shared.set_delivered(batch.upto());
         let out = self.out.clone();
-        self.wait_for_consumer(out.send(Ok(batch))).await.map_err(|_| Error::stopped())
+        self.wait_for_consumer(out.send(Ok(batch)))
+            .await
+            .map_err(|_| Error::stopped())
     }
 
     /// Awaits `wait`, a future that depends on the consumer. The watch's timeouts do not run meanwhile. The task also

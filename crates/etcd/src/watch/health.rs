@@ -50,7 +50,13 @@ pub(crate) struct Health {
 impl Health {
     /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
     /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
-    pub(crate) fn new(now: Instant, cursor: i64, answers: bool, reaches: bool, timing: &Timing) -> Self {
+    pub(crate) fn new(
+        now: Instant,
+        cursor: i64,
+        answers: bool,
+        reaches: bool,
+        timing: &Timing,
+    ) -> Self {
         Self {
             quiet: timing.periods.quiet_watch,
             timeout: timing.limits.watch,
@@ -111,17 +117,29 @@ impl Health {
 
     /// Returns what the task must do next.
     pub(crate) fn next_action(&self, now: Instant) -> Action {
-        if self.answers && self.unanswered_since.is_some_and(|since| now >= since + self.timeout) {
+        if self.answers
+            && self
+                .unanswered_since
+                .is_some_and(|since| now >= since + self.timeout)
+        {
             return Action::GiveUp("the watch no longer answers");
         }
         if self.reaches && self.behind.is_some_and(|since| now >= since + self.timeout) {
             return Action::GiveUp("the watch no longer advances, although the cluster does");
         }
         let hurry = self.behind.filter(|_| self.reaches);
-        let pause = if hurry.is_some() { POLL_BEHIND } else { self.quiet };
+        let pause = if hurry.is_some() {
+            POLL_BEHIND
+        } else {
+            self.quiet
+        };
         let quiet = hurry.unwrap_or(self.last_answer + self.quiet);
         let due = self.asked.map_or(quiet, |asked| quiet.max(asked + pause));
-        if due <= now { Action::Ask } else { Action::Wait(due) }
+        if due <= now {
+            Action::Ask
+        } else {
+            Action::Wait(due)
+        }
     }
 }
 
@@ -162,7 +180,10 @@ mod tests {
         assert_eq!(health.next_action(again), Action::Ask);
         health.asked(again);
         assert!(
-            matches!(health.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
+            matches!(
+                health.next_action(asked + PROGRESS_TIMEOUT),
+                Action::GiveUp(_)
+            ),
             "the time must run from the first request"
         );
         let mut old = Health::new(begin, 5, false, true, &Timing::default());
@@ -181,7 +202,10 @@ mod tests {
             health.on_answer(begin, newest);
             health.asked(begin);
             health.on_newest(begin, newest);
-            assert_eq!(health.next_action(begin + PROGRESS_TIMEOUT) == Action::Ask, is_kept);
+            assert_eq!(
+                health.next_action(begin + PROGRESS_TIMEOUT) == Action::Ask,
+                is_kept
+            );
         }
     }
 
@@ -192,19 +216,32 @@ mod tests {
         health.raise_target(begin, 5);
         assert!(!health.is_behind());
         health.raise_target(begin, 9);
-        assert_eq!(health.next_action(begin), Action::Ask, "the server must be asked at once");
+        assert_eq!(
+            health.next_action(begin),
+            Action::Ask,
+            "the server must be asked at once"
+        );
         health.asked(begin);
         assert_eq!(health.next_action(begin), Action::Wait(begin + POLL_BEHIND));
         health.on_answer(after(begin, 9_000), 7);
         assert!(health.is_behind());
-        assert!(!matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::GiveUp(_)));
-        assert!(matches!(health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT), Action::GiveUp(_)));
+        assert!(!matches!(
+            health.next_action(begin + PROGRESS_TIMEOUT),
+            Action::GiveUp(_)
+        ));
+        assert!(matches!(
+            health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT),
+            Action::GiveUp(_)
+        ));
         health.on_answer(after(begin, 10_000), 9);
         assert!(!health.is_behind());
         // An answer alone does not excuse a watch that stays behind.
         health.raise_target(after(begin, 10_000), 10);
         health.on_answer(after(begin, 19_000), 9);
-        assert!(matches!(health.next_action(after(begin, 20_000)), Action::GiveUp(_)));
+        assert!(matches!(
+            health.next_action(after(begin, 20_000)),
+            Action::GiveUp(_)
+        ));
     }
 
     #[test]
@@ -213,7 +250,10 @@ mod tests {
         let mut health = Health::new(begin, 5, true, false, &Timing::default());
         health.raise_target(begin, 9);
         health.on_answer(after(begin, 9_000), 5);
-        assert!(matches!(health.next_action(begin + PROGRESS_TIMEOUT), Action::Wait(_)));
+        assert!(matches!(
+            health.next_action(begin + PROGRESS_TIMEOUT),
+            Action::Wait(_)
+        ));
     }
 
     #[test]

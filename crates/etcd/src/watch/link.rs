@@ -85,7 +85,11 @@ impl Link {
     /// [`Link::open`], does not check first that the cluster still has all changes after that revision.
     pub(super) fn open_another(&self, reader: &KeyReader, cursor: i64) -> Fut<'static, Box<Self>> {
         let (reader, live, all_keys) = (reader.clone(), self.live.clone(), self.all_keys);
-        Box::pin(async move { Self::open_at(&reader, &live, cursor, all_keys).await?.map_err(|why| refused(&why)) })
+        Box::pin(async move {
+            Self::open_at(&reader, &live, cursor, all_keys)
+                .await?
+                .map_err(|why| refused(&why))
+        })
     }
 
     /// Opens a watch. The inner error is the member's reason for refusing it.
@@ -95,15 +99,27 @@ impl Link {
         cursor: i64,
         all_keys: bool,
     ) -> Result<Result<Box<Self>, String>> {
-        let options = WatchOptions::new().with_start_revision(cursor + 1).with_progress_notify().with_fragment();
+        let options = WatchOptions::new()
+            .with_start_revision(cursor + 1)
+            .with_progress_notify()
+            .with_fragment();
         let (key, options) = match all_keys {
             true => (vec![0], options.with_range(vec![0])),
-            false => (reader.keys.first(b""), options.with_range(reader.keys.end(b""))),
+            false => (
+                reader.keys.first(b""),
+                options.with_range(reader.keys.end(b"")),
+            ),
         };
-        let mut client = live.client.watch_client().max_decoding_message_size(MAX_ANSWER);
+        let mut client = live
+            .client
+            .watch_client()
+            .max_decoding_message_size(MAX_ANSWER);
         let limit = reader.cluster.options().timing.limits.watch;
         let no_answer = |_| timed_out(&live.at(ATTEMPT), limit);
-        let made = match timeout(limit, client.watch(key, Some(options))).await.map_err(no_answer)? {
+        let made = match timeout(limit, client.watch(key, Some(options)))
+            .await
+            .map_err(no_answer)?
+        {
             Ok(stream) => stream,
             Err(error) if matches!(cause(&error), Cause::Denied | Cause::TokenExpired) => {
                 return Ok(Err("etcdserver: permission denied".into()));
@@ -112,7 +128,8 @@ impl Link {
         };
         let (requests, answers) = made.split();
         let in_order = live.version.progress_is_in_order() && !all_keys;
-        let answering = !live.version.progress_is_in_order() || live.version.notifies_idle_watches();
+        let answering =
+            !live.version.progress_is_in_order() || live.version.notifies_idle_watches();
         let mut link = Self {
             live: live.clone(),
             requests,
@@ -131,7 +148,11 @@ impl Link {
                 Update::Refused(why) => return Ok(Err(why)),
                 Update::Compacted(revision) => return Err(compacted(cursor, revision)),
                 Update::Alive => {}
-                _ => return Err(Error::transient(format!("cannot {ATTEMPT}: events arrived before the watch opened"))),
+                _ => {
+                    return Err(Error::transient(format!(
+                        "cannot {ATTEMPT}: events arrived before the watch opened"
+                    )));
+                }
             }
         }
     }
@@ -145,7 +166,13 @@ impl Link {
         let answer = self.next().await?;
         let ended = answer.canceled || answer.compact_revision > 0;
         self.first = Some(answer);
-        if ended { Err(Error::transient(format!("cannot {ATTEMPT}: the watch ended without events"))) } else { Ok(()) }
+        if ended {
+            Err(Error::transient(format!(
+                "cannot {ATTEMPT}: the watch ended without events"
+            )))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the next answer of the watch. Cancel-safe.
@@ -155,7 +182,10 @@ impl Link {
         }
         match self.answers.message().await {
             Ok(Some(answer)) => Ok(answer.0),
-            Ok(None) => Err(Error::transient(format!("cannot {}: the member ended the watch", self.live.at(ATTEMPT)))),
+            Ok(None) => Err(Error::transient(format!(
+                "cannot {}: the member ended the watch",
+                self.live.at(ATTEMPT)
+            ))),
             Err(error) => Err(fault(&self.live.at(ATTEMPT), &error)),
         }
     }
@@ -163,11 +193,18 @@ impl Link {
 
 /// Converts the server's reason for ending a watch to an error. Quotes only etcd's fixed messages.
 pub(super) fn refused(why: &str) -> Error {
-    let why = why.find("etcdserver: ").and_then(|at| why.get(at..)).unwrap_or("no reason given");
+    let why = why
+        .find("etcdserver: ")
+        .and_then(|at| why.get(at..))
+        .unwrap_or("no reason given");
     if why.contains("permission denied") {
-        return Error::refused(format!("cannot {ATTEMPT}: the user may not read the keys under `prefix`: {why}"));
+        return Error::refused(format!(
+            "cannot {ATTEMPT}: the user may not read the keys under `prefix`: {why}"
+        ));
     }
-    Error::transient(format!("cannot {ATTEMPT}: the member has refused the watch: {why}"))
+    Error::transient(format!(
+        "cannot {ATTEMPT}: the member has refused the watch: {why}"
+    ))
 }
 
 /// Returns the error for a watch whose next revisions the cluster has already compacted.
@@ -183,11 +220,19 @@ async fn check_history(reader: &KeyReader, cursor: i64) -> Result<()> {
     if cursor == 0 {
         return Ok(());
     }
-    let Err(error) = reader.probe_revision(ATTEMPT, cursor).await? else { return Ok(()) };
+    let Err(error) = reader.probe_revision(ATTEMPT, cursor).await? else {
+        return Ok(());
+    };
     let why = match cause(&error) {
-        Cause::Compacted => format!("has compacted the changes after revision {cursor}, which the replica still needs"),
-        Cause::Future => format!("has not reached the replica's revision {cursor}: it was restored from a backup"),
+        Cause::Compacted => format!(
+            "has compacted the changes after revision {cursor}, which the replica still needs"
+        ),
+        Cause::Future => format!(
+            "has not reached the replica's revision {cursor}: it was restored from a backup"
+        ),
         _ => return Err(reader.cluster.fault(ATTEMPT, &error)),
     };
-    Err(Error::position_lost(format!("cannot {ATTEMPT}: the cluster {why}")))
+    Err(Error::position_lost(format!(
+        "cannot {ATTEMPT}: the cluster {why}"
+    )))
 }

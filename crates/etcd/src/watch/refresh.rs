@@ -150,7 +150,11 @@ impl Refresh {
         if self.reading.is_none() {
             return;
         }
-        if self.touched.as_ref().is_some_and(|touched| touched.len() >= TOUCHED_MAX) {
+        if self
+            .touched
+            .as_ref()
+            .is_some_and(|touched| touched.len() >= TOUCHED_MAX)
+        {
             self.touched = None;
         } else if let Some(touched) = &mut self.touched {
             touched.insert(key.to_vec(), revision);
@@ -164,7 +168,10 @@ impl Refresh {
             (None, false) => Some(now),
             (None, true) => self.due.next(),
         };
-        next.map(|next| self.paused_until.map_or(next, |paused_until| next.max(paused_until)))
+        next.map(|next| {
+            self.paused_until
+                .map_or(next, |paused_until| next.max(paused_until))
+        })
     }
 
     /// Begins the next read, unless one is under way.
@@ -172,12 +179,19 @@ impl Refresh {
         if self.reading.is_some() {
             return;
         }
-        let due = if self.ask_next || self.jobs.is_empty() { self.due.take(now, AT_ONCE) } else { Vec::new() };
+        let due = if self.ask_next || self.jobs.is_empty() {
+            self.due.take(now, AT_ONCE)
+        } else {
+            Vec::new()
+        };
         self.ask_next = !self.ask_next;
         self.touched = Some(HashMap::new());
         let reader = self.reader.clone();
         if !due.is_empty() {
-            let due = due.into_iter().map(|lease| (lease, !self.unlistable.contains(&lease))).collect();
+            let due = due
+                .into_iter()
+                .map(|lease| (lease, !self.unlistable.contains(&lease)))
+                .collect();
             self.reading = Some(Box::pin(async move { Ok(ask(&reader, due).await) }));
             return;
         }
@@ -185,7 +199,9 @@ impl Refresh {
             None => None,
             Some(Job::Walk(from, only)) => {
                 let (from, only) = (from.clone(), only.clone());
-                Some(Box::pin(async move { walk(&reader, &from, only.as_ref()).await }))
+                Some(Box::pin(async move {
+                    walk(&reader, &from, only.as_ref()).await
+                }))
             }
             Some(Job::Keys(ends, keys)) => {
                 let ends = ends.clone();
@@ -195,7 +211,10 @@ impl Refresh {
                     let mut rows = reader.rows(&now).await?;
                     // Leave out a key that has another lease by now: the stream delivers that change.
                     rows.retain(|row| ends.contains_key(&row.lease));
-                    Ok(ReadResult::Rows(Rows { rows, ends }, Remainder::AfterKeys(count)))
+                    Ok(ReadResult::Rows(
+                        Rows { rows, ends },
+                        Remainder::AfterKeys(count),
+                    ))
                 }))
             }
         };
@@ -222,13 +241,19 @@ impl Refresh {
                 // Repeat the read if the stream delivered too many keys to remember. Also repeat it while the stream is
                 // inside a transaction, because no other row may be delivered there.
                 let touched = self.touched.take().filter(|_| self.partial != Some(cursor));
-                let Some(touched) = touched else { return Ok(None) };
+                let Some(touched) = touched else {
+                    return Ok(None);
+                };
                 self.advance(left);
                 for (lease, ends) in &ends {
                     self.due.delivered(*lease, *ends, now, wall);
                 }
-                let is_alive = |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(LeaseEnd::At(..)));
-                let rows = rows.into_iter().filter(|row| is_newest(row, cursor, &touched) && is_alive(row)).collect();
+                let is_alive =
+                    |row: &PbKeyValue| matches!(ends.get(&row.lease), Some(LeaseEnd::At(..)));
+                let rows = rows
+                    .into_iter()
+                    .filter(|row| is_newest(row, cursor, &touched) && is_alive(row))
+                    .collect();
                 Ok(Some(Rows { rows, ends }))
             }
             // The job stays in the queue, and is tried again after a pause.
@@ -242,7 +267,14 @@ impl Refresh {
 
     /// Notes the answer about a lease. If the lease was renewed, plans to read its keys. `listed`: whether the request
     /// also asked for the names of these keys.
-    fn answered(&mut self, lease: i64, info: Result<LeaseInfo>, listed: bool, now: Instant, wall: i64) -> Result<()> {
+    fn answered(
+        &mut self,
+        lease: i64,
+        info: Result<LeaseInfo>,
+        listed: bool,
+        now: Instant,
+        wall: i64,
+    ) -> Result<()> {
         let info = match info {
             Ok(info) => info,
             // The user may not read some of the lease's keys, or there are too many for one answer.
@@ -253,7 +285,11 @@ impl Refresh {
             }
             Err(error) if error.fault().is_recoverable() => {
                 self.due.failed(lease, now);
-                return if error.fault() == Fault::Refused { Err(error) } else { Ok(()) };
+                return if error.fault() == Fault::Refused {
+                    Err(error)
+                } else {
+                    Ok(())
+                };
             }
             Err(error) => return Err(error),
         };
@@ -264,7 +300,11 @@ impl Refresh {
             return Ok(());
         }
         if listed {
-            let keys: Vec<Vec<u8>> = info.keys.into_iter().filter(|key| self.reader.keys.key(key).is_some()).collect();
+            let keys: Vec<Vec<u8>> = info
+                .keys
+                .into_iter()
+                .filter(|key| self.reader.keys.key(key).is_some())
+                .collect();
             match self.jobs.back_mut() {
                 _ if keys.is_empty() => {}
                 // Add the keys even while a read of this job is under way: it covers only the job's first keys.
@@ -272,7 +312,9 @@ impl Refresh {
                     ends.insert(lease, info.ends);
                     others.extend(keys);
                 }
-                _ => self.jobs.push_back(Job::Keys(HashMap::from([(lease, info.ends)]), keys)),
+                _ => self
+                    .jobs
+                    .push_back(Job::Keys(HashMap::from([(lease, info.ends)]), keys)),
             }
             return Ok(());
         }
@@ -281,7 +323,9 @@ impl Refresh {
         let first = self.reader.keys.first(b"");
         match self.jobs.back_mut() {
             Some(Job::Walk(from, Some(only))) if *from == first => drop(only.insert(lease)),
-            _ => self.jobs.push_back(Job::Walk(first, Some(BTreeSet::from([lease])))),
+            _ => self
+                .jobs
+                .push_back(Job::Walk(first, Some(BTreeSet::from([lease])))),
         }
         Ok(())
     }
@@ -309,7 +353,10 @@ impl Refresh {
 /// Returns whether `row` is the current version of its key at the stream's revision, `cursor`. `touched`: the keys that
 /// the stream has delivered since the read began, with their revisions.
 fn is_newest(row: &PbKeyValue, cursor: i64, touched: &HashMap<Vec<u8>, i64>) -> bool {
-    row.mod_revision <= cursor && touched.get(&row.key).is_none_or(|at| *at <= row.mod_revision)
+    row.mod_revision <= cursor
+        && touched
+            .get(&row.key)
+            .is_none_or(|at| *at <= row.mod_revision)
 }
 
 async fn ask(reader: &KeyReader, leases: Vec<(i64, bool)>) -> ReadResult {
@@ -326,9 +373,14 @@ async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> 
     let (mut rows, next) = reader.page(from, &reader.keys.end(b""), PAGE_BYTES).await?;
     let left = next.map_or(Remainder::Nothing, Remainder::From);
     rows.retain(|row| {
-        row.lease != 0 && reader.keys.key(&row.key).is_some() && only.is_none_or(|only| only.contains(&row.lease))
+        row.lease != 0
+            && reader.keys.key(&row.key).is_some()
+            && only.is_none_or(|only| only.contains(&row.lease))
     });
-    let ends = reader.leases.ends(&rows.iter().map(|row| row.lease).collect()).await?;
+    let ends = reader
+        .leases
+        .ends(&rows.iter().map(|row| row.lease).collect())
+        .await?;
     Ok(ReadResult::Rows(Rows { rows, ends }, left))
 }
 
@@ -338,14 +390,34 @@ mod tests {
 
     #[test]
     fn refresh_emits_only_the_newest_row_of_a_key() {
-        let row = |mod_revision| PbKeyValue { key: b"k".to_vec(), mod_revision, ..PbKeyValue::default() };
+        let row = |mod_revision| PbKeyValue {
+            key: b"k".to_vec(),
+            mod_revision,
+            ..PbKeyValue::default()
+        };
         let touched = |at: i64| HashMap::from([(b"k".to_vec(), at)]);
         let none = HashMap::new();
         assert!(is_newest(&row(7), 7, &none) && is_newest(&row(7), 9, &none));
-        assert!(!is_newest(&row(7), 6, &none), "a row must wait for the stream to deliver its revision");
-        assert!(!is_newest(&row(7), 9, &touched(8)), "a row must not enter if its key has changed since");
-        assert!(is_newest(&row(7), 9, &touched(7)), "a row must enter if the stream has just delivered it");
-        assert!(is_newest(&row(7), 9, &touched(5)), "a row must enter after an older revision of its key");
-        assert!(is_newest(&row(7), 9, &HashMap::from([(b"other".to_vec(), 9)])));
+        assert!(
+            !is_newest(&row(7), 6, &none),
+            "a row must wait for the stream to deliver its revision"
+        );
+        assert!(
+            !is_newest(&row(7), 9, &touched(8)),
+            "a row must not enter if its key has changed since"
+        );
+        assert!(
+            is_newest(&row(7), 9, &touched(7)),
+            "a row must enter if the stream has just delivered it"
+        );
+        assert!(
+            is_newest(&row(7), 9, &touched(5)),
+            "a row must enter after an older revision of its key"
+        );
+        assert!(is_newest(
+            &row(7),
+            9,
+            &HashMap::from([(b"other".to_vec(), 9)])
+        ));
     }
 }

@@ -29,7 +29,8 @@ impl WatchState {
     /// Registers a new tail, and returns its number. `newest`: the cluster's newest revision.
     pub(super) fn begin(&self, newest: i64) -> u64 {
         // After a restore from a backup, the cluster may never reach the old `target` revision. So lower it.
-        self.target.send_if_modified(|target| std::mem::replace(target, newest.min(*target)) > newest);
+        self.target
+            .send_if_modified(|target| std::mem::replace(target, newest.min(*target)) > newest);
         *self.delivered.lock() = None;
         self.reading.send_replace(true);
         // ORDERING: Relaxed: other threads get the tail's number from the caller, not from this counter.
@@ -61,7 +62,8 @@ impl WatchState {
 
     /// Notes that the cluster has reached `revision`. The tail checks that its watch reaches that revision, too.
     pub(crate) fn raise_target(&self, revision: i64) {
-        self.target.send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
+        self.target
+            .send_if_modified(|target| std::mem::replace(target, revision.max(*target)) < revision);
     }
 
     pub(super) fn target(&self) -> watch::Receiver<i64> {

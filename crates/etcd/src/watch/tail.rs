@@ -36,7 +36,9 @@ pub(crate) async fn open(
     let revision = position::revision(&from)?;
     check_lag(revision, newest)?;
     let link = Box::pin(Link::open(reader, cluster, revision)).await?;
-    Ok(Follower::start(reader, shared, pool, link, from, newest, partial))
+    Ok(Follower::start(
+        reader, shared, pool, link, from, newest, partial,
+    ))
 }
 
 /// Fails if `revision` is ahead of the cluster's `newest` revision, or more than [`MAX_LAG`] revisions behind it.
@@ -68,7 +70,10 @@ pub(super) async fn reopen(reader: &KeyReader, cluster: u64, cursor: i64) -> Res
 fn resume_position(from: &Checkpoint, partition: &PartitionId) -> Result<Position> {
     if from.names(partition) {
         // The server cannot start within a transaction. It sends the whole transaction again.
-        return Ok(from.get(partition).boundary().map_or(Position::End, Position::at));
+        return Ok(from
+            .get(partition)
+            .boundary()
+            .map_or(Position::End, Position::at));
     }
     match from.iter().find(|(named, _)| !named.is_engine()) {
         None => Ok(Position::Start),
@@ -87,14 +92,22 @@ mod tests {
     #[test]
     fn partly_committed_transaction_is_read_again_from_its_start() {
         let ours = position::partition(1);
-        let from = [(ours.clone(), position::position(7).plus(3))].into_iter().collect();
-        assert_eq!(resume_position(&from, &ours).unwrap(), position::position(7));
+        let from = [(ours.clone(), position::position(7).plus(3))]
+            .into_iter()
+            .collect();
+        assert_eq!(
+            resume_position(&from, &ours).unwrap(),
+            position::position(7)
+        );
     }
 
     #[test]
     fn restored_or_far_advanced_cluster_is_a_lost_position() {
         assert!(check_lag(7, 7).is_ok() && check_lag(7, 7 + MAX_LAG).is_ok());
-        for (revision, newest, why) in [(8, 7, "restored from a backup"), (7, 8 + MAX_LAG, "accept no writes")] {
+        for (revision, newest, why) in [
+            (8, 7, "restored from a backup"),
+            (7, 8 + MAX_LAG, "accept no writes"),
+        ] {
             let error = check_lag(revision, newest).unwrap_err();
             assert_eq!(error.fault(), Fault::PositionLost);
             assert!(error.to_string().contains(why), "{error}");
@@ -106,10 +119,24 @@ mod tests {
         let (ours, other) = (position::partition(1), position::partition(2));
         let walk = PartitionId::new("!snapshot/1");
         let stand = |named: &PartitionId| {
-            [(named.clone(), position::position(7)), (walk.clone(), Position::End)].into_iter().collect::<Checkpoint>()
+            [
+                (named.clone(), position::position(7)),
+                (walk.clone(), Position::End),
+            ]
+            .into_iter()
+            .collect::<Checkpoint>()
         };
-        assert_eq!(resume_position(&stand(&ours), &ours).unwrap(), position::position(7));
-        assert_eq!(resume_position(&stand(&other), &ours).unwrap_err().fault(), Fault::PositionLost);
-        assert_eq!(resume_position(&Checkpoint::default(), &ours).unwrap(), Position::Start);
+        assert_eq!(
+            resume_position(&stand(&ours), &ours).unwrap(),
+            position::position(7)
+        );
+        assert_eq!(
+            resume_position(&stand(&other), &ours).unwrap_err().fault(),
+            Fault::PositionLost
+        );
+        assert_eq!(
+            resume_position(&Checkpoint::default(), &ours).unwrap(),
+            Position::Start
+        );
     }
 }

@@ -28,12 +28,25 @@ async fn refused(options: &Options) -> Error {
 #[tokio::test]
 async fn a_server_reports_its_cluster_and_its_version() {
     for release in Release::tested() {
-        let (server, version) =
-            (etcd::own("version", release, &[]), if release == Release::New { "3.6." } else { "3.4." });
+        let (server, version) = (
+            etcd::own("version", release, &[]),
+            if release == Release::New {
+                "3.6."
+            } else {
+                "3.4."
+            },
+        );
         let cluster = Cluster::new(&options(server, "/t/")).unwrap();
         let live = cluster.live().await.unwrap();
-        assert!(live.version.to_string().starts_with(version), "{}", live.version);
-        let head = driftless_etcd::EtcdSource::new(&cluster).head().await.unwrap();
+        assert!(
+            live.version.to_string().starts_with(version),
+            "{}",
+            live.version
+        );
+        let head = driftless_etcd::EtcdSource::new(&cluster)
+            .head()
+            .await
+            .unwrap();
         let (partition, position) = head.iter().next().unwrap();
         assert_eq!(partition.as_str(), format!("etcd/{:016x}", live.cluster));
         let revision: i64 = position.to_string()[1..].parse().unwrap();
@@ -50,7 +63,10 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
         let lease = server.grant(600);
         server.put_leased("/app//leased", &etcd::base64(b"v"), &lease);
         server.ask_for_users("reader", "/app/", false);
-        let (right, wrong) = (password_file(&format!("{PASSWORD}\n")), password_file("planted-wrong"));
+        let (right, wrong) = (
+            password_file(&format!("{PASSWORD}\n")),
+            password_file("planted-wrong"),
+        );
         let with = |file: &tempfile::NamedTempFile, prefix: &str| Options {
             user: Some(("reader".into(), file.path().to_owned())),
             ..options(&server, prefix)
@@ -67,22 +83,52 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
 
         let error = refused(&with(&wrong, "/app/")).await;
         assert_eq!(error.fault(), Fault::Refused, "{error}");
-        assert!(error.to_string().contains("refuses username or password"), "{error}");
+        assert!(
+            error.to_string().contains("refuses username or password"),
+            "{error}"
+        );
         let anonymous = store(&options(&server, "/app/"));
-        let error = driftless_core::store::Store::tables(&anonymous).await.unwrap_err();
+        let error = driftless_core::store::Store::tables(&anonymous)
+            .await
+            .unwrap_err();
         assert_eq!(error.fault(), Fault::Refused, "{error}");
         assert!(error.to_string().contains("requires a login"), "{error}");
-        let error = driftless_core::store::Store::tables(&store(&with(&right, "/other/"))).await.unwrap_err();
+        let error = driftless_core::store::Store::tables(&store(&with(&right, "/other/")))
+            .await
+            .unwrap_err();
         assert_eq!(error.fault(), Fault::Refused, "{error}");
-        assert!(error.to_string().contains("grant its role access to `prefix`"), "{error}");
-        let missing = Options { user: Some(("reader".into(), "/nowhere".into())), ..options(&server, "/app/") };
-        assert!(refused(&missing).await.to_string().contains("password_file /nowhere"));
+        assert!(
+            error
+                .to_string()
+                .contains("grant its role access to `prefix`"),
+            "{error}"
+        );
+        let missing = Options {
+            user: Some(("reader".into(), "/nowhere".into())),
+            ..options(&server, "/app/")
+        };
+        assert!(
+            refused(&missing)
+                .await
+                .to_string()
+                .contains("password_file /nowhere")
+        );
     }
     // A configured user is no error if the server does not use authentication.
     let file = password_file(PASSWORD);
     for server in etcd::each_version() {
-        let given = Options { user: Some(("reader".into(), file.path().to_owned())), ..options(server, "/t/") };
-        assert!(!Cluster::new(&given).unwrap().live().await.unwrap().logged_in);
+        let given = Options {
+            user: Some(("reader".into(), file.path().to_owned())),
+            ..options(server, "/t/")
+        };
+        assert!(
+            !Cluster::new(&given)
+                .unwrap()
+                .live()
+                .await
+                .unwrap()
+                .logged_in
+        );
     }
 }
 
@@ -95,7 +141,11 @@ async fn a_changed_password_is_read_again_from_the_file() {
     server.ask_for_users("reader", "/app/", false);
     let file = password_file(PASSWORD);
     let user = Some(("reader".into(), file.path().to_owned()));
-    let cluster = Cluster::new(&Options { user, ..options(&server, "/app/") }).unwrap();
+    let cluster = Cluster::new(&Options {
+        user,
+        ..options(&server, "/app/")
+    })
+    .unwrap();
     let source = driftless_etcd::EtcdSource::new(&cluster);
     source.head().await.unwrap();
     let root = format!("root:{PASSWORD}");
@@ -104,7 +154,11 @@ async fn a_changed_password_is_read_again_from_the_file() {
     as_root(&["user", "add", "reader:planted-next"]);
     as_root(&["user", "grant-role", "reader", "reader"]);
     let error = source.head().await.unwrap_err();
-    assert!(error.fault() == Fault::Transient && error.to_string().contains("reads `password_file` again"), "{error}");
+    assert!(
+        error.fault() == Fault::Transient
+            && error.to_string().contains("reads `password_file` again"),
+        "{error}"
+    );
     std::fs::write(file.path(), "planted-next").unwrap();
     source.head().await.unwrap();
 }
@@ -115,7 +169,10 @@ async fn a_cluster_that_enables_authentication_later_is_still_read() {
     server.put("/app//k", &etcd::base64(b"v"));
     let file = password_file(PASSWORD);
     let user = Some(("reader".into(), file.path().to_owned()));
-    let reads = store(&Options { user, ..options(&server, "/app/") });
+    let reads = store(&Options {
+        user,
+        ..options(&server, "/app/")
+    });
     assert_eq!(get(&reads, &[b"/k"]).await[0].value(), b"v");
     server.ask_for_users("reader", "/app/", false);
     assert_eq!(get(&reads, &[b"/k"]).await[0].value(), b"v");
@@ -126,7 +183,11 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
     let certificates = Certificates::generate();
     let file = |name: &str| certificates.folder.join(name);
     for release in Release::tested() {
-        let setup = Setup { certificates: Some(&certificates), mutual: true, ..Setup::default() };
+        let setup = Setup {
+            certificates: Some(&certificates),
+            mutual: true,
+            ..Setup::default()
+        };
         let server = Etcd::start(&format!("tls-{release:?}"), release, &setup);
         let ours = Options {
             authorities: Some(file("ca.crt")),
@@ -135,21 +196,71 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
         };
         Cluster::new(&ours).unwrap().live().await.unwrap();
         for (name, options) in [
-            ("another authority", Options { authorities: Some(file("other.crt")), ..ours.clone() }),
-            ("the operating system's authorities", Options { authorities: None, ..ours.clone() }),
-            ("no certificate of ours", Options { identity: None, ..ours.clone() }),
-            ("a stranger's", Options { identity: Some((file("stranger.crt"), file("stranger.key"))), ..ours.clone() }),
+            (
+                "another authority",
+                Options {
+                    authorities: Some(file("other.crt")),
+                    ..ours.clone()
+                },
+            ),
+            (
+                "the operating system's authorities",
+                Options {
+                    authorities: None,
+                    ..ours.clone()
+                },
+            ),
+            (
+                "no certificate of ours",
+                Options {
+                    identity: None,
+                    ..ours.clone()
+                },
+            ),
+            (
+                "a stranger's",
+                Options {
+                    identity: Some((file("stranger.crt"), file("stranger.key"))),
+                    ..ours.clone()
+                },
+            ),
         ] {
             let error = refused(&options).await;
             // A server that refuses our certificate may close the connection before it reports the reason.
-            let cut_short = options.authorities == ours.authorities && error.fault() == Fault::Transient;
-            assert!(cut_short || error.fault() == Fault::Refused, "{name}: {error}");
-            assert!(error.to_string().contains("tls_cert_file"), "{name}: {error}");
+            let cut_short =
+                options.authorities == ours.authorities && error.fault() == Fault::Transient;
+            assert!(
+                cut_short || error.fault() == Fault::Refused,
+                "{name}: {error}"
+            );
+            assert!(
+                error.to_string().contains("tls_cert_file"),
+                "{name}: {error}"
+            );
         }
-        Cluster::new(&Options { insecure: true, authorities: None, ..ours.clone() }).unwrap().live().await.unwrap();
-        let error = refused(&Options { authorities: Some(file("ext")), ..ours.clone() }).await;
-        assert!(error.to_string().contains("no certificate in PEM"), "{error}");
-        let error = refused(&Options { identity: Some((file("ext"), file("ext"))), ..ours.clone() }).await;
+        Cluster::new(&Options {
+            insecure: true,
+            authorities: None,
+            ..ours.clone()
+        })
+        .unwrap()
+        .live()
+        .await
+        .unwrap();
+        let error = refused(&Options {
+            authorities: Some(file("ext")),
+            ..ours.clone()
+        })
+        .await;
+        assert!(
+            error.to_string().contains("no certificate in PEM"),
+            "{error}"
+        );
+        let error = refused(&Options {
+            identity: Some((file("ext"), file("ext"))),
+            ..ours.clone()
+        })
+        .await;
         assert_eq!(error.fault(), Fault::Config, "{error}");
     }
 }
@@ -158,7 +269,10 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
 #[tokio::test]
 async fn a_self_signed_certificate_can_be_its_own_authority() {
     let (own, other) = (Certificates::self_signed(), Certificates::self_signed());
-    let setup = Setup { certificates: Some(&own), ..Setup::default() };
+    let setup = Setup {
+        certificates: Some(&own),
+        ..Setup::default()
+    };
     let server = Etcd::start("self-signed", Release::usual(), &setup);
     let with = |certificates: &Certificates| Options {
         authorities: Some(certificates.folder.join("ca.crt")),
@@ -166,10 +280,14 @@ async fn a_self_signed_certificate_can_be_its_own_authority() {
     };
     Cluster::new(&with(&own)).unwrap().live().await.unwrap();
     let error = refused(&with(&other)).await;
-    assert!(error.fault() == Fault::Refused && error.to_string().contains("a certificate is refused"), "{error}");
+    assert!(
+        error.fault() == Fault::Refused && error.to_string().contains("a certificate is refused"),
+        "{error}"
+    );
 }
 
-type Body = http_body_util::Either<hyper::body::Incoming, http_body_util::Empty<hyper::body::Bytes>>;
+type Body =
+    http_body_util::Either<hyper::body::Incoming, http_body_util::Empty<hyper::body::Bytes>>;
 
 /// Starts a proxy that answers `Status` as etcd 3.6.0 to 3.6.11 do for users without the role `root`. Returns its port.
 async fn secretive(server: u16) -> u16 {
@@ -179,14 +297,22 @@ async fn secretive(server: u16) -> u16 {
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let to = TokioIo::new(tokio::net::TcpStream::connect(("127.0.0.1", server)).await.unwrap());
-            let (sender, way) = hyper::client::conn::http2::handshake(TokioExecutor::new(), to).await.unwrap();
+            let to = TokioIo::new(
+                tokio::net::TcpStream::connect(("127.0.0.1", server))
+                    .await
+                    .unwrap(),
+            );
+            let (sender, way) = hyper::client::conn::http2::handshake(TokioExecutor::new(), to)
+                .await
+                .unwrap();
             tokio::spawn(way);
             let answer = move |request: hyper::Request<hyper::body::Incoming>| {
                 let mut sender = sender.clone();
                 async move {
                     if request.uri().path() != "/etcdserverpb.Maintenance/Status" {
-                        return Ok::<_, hyper::Error>(sender.send_request(request).await?.map(Either::Left));
+                        return Ok::<_, hyper::Error>(
+                            sender.send_request(request).await?.map(Either::Left),
+                        );
                     }
                     let denied = hyper::Response::builder()
                         .header("content-type", "application/grpc")
@@ -224,9 +350,18 @@ async fn a_member_that_reports_its_status_only_to_root_is_usable() {
         .iter()
         .map(|finding| finding.what.clone())
         .collect();
-    assert!(told.iter().any(|what| what.contains("shows its status only to the role `root`")), "{told:?}");
+    assert!(
+        told.iter()
+            .any(|what| what.contains("shows its status only to the role `root`")),
+        "{told:?}"
+    );
     let error = refused(&with("/other/")).await;
-    assert!(error.to_string().contains("grant its role access to `prefix`"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("grant its role access to `prefix`"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -236,14 +371,19 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
     server.put(&format!("{prefix}k"), "v");
     let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
     let peers = ["http://127.0.0.1:1".to_owned(), first.url(), second.url()];
-    let reads = store(&Options { peers: peers.to_vec(), ..raw(server, &prefix) });
+    let reads = store(&Options {
+        peers: peers.to_vec(),
+        ..raw(server, &prefix)
+    });
     for (down, up) in [(&second, &first), (&first, &second), (&second, &first)] {
         up.set(Weather::Fair);
         down.set(Weather::Cut);
         assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     }
     first.set(Weather::Cut);
-    let error = driftless_core::store::Store::tables(&reads).await.unwrap_err();
+    let error = driftless_core::store::Store::tables(&reads)
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
     second.set(Weather::Fair);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
@@ -257,14 +397,23 @@ async fn a_silent_peer_is_abandoned() {
     let prefix = etcd::prefix("silent");
     server.put(&format!("{prefix}k"), "v");
     let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
-    let mut options = Options { peers: vec![first.url(), second.url()], ..raw(server, &prefix) };
+    let mut options = Options {
+        peers: vec![first.url(), second.url()],
+        ..raw(server, &prefix)
+    };
     options.timing.limits.connect = std::time::Duration::from_secs(3);
     // Longer than the test waits, so that only the keepalives can end the request.
     options.timing.limits.request = 2 * PATIENCE;
     let reads = store(&options);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     first.set(Weather::Silent);
-    assert_eq!(tokio::time::timeout(PATIENCE, get(&reads, &[b"k"])).await.unwrap().len(), 1);
+    assert_eq!(
+        tokio::time::timeout(PATIENCE, get(&reads, &[b"k"]))
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
@@ -279,11 +428,15 @@ async fn reads_continue_on_another_member_after_a_kill() {
     });
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"1");
     members[0].kill();
-    until("the other two members accept writes", || members[1].try_ctl(&["put", "/app/k", "2"]).is_ok());
+    until("the other two members accept writes", || {
+        members[1].try_ctl(&["put", "/app/k", "2"]).is_ok()
+    });
     // Reads are linearizable, whichever member answers.
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"2");
     members[1].kill();
-    let error = driftless_core::store::Store::tables(&reads).await.unwrap_err();
+    let error = driftless_core::store::Store::tables(&reads)
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
     members[0].spawn();
     members[0].wait_ready();
@@ -295,7 +448,10 @@ async fn reads_continue_on_another_member_after_a_kill() {
 async fn peers_of_two_clusters_are_an_error() {
     let (new, old) = (etcd::source(), etcd::old());
     let way = Proxy::to(new.port);
-    let both = Options { peers: vec![way.url(), old.url()], ..options(new, "/t/") };
+    let both = Options {
+        peers: vec![way.url(), old.url()],
+        ..options(new, "/t/")
+    };
     let cluster = Cluster::new(&both).unwrap();
     let live = cluster.live().await.unwrap();
     way.set(Weather::Cut);
@@ -315,7 +471,11 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
     let (new, old) = (etcd::source(), etcd::old());
     let (one, other) = (Proxy::to(new.port), Proxy::to(new.port));
     let peers = vec![one.url(), other.url()];
-    let cluster = Cluster::new(&Options { peers, ..options(new, "/t/") }).unwrap();
+    let cluster = Cluster::new(&Options {
+        peers,
+        ..options(new, "/t/")
+    })
+    .unwrap();
     let first = cluster.live().await.unwrap();
     cluster.forget(&first);
     one.lead_to(old.port);
@@ -329,19 +489,32 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
 #[ignore = "make test-long"]
 async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
     let certificates = Certificates::generate();
-    let setup = Setup { certificates: Some(&certificates), ..Setup::default() };
+    let setup = Setup {
+        certificates: Some(&certificates),
+        ..Setup::default()
+    };
     let server = Etcd::start("expired", Release::usual(), &setup);
     let (way, unknown) = (Proxy::to(etcd::source().port), server.url());
-    let peers = Options { peers: vec![way.url(), unknown], ..options(etcd::source(), "/t/") };
+    let peers = Options {
+        peers: vec![way.url(), unknown],
+        ..options(etcd::source(), "/t/")
+    };
     let cluster = Cluster::new(&peers).unwrap();
     let live = cluster.live().await.unwrap();
     way.set(Weather::Cut);
     cluster.forget(&live);
     let error = cluster.live().await.map(drop).unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
-    assert!(error.to_string().contains("a certificate is refused"), "{error}");
+    assert!(
+        error.to_string().contains("a certificate is refused"),
+        "{error}"
+    );
     let error = refused(&peers).await;
-    assert_eq!(error.fault(), Fault::Refused, "if no peer has answered yet, an operator must act: {error}");
+    assert_eq!(
+        error.fault(),
+        Fault::Refused,
+        "if no peer has answered yet, an operator must act: {error}"
+    );
     way.set(Weather::Fair);
     cluster.live().await.unwrap();
 }

@@ -15,14 +15,28 @@ use super::options;
 /// A body without its revision, which only etcd can assign, and without the granted time of its lease.
 fn held(body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    Body { revision: 0, granted: 0, ..Body::decode(body).unwrap() }.encode(&mut out);
+    Body {
+        revision: 0,
+        granted: 0,
+        ..Body::decode(body).unwrap()
+    }
+    .encode(&mut out);
     out
 }
 
 fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
     let (prefix, copy) = (etcd::prefix("contracts"), etcd::prefix("copied"));
-    let cluster = Cluster::new(&Options { layout, ..options(server, &prefix) }).unwrap();
-    let copied = Cluster::new(&Options { layout, role: Role::Sink, ..options(server, &copy) }).unwrap();
+    let cluster = Cluster::new(&Options {
+        layout,
+        ..options(server, &prefix)
+    })
+    .unwrap();
+    let copied = Cluster::new(&Options {
+        layout,
+        role: Role::Sink,
+        ..options(server, &copy)
+    })
+    .unwrap();
     Rig {
         source: Arc::new(EtcdSource::new(&cluster)),
         store: Arc::new(EtcdStore::new(&cluster)),
@@ -36,7 +50,11 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
                 Layout::Raw => value.clone(),
                 Layout::Cluster => etcd::base64(value).into_bytes(),
             };
-            server.write(&all.iter().map(|(key, v)| (stored(key), v.as_ref().map(value))).collect::<Vec<_>>());
+            server.write(
+                &all.iter()
+                    .map(|(key, v)| (stored(key), v.as_ref().map(value)))
+                    .collect::<Vec<_>>(),
+            );
         }),
         held,
         guard: Box::new(()),

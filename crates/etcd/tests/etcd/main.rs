@@ -15,12 +15,22 @@ use driftless_testkit::etcd::Etcd;
 use driftless_testkit::timing::timing;
 
 fn options(server: &Etcd, prefix: &str) -> Options {
-    let (timing, usual) = (timing(), Options::new("test", Role::Source, &[server.url()], prefix));
-    Options { timing, dial_timeout: timing.limits.connect, ..usual }
+    let (timing, usual) = (
+        timing(),
+        Options::new("test", Role::Source, &[server.url()], prefix),
+    );
+    Options {
+        timing,
+        dial_timeout: timing.limits.connect,
+        ..usual
+    }
 }
 
 fn raw(server: &Etcd, prefix: &str) -> Options {
-    Options { layout: Layout::Raw, ..options(server, prefix) }
+    Options {
+        layout: Layout::Raw,
+        ..options(server, prefix)
+    }
 }
 
 fn store(options: &Options) -> EtcdStore {
@@ -46,7 +56,13 @@ impl Row {
 }
 
 fn rows_of(batch: &Batch) -> Vec<Row> {
-    batch.rows().map(|row| Row { key: row.key.to_vec(), body: row.body.to_vec() }).collect()
+    batch
+        .rows()
+        .map(|row| Row {
+            key: row.key.to_vec(),
+            body: row.body.to_vec(),
+        })
+        .collect()
 }
 
 /// Reads a whole store, range by range in pages of about `bytes` bytes. Every key must come once and in order.
@@ -62,7 +78,10 @@ async fn scan(store: &dyn Store, ranges: usize, bytes: usize) -> Vec<Row> {
             assert!(*page.upto() > after, "each page advances");
             after = page.upto().clone();
             for row in rows_of(&page) {
-                assert!(all.last().is_none_or(|last| last.key < row.key), "each key is scanned once, in order");
+                assert!(
+                    all.last().is_none_or(|last| last.key < row.key),
+                    "each key is scanned once, in order"
+                );
                 all.push(row);
             }
         }
@@ -78,5 +97,7 @@ async fn get(store: &dyn Store, keys: &[&[u8]]) -> Vec<Row> {
 }
 
 fn keys(rows: &[Row]) -> Vec<String> {
-    rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
+    rows.iter()
+        .map(|row| String::from_utf8_lossy(&row.key).into_owned())
+        .collect()
 }

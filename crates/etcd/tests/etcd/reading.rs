@@ -17,7 +17,12 @@ use super::{get, keys, options, raw, scan, store};
 
 fn put_all(server: &Etcd, writes: &[(Vec<u8>, Vec<u8>)]) {
     for part in writes.chunks(100) {
-        server.write(&part.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect::<Vec<_>>());
+        server.write(
+            &part
+                .iter()
+                .map(|(key, value)| (key.clone(), Some(value.clone())))
+                .collect::<Vec<_>>(),
+        );
     }
 }
 
@@ -28,7 +33,10 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
         let lease = server.grant(600);
         let bare = prefix.trim_end_matches('/');
         for (key, value) in [
-            (format!("{prefix}/authorities/host/example.com"), base64(br#"{"kind":"cert_authority"}"#)),
+            (
+                format!("{prefix}/authorities/host/example.com"),
+                base64(br#"{"kind":"cert_authority"}"#),
+            ),
             (format!("{prefix}.flags/migrated"), base64(b"1")),
             (format!("{prefix}/a?>b/ÿ~"), base64(b"{}")),
             (format!("{prefix}/semaphores/lock1"), "AP8Q".into()),
@@ -39,16 +47,27 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
         ] {
             server.put(&key, &value);
         }
-        server.put_leased(&format!("{prefix}/nodes/default/1"), &base64(b"node"), &lease);
-        let wanted =
-            [".flags/migrated", "/a?>b/ÿ~", "/authorities/host/example.com", "/nodes/default/1", "/semaphores/lock1"];
+        server.put_leased(
+            &format!("{prefix}/nodes/default/1"),
+            &base64(b"node"),
+            &lease,
+        );
+        let wanted = [
+            ".flags/migrated",
+            "/a?>b/ÿ~",
+            "/authorities/host/example.com",
+            "/nodes/default/1",
+            "/semaphores/lock1",
+        ];
         for bytes in [1, 1 << 20] {
             let rows = scan(&store(&options(server, &prefix)), 1, bytes).await;
             assert_eq!(keys(&rows), wanted);
             assert_eq!(rows[2].value(), br#"{"kind":"cert_authority"}"#);
             assert_eq!(rows[4].value(), b"\x00\xff\x10");
             assert_eq!(
-                rows.iter().map(|row| row.expires().is_some()).collect::<Vec<_>>(),
+                rows.iter()
+                    .map(|row| row.expires().is_some())
+                    .collect::<Vec<_>>(),
                 [false, false, false, true, false]
             );
         }
@@ -65,7 +84,11 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
                 "/no-slash"
             ]
         );
-        let found = get(&store(&options(server, &prefix)), &[b"/x", b"/y", b"/a?>b/\xc3\xbf~", b"/nothing"]).await;
+        let found = get(
+            &store(&options(server, &prefix)),
+            &[b"/x", b"/y", b"/a?>b/\xc3\xbf~", b"/nothing"],
+        )
+        .await;
         assert_eq!(keys(&found), ["/a?>b/ÿ~"]);
     }
 }
@@ -74,20 +97,43 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
 async fn raw_keys_may_be_any_bytes_except_our_own_records() {
     for release in Release::tested() {
         let server = Etcd::start(&format!("raw-{release:?}"), release, &Setup::default());
-        let odd: [&[u8]; 8] =
-            [b"\0", b"\0\0", b"/driftless", b"/driftless0", b"app", b"app\0x", b"app\xff", b"\xff\xff"];
+        let odd: [&[u8]; 8] = [
+            b"\0",
+            b"\0\0",
+            b"/driftless",
+            b"/driftless0",
+            b"app",
+            b"app\0x",
+            b"app\xff",
+            b"\xff\xff",
+        ];
         server.write(&odd.map(|key| (key.to_vec(), Some(key.to_vec()))));
         server.put("/driftless/other/lane/0", "a record");
         for (ranges, bytes) in [(1, 1), (1, 1 << 20), (4, 1), (9, 200)] {
             let rows = scan(&store(&raw(&server, "")), ranges, bytes).await;
             assert_eq!(rows.iter().map(|row| &row.key[..]).collect::<Vec<_>>(), odd);
-            assert!(rows.iter().all(|row| row.value() == row.key), "values must stay unchanged");
+            assert!(
+                rows.iter().all(|row| row.value() == row.key),
+                "values must stay unchanged"
+            );
             let rows = scan(&store(&raw(&server, "app")), ranges, bytes).await;
-            assert_eq!(rows.iter().map(|row| &row.key[..]).collect::<Vec<_>>(), [&b""[..], b"\0x", b"\xff"]);
+            assert_eq!(
+                rows.iter().map(|row| &row.key[..]).collect::<Vec<_>>(),
+                [&b""[..], b"\0x", b"\xff"]
+            );
         }
-        let found = get(&store(&raw(&server, "")), &[b"/driftless/other/lane/0", b"\xff\xff", b"\0"]).await;
+        let found = get(
+            &store(&raw(&server, "")),
+            &[b"/driftless/other/lane/0", b"\xff\xff", b"\0"],
+        )
+        .await;
         assert_eq!(found.len(), 2);
-        assert_eq!(get(&store(&raw(&server, "app")), &[b"", b"\xff"]).await.len(), 2);
+        assert_eq!(
+            get(&store(&raw(&server, "app")), &[b"", b"\xff"])
+                .await
+                .len(),
+            2
+        );
     }
 }
 
@@ -99,13 +145,21 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
         let wanted: BTreeSet<String> = (0..16_000u32)
             .flat_map(|n| {
                 let id = n.wrapping_mul(2_654_435_761);
-                [format!("/nodes/default/{id:08x}"), format!("/nodes/default/{id:08x}-more")]
+                [
+                    format!("/nodes/default/{id:08x}"),
+                    format!("/nodes/default/{id:08x}-more"),
+                ]
             })
             .chain((0..40).map(|n| format!("/apps/{n:03}")))
             .collect();
         let writes: Vec<_> = wanted
             .iter()
-            .map(|key| (format!("{prefix}{key}").into_bytes(), base64(key.as_bytes()).into_bytes()))
+            .map(|key| {
+                (
+                    format!("{prefix}{key}").into_bytes(),
+                    base64(key.as_bytes()).into_bytes(),
+                )
+            })
             .collect();
         put_all(server, &writes);
         let reads = store(&options(server, &prefix));
@@ -118,10 +172,18 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
             for range in &cut {
                 let mut page = Batch::unpooled();
                 page.begin(&PartitionId::new("!scan"), Position::Start, Steps::Key);
-                let page = reads.scan(range, &Position::Start, page, usize::MAX).await.unwrap();
+                let page = reads
+                    .scan(range, &Position::Start, page, usize::MAX)
+                    .await
+                    .unwrap();
                 assert_eq!(*page.upto(), Position::End);
                 let (most, least) = (2 * wanted.len() / ranges, wanted.len() / ranges / 3);
-                assert!(page.len() <= most && page.len() >= least, "{ranges}: {} of {}", page.len(), wanted.len());
+                assert!(
+                    page.len() <= most && page.len() >= least,
+                    "{ranges}: {} of {}",
+                    page.len(),
+                    wanted.len()
+                );
             }
         }
         let every: Vec<&[u8]> = wanted.iter().map(String::as_bytes).collect();
@@ -131,7 +193,14 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
 
 #[tokio::test]
 async fn reads_respect_the_servers_operation_limit() {
-    let server = Etcd::start("few", Release::usual(), &Setup { options: &["--max-txn-ops=5"], ..Setup::default() });
+    let server = Etcd::start(
+        "few",
+        Release::usual(),
+        &Setup {
+            options: &["--max-txn-ops=5"],
+            ..Setup::default()
+        },
+    );
     for n in 0..12 {
         server.put(&format!("/t/{n:02}"), "v");
     }
@@ -147,9 +216,15 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
     let value = vec![b'x'; 1_400_000];
     for n in 0..40 {
         // `etcdctl txn` needs half a second to parse such a value.
-        etcd::run(server.ctl_command(&["put", &format!("/t/large/{n:02}")]), &value).unwrap();
+        etcd::run(
+            server.ctl_command(&["put", &format!("/t/large/{n:02}")]),
+            &value,
+        )
+        .unwrap();
     }
-    let small: Vec<_> = (0..2_000).map(|n| (format!("/t/a/{n:04}").into_bytes(), b"v".to_vec())).collect();
+    let small: Vec<_> = (0..2_000)
+        .map(|n| (format!("/t/a/{n:04}").into_bytes(), b"v".to_vec()))
+        .collect();
     put_all(&server, &small);
     let reads = store(&raw(&server, "/t/"));
     // The small values come first, so that the first page with large values is sized for many keys.
@@ -167,7 +242,9 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
 async fn a_snapshot_is_consistent_until_it_is_compacted() {
     for release in Release::tested() {
         let server = Etcd::start(&format!("view-{release:?}"), release, &Setup::default());
-        let all: Vec<_> = (0..200).map(|n| (format!("/t/{n:03}").into_bytes(), b"old".to_vec())).collect();
+        let all: Vec<_> = (0..200)
+            .map(|n| (format!("/t/{n:03}").into_bytes(), b"old".to_vec()))
+            .collect();
         put_all(&server, &all);
         let reads = store(&raw(&server, "/t/"));
         let view = reads.frozen().await.unwrap().unwrap();
@@ -180,7 +257,11 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
         assert_eq!(rows.len(), 200);
         assert!(rows.iter().all(|row| row.value() == b"old"));
         assert_eq!(get(view.as_ref(), &[b"100", b"x"]).await.len(), 1);
-        assert_eq!(scan(&reads, 3, 500).await.len(), 200, "the store itself shows the current keys");
+        assert_eq!(
+            scan(&reads, 3, 500).await.len(),
+            200,
+            "the store itself shows the current keys"
+        );
 
         let range = view.ranges(1).await.unwrap().remove(0);
         let page = |after: Position| {
@@ -192,13 +273,28 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
         let first = view.scan(&range, &after, first, 500).await.unwrap();
         server.compact();
         let (after, second) = page(first.upto().clone());
-        let lost = view.scan(&range, &after, second, 500).await.map(drop).unwrap_err();
-        assert_eq!(lost.fault(), Fault::Transient, "a lost snapshot must be an error: {lost}");
+        let lost = view
+            .scan(&range, &after, second, 500)
+            .await
+            .map(drop)
+            .unwrap_err();
+        assert_eq!(
+            lost.fault(),
+            Fault::Transient,
+            "a lost snapshot must be an error: {lost}"
+        );
         assert!(lost.to_string().contains("compacted"), "{lost}");
         let newer = reads.frozen().await.unwrap().unwrap();
         let (after, second) = page(first.upto().clone());
-        let second = newer.scan(&range, &after, second, usize::MAX).await.unwrap();
-        assert_eq!(first.len() + second.len(), 200, "the next snapshot continues after the last key");
+        let second = newer
+            .scan(&range, &after, second, usize::MAX)
+            .await
+            .unwrap();
+        assert_eq!(
+            first.len() + second.len(),
+            200,
+            "the next snapshot continues after the last key"
+        );
     }
 }
 
@@ -207,7 +303,9 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
 async fn leased_keys_have_accurate_and_stable_expiries() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("leases");
-        let leases: Vec<String> = [60, 600, 100_000].map(|seconds| server.grant(seconds)).into();
+        let leases: Vec<String> = [60, 600, 100_000]
+            .map(|seconds| server.grant(seconds))
+            .into();
         for n in 0..30 {
             server.put_leased(&format!("{prefix}{n:02}"), "v", &leases[n % 3]);
         }
@@ -224,10 +322,16 @@ async fn leased_keys_have_accurate_and_stable_expiries() {
             let left = i128::from(server.left(*lease).unwrap()) * 1_000_000;
             let late = i128::from(expires) - (now_us() + left);
             // `etcdctl` needs some time, too.
-            assert!((0..6_000_000).contains(&late), "late by {late} microseconds");
+            assert!(
+                (0..6_000_000).contains(&late),
+                "late by {late} microseconds"
+            );
         }
         assert_eq!(scan(&reads, 1, 1 << 20).await, rows);
-        assert_eq!(get(&reads, &[b"00", b"for-ever"]).await, [rows[0].clone(), rows[30].clone()]);
+        assert_eq!(
+            get(&reads, &[b"00", b"for-ever"]).await,
+            [rows[0].clone(), rows[30].clone()]
+        );
     }
 }
 
@@ -247,7 +351,10 @@ async fn a_renewed_lease_has_a_later_expiry() {
             if now > before + 3_000_000 {
                 break;
             }
-            assert!(now >= before && std::time::Instant::now() < deadline, "the later expiry never appeared");
+            assert!(
+                now >= before && std::time::Instant::now() < deadline,
+                "the later expiry never appeared"
+            );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -269,17 +376,26 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
         });
         let leader = leader.expect("one member is the leader");
         leader.kill();
-        let reads = store(&Options { peers: peers.clone(), ..raw(leader, "/t/") });
+        let reads = store(&Options {
+            peers: peers.clone(),
+            ..raw(leader, "/t/")
+        });
         let deadline = std::time::Instant::now() + PATIENCE;
         let mut answers = 0;
         while answers < 20 {
-            assert!(std::time::Instant::now() < deadline, "no leader was elected");
+            assert!(
+                std::time::Instant::now() < deadline,
+                "no leader was elected"
+            );
             let table = driftless_core::model::Table::default().into();
             match reads.get(&table, &[b"k"], Batch::unpooled()).await {
                 Ok(batch) => {
                     let expires = super::rows_of(&batch)[0].expires().unwrap();
                     let left = i128::from(expires) - now_us();
-                    assert!((500_000_000..=604_000_000).contains(&left), "{left} microseconds are left");
+                    assert!(
+                        (500_000_000..=604_000_000).contains(&left),
+                        "{left} microseconds are left"
+                    );
                     answers += 1;
                 }
                 Err(error) => assert_eq!(error.fault(), Fault::Transient, "{error}"),
@@ -298,7 +414,11 @@ async fn a_key_that_moved_to_a_newer_lease_is_not_lost() {
         for name in ["moved", "gone"] {
             server.put_leased(&format!("{prefix}{name}"), "old", &first);
         }
-        let view = store(&raw(server, &prefix)).frozen().await.unwrap().unwrap();
+        let view = store(&raw(server, &prefix))
+            .frozen()
+            .await
+            .unwrap()
+            .unwrap();
         server.put_leased(&format!("{prefix}moved"), "new", &second);
         server.ctl(&["lease", "revoke", &first]);
         // In the snapshot, both keys still have the revoked lease. One of them lives on and must not be lost.
@@ -320,9 +440,16 @@ async fn an_empty_prefix_is_an_error_in_teleports_layout() {
         server.put(&format!("{empty}/k"), &base64(b"v"));
         store(&options(server, &empty)).begin().await.unwrap();
         assert!(
-            scan(&store(&Options { lease_budget: 1, ..options(server, &etcd::prefix("none")) }), 3, 100)
-                .await
-                .is_empty()
+            scan(
+                &store(&Options {
+                    lease_budget: 1,
+                    ..options(server, &etcd::prefix("none"))
+                }),
+                3,
+                100
+            )
+            .await
+            .is_empty()
         );
     }
 }

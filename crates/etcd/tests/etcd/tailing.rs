@@ -22,7 +22,10 @@ fn source(server: &Etcd, prefix: &str) -> EtcdSource {
 }
 
 /// Reads all rows up to a head that it requests at the same time.
-async fn up_to(head: impl Future<Output = driftless_core::error::Result<Checkpoint>>, tail: &mut dyn Tail) -> Vec<Row> {
+async fn up_to(
+    head: impl Future<Output = driftless_core::error::Result<Checkpoint>>,
+    tail: &mut dyn Tail,
+) -> Vec<Row> {
     let (mut head, mut given, mut rows) = (pin!(head), None, Vec::new());
     let mut reached = Checkpoint::default();
     while given.as_ref().is_none_or(|head| !reached.covers(head)) {
@@ -41,12 +44,16 @@ async fn up_to(head: impl Future<Output = driftless_core::error::Result<Checkpoi
 /// Puts this many keys, one revision each.
 async fn put_each(server: &Etcd, prefix: &str, keys: usize) {
     const WRITERS: usize = 50;
-    let client = etcd_client::Client::connect([server.url()], None).await.unwrap();
+    let client = etcd_client::Client::connect([server.url()], None)
+        .await
+        .unwrap();
     let writers = (0..WRITERS).map(|writer| {
         let mut kv = client.kv_client();
         async move {
             for n in (writer..keys).step_by(WRITERS) {
-                kv.put(format!("{prefix}{n:05}"), vec![b'v'; 4_000], None).await.unwrap();
+                kv.put(format!("{prefix}{n:05}"), vec![b'v'; 4_000], None)
+                    .await
+                    .unwrap();
             }
         }
     });
@@ -61,12 +68,17 @@ async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
     let server = Etcd::start("told", Release::usual(), &Setup::default());
     let source = source(&server, "/told/");
-    let (pinned, pool) = (source.snapshot_position().await.unwrap(), Pool::new(2, 16 << 10));
+    let (pinned, pool) = (
+        source.snapshot_position().await.unwrap(),
+        Pool::new(2, 16 << 10),
+    );
     put_each(&server, "/told/", KEYS).await;
     let mut tail = source.tail(&pinned, &pool).await.unwrap();
     until("the server has sent everything to the watch", || {
-        let page = program::get(([127, 0, 0, 1], server.port).into(), "/metrics").unwrap_or_default();
-        page.lines().any(|line| line == "etcd_debugging_mvcc_slow_watcher_total 0")
+        let page =
+            program::get(([127, 0, 0, 1], server.port).into(), "/metrics").unwrap_or_default();
+        page.lines()
+            .any(|line| line == "etcd_debugging_mvcc_slow_watcher_total 0")
     });
     server.compact();
     let rows = up_to(source.head(), tail.as_mut()).await;
@@ -83,20 +95,37 @@ async fn no_head_is_reported_before_overdue_leases_are_read_again() {
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
     let (source, pool) = (source(server, &prefix), Pool::new(1, 16 << 10));
-    let mut tail = source.tail(&source.snapshot_position().await.unwrap(), &pool).await.unwrap();
+    let mut tail = source
+        .tail(&source.snapshot_position().await.unwrap(), &pool)
+        .await
+        .unwrap();
     let before = up_to(source.head(), tail.as_mut()).await;
-    assert!(before.iter().any(|row| row.key == b"alive"), "each lease is read after a start");
+    assert!(
+        before.iter().any(|row| row.key == b"alive"),
+        "each lease is read after a start"
+    );
     // The test holds the only batch of the pool, so the tail cannot continue.
     server.put(&format!("{prefix}one"), "1");
     let held = tail.next().await.unwrap();
     server.put(&format!("{prefix}two"), "2");
     until("a lease is overdue", || source.problem().is_some());
     let mut head = pin!(source.head());
-    assert!(timeout(Duration::from_millis(500), &mut head).await.is_err(), "the head must wait for the overdue lease");
+    assert!(
+        timeout(Duration::from_millis(500), &mut head)
+            .await
+            .is_err(),
+        "the head must wait for the overdue lease"
+    );
     drop(held);
     let rows = up_to(head, tail.as_mut()).await;
-    let alive = rows.iter().rfind(|row| row.key == b"alive").expect("the lease is read again");
-    assert!(alive.expires().is_some_and(|at| i128::from(at) > now_us()), "{alive:?}");
+    let alive = rows
+        .iter()
+        .rfind(|row| row.key == b"alive")
+        .expect("the lease is read again");
+    assert!(
+        alive.expires().is_some_and(|at| i128::from(at) > now_us()),
+        "{alive:?}"
+    );
     keeper.kill().unwrap();
     keeper.wait().unwrap();
 }

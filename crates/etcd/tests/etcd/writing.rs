@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Micros, Op, Owner, PartitionId, PipelineId,
-    Position, Scope, Steps,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Micros, Op, Owner, PartitionId,
+    PipelineId, Position, Scope, Steps,
 };
 use driftless_core::sink::{Sink, Writer};
 use driftless_etcd::body::Body;
@@ -28,7 +28,10 @@ struct Rig {
 
 fn into(server: &Etcd, change: impl FnOnce(&mut Options)) -> Rig {
     let prefix = etcd::prefix("writing");
-    let mut options = Options { role: Role::Sink, ..super::options(server, &prefix) };
+    let mut options = Options {
+        role: Role::Sink,
+        ..super::options(server, &prefix)
+    };
     change(&mut options);
     let sink = EtcdSink::new(&Cluster::new(&options).unwrap());
     Rig { prefix, sink }
@@ -44,7 +47,12 @@ impl Rig {
             pipeline: self.pipeline(),
             lane: 0,
             owner: Owner("test".into()),
-            scope: Scope { layout: "cluster sqlite etcd".into(), extent: "all".into(), lanes: 1, history: None },
+            scope: Scope {
+                layout: "cluster sqlite etcd".into(),
+                extent: "all".into(),
+                lanes: 1,
+                history: None,
+            },
             seen_epoch,
             seen_commit: None,
             foreign: false,
@@ -56,7 +64,8 @@ impl Rig {
     }
 
     fn keys(&self, server: &Etcd) -> BTreeSet<String> {
-        let name = |row: etcd::Stored| String::from_utf8(row.key).unwrap()[self.prefix.len()..].to_owned();
+        let name =
+            |row: etcd::Stored| String::from_utf8(row.key).unwrap()[self.prefix.len()..].to_owned();
         server.dump(&self.prefix).into_iter().map(name).collect()
     }
 }
@@ -69,7 +78,13 @@ fn changes(rows: &[Change<'_>]) -> Changes {
     let table = batch.table(&Arc::default());
     for (op, key, value, expires) in rows {
         let mut body = Vec::new();
-        Body { expires: *expires, revision: 0, granted: 0, value }.encode(&mut body);
+        Body {
+            expires: *expires,
+            revision: 0,
+            granted: 0,
+            value,
+        }
+        .encode(&mut body);
         batch.push(*op, false, table, key.as_bytes(), &body, 0);
     }
     let (batch, mut changes) = (Arc::new(batch), Changes::default());
@@ -82,26 +97,44 @@ fn changes(rows: &[Change<'_>]) -> Changes {
 
 fn commit(number: u64, rows: &[Change<'_>]) -> Arc<Commit> {
     let at = Position::at(format!("{number:08}"));
-    let upto: Checkpoint = [(PartitionId::new("somewhere/1"), at)].into_iter().collect();
-    Arc::new(Commit { number, changes: changes(rows), forget: vec![], upto })
+    let upto: Checkpoint = [(PartitionId::new("somewhere/1"), at)]
+        .into_iter()
+        .collect();
+    Arc::new(Commit {
+        number,
+        changes: changes(rows),
+        forget: vec![],
+        upto,
+    })
 }
 
 fn many(count: usize, value: &[u8]) -> Vec<(String, Vec<u8>)> {
-    (0..count).map(|n| (format!("/key/{n:05}"), value.to_vec())).collect()
+    (0..count)
+        .map(|n| (format!("/key/{n:05}"), value.to_vec()))
+        .collect()
 }
 
 fn puts(rows: &[(String, Vec<u8>)]) -> Vec<Change<'_>> {
-    rows.iter().map(|(key, value)| (Op::Put, key.as_str(), &value[..], None)).collect()
+    rows.iter()
+        .map(|(key, value)| (Op::Put, key.as_str(), &value[..], None))
+        .collect()
 }
 
 async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
-    rig.sink.claim(&rig.asking(seen_epoch)).await.map(drop).unwrap_err()
+    rig.sink
+        .claim(&rig.asking(seen_epoch))
+        .await
+        .map(drop)
+        .unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn commits_use_the_servers_limits_and_never_exceed_them() {
-    let setup = Setup { options: &["--max-txn-ops=20", "--max-request-bytes=400000"], ..Setup::default() };
+    let setup = Setup {
+        options: &["--max-txn-ops=20", "--max-request-bytes=400000"],
+        ..Setup::default()
+    };
     let small = Etcd::start("small", Release::usual(), &setup);
     for (server, ops, bytes) in [
         (etcd::sink(), 2_048, 1_572_864),
@@ -111,19 +144,35 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
     ] {
         for layout in [Layout::Cluster, Layout::Raw] {
             let configured = (bytes != 1_572_864).then_some(bytes);
-            let rig = into(server, |options| (options.layout, options.max_message) = (layout, configured));
+            let rig = into(server, |options| {
+                (options.layout, options.max_message) = (layout, configured)
+            });
             let (_, mut writer) = rig.claim(None).await;
             let limits = rig.sink.limits();
             assert_eq!(limits.changes, ops - 9, "{layout}");
-            assert!(limits.bytes > bytes / 2 && limits.bytes < bytes, "{}", limits.bytes);
+            assert!(
+                limits.bytes > bytes / 2 && limits.bytes < bytes,
+                "{}",
+                limits.bytes
+            );
             // The largest number of changes, at the largest total size.
-            let full = many(limits.changes, &vec![b'v'; (limits.bytes - 21) / limits.changes - 40]);
+            let full = many(
+                limits.changes,
+                &vec![b'v'; (limits.bytes - 21) / limits.changes - 40],
+            );
             writer.commit(commit(1, &puts(&full))).await.unwrap();
             assert_eq!(rig.keys(server).len(), limits.changes);
             let one = many(1, &vec![b'w'; limits.bytes - 40]);
             writer.commit(commit(2, &puts(&one))).await.unwrap();
-            let told = writer.commit(commit(3, &puts(&many(1, &vec![b'x'; bytes])))).await.unwrap_err();
-            assert_eq!(told.fault(), Fault::StageLost, "the next attempt leaves the item out: {told}");
+            let told = writer
+                .commit(commit(3, &puts(&many(1, &vec![b'x'; bytes]))))
+                .await
+                .unwrap_err();
+            assert_eq!(
+                told.fault(),
+                Fault::StageLost,
+                "the next attempt leaves the item out: {told}"
+            );
             assert!(told.to_string().contains("--max-request-bytes"), "{told}");
             assert!(server.dump(&rig.prefix)[0].value.len() >= one[0].1.len());
         }
@@ -136,7 +185,10 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     // Restarts the server with its data, but with a lower limit.
-    let wide = Setup { options: &["--max-txn-ops=500"], ..Setup::default() };
+    let wide = Setup {
+        options: &["--max-txn-ops=500"],
+        ..Setup::default()
+    };
     let mut server = Etcd::start("shrinks", Release::usual(), &wide);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
@@ -153,10 +205,17 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
             told => break told.unwrap_err(),
         }
     };
-    assert_eq!(told.fault(), Fault::StageLost, "the lane restarts at its checkpoint: {told}");
+    assert_eq!(
+        told.fault(),
+        Fault::StageLost,
+        "the lane restarts at its checkpoint: {told}"
+    );
     let (record, mut writer) = rig.claim(Some(1)).await;
     assert_eq!((record.number, rig.sink.limits().changes), (0, 1_015));
-    writer.commit(commit(1, &puts(&full[..1_015]))).await.unwrap();
+    writer
+        .commit(commit(1, &puts(&full[..1_015])))
+        .await
+        .unwrap();
     assert_eq!(rig.keys(&server).len(), 1_015);
 }
 
@@ -170,15 +229,27 @@ async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
             let (first, second) = (round * 2 + 1, round * 2 + 2);
             // The first commit needs new leases before it can be sent, so the second one arrives first.
             let at = now() + 600_000_000 + i64::try_from(round).unwrap() * 10_000_000;
-            let older = [(Op::Put, "/hot", &b"older"[..], Some(at)), (Op::Put, "/gone", b"1", None)];
-            let newer = [(Op::Put, "/hot", &b"newer"[..], None), (Op::Delete, "/gone", b"", None)];
-            let sent = [writer.commit(commit(first, &older)), writer.commit(commit(second, &newer))];
+            let older = [
+                (Op::Put, "/hot", &b"older"[..], Some(at)),
+                (Op::Put, "/gone", b"1", None),
+            ];
+            let newer = [
+                (Op::Put, "/hot", &b"newer"[..], None),
+                (Op::Delete, "/gone", b"", None),
+            ];
+            let sent = [
+                writer.commit(commit(first, &older)),
+                writer.commit(commit(second, &newer)),
+            ];
             for answer in sent {
                 answer.await.unwrap();
             }
             assert_eq!(rig.keys(server), ["/hot".to_owned()].into());
             let row = server.dump(&rig.prefix).remove(0);
-            assert_eq!((row.value, row.lease), (etcd::base64(b"newer").into_bytes(), 0));
+            assert_eq!(
+                (row.value, row.lease),
+                (etcd::base64(b"newer").into_bytes(), 0)
+            );
         }
         let record = rig.sink.inspect(&rig.pipeline()).await.unwrap().unwrap();
         assert_eq!(record.lanes[0].number, 40);
@@ -191,10 +262,13 @@ async fn keys_with_close_expiries_share_a_lease() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let begun = now();
-        let names: Vec<(String, Micros)> =
-            (0..100).map(|n| (format!("/node/{n:03}"), begun + 600_000_000 + n * 300_000)).collect();
-        let rows: Vec<Change<'_>> =
-            names.iter().map(|(name, at)| (Op::Put, name.as_str(), &b"v"[..], Some(*at))).collect();
+        let names: Vec<(String, Micros)> = (0..100)
+            .map(|n| (format!("/node/{n:03}"), begun + 600_000_000 + n * 300_000))
+            .collect();
+        let rows: Vec<Change<'_>> = names
+            .iter()
+            .map(|(name, at)| (Op::Put, name.as_str(), &b"v"[..], Some(*at)))
+            .collect();
         writer.commit(commit(1, &rows)).await.unwrap();
         let found = server.dump(&rig.prefix);
         let leases: BTreeSet<i64> = found.iter().map(|row| row.lease).collect();
@@ -202,18 +276,31 @@ async fn keys_with_close_expiries_share_a_lease() {
             !leases.contains(&0) && (6..=8).contains(&leases.len()),
             "expiries within 30 seconds must share 6 to 8 leases: {leases:?}"
         );
-        let ends: Vec<(i64, Micros)> =
-            leases.iter().map(|lease| (*lease, now() + server.left(*lease).unwrap() * 1_000_000)).collect();
+        let ends: Vec<(i64, Micros)> = leases
+            .iter()
+            .map(|lease| (*lease, now() + server.left(*lease).unwrap() * 1_000_000))
+            .collect();
         for row in &found {
             let name = String::from_utf8_lossy(&row.key[rig.prefix.len()..]).into_owned();
             let at = names.iter().find(|(other, _)| *other == name).unwrap().1;
-            let end = ends.iter().find(|(lease, _)| *lease == row.lease).unwrap().1;
+            let end = ends
+                .iter()
+                .find(|(lease, _)| *lease == row.lease)
+                .unwrap()
+                .1;
             // etcd reports the remaining time in whole seconds, rounded down.
-            assert!((at - 1_000_000..=at + 7_000_000).contains(&end), "{name}: {} ms", (end - at) / 1000);
+            assert!(
+                (at - 1_000_000..=at + 7_000_000).contains(&end),
+                "{name}: {} ms",
+                (end - at) / 1000
+            );
         }
         // A renewed key moves to another lease. A key that no longer expires has no lease. No other key is touched.
         let later = begun + 1_200_000_000;
-        let renewed = [(Op::Put, "/node/000", &b"v"[..], Some(later)), (Op::Put, "/node/001", b"v", None)];
+        let renewed = [
+            (Op::Put, "/node/000", &b"v"[..], Some(later)),
+            (Op::Put, "/node/001", b"v", None),
+        ];
         writer.commit(commit(2, &renewed)).await.unwrap();
         let after = server.dump(&rig.prefix);
         assert!(!leases.contains(&after[0].lease) && after[0].lease != 0);
@@ -221,7 +308,11 @@ async fn keys_with_close_expiries_share_a_lease() {
         assert!(found[2..].iter().zip(&after[2..]).all(|(a, b)| a == b));
         // The same expiries need no new leases.
         writer.commit(commit(3, &rows)).await.unwrap();
-        let again: BTreeSet<i64> = server.dump(&rig.prefix).iter().map(|row| row.lease).collect();
+        let again: BTreeSet<i64> = server
+            .dump(&rig.prefix)
+            .iter()
+            .map(|row| row.lease)
+            .collect();
         assert_eq!(again, leases);
     }
 }
@@ -232,11 +323,20 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let at = Some(now() + 600_000_000);
-        writer.commit(commit(1, &[(Op::Put, "/a", b"1", at)])).await.unwrap();
+        writer
+            .commit(commit(1, &[(Op::Put, "/a", b"1", at)]))
+            .await
+            .unwrap();
         let lease = server.dump(&rig.prefix)[0].lease;
         server.ctl(&["lease", "revoke", &format!("{lease:x}")]);
         assert!(rig.keys(server).is_empty());
-        writer.commit(commit(2, &[(Op::Put, "/a", b"2", at), (Op::Put, "/b", b"2", None)])).await.unwrap();
+        writer
+            .commit(commit(
+                2,
+                &[(Op::Put, "/a", b"2", at), (Op::Put, "/b", b"2", None)],
+            ))
+            .await
+            .unwrap();
         let found = server.dump(&rig.prefix);
         assert!(found.len() == 2 && found[0].lease != lease && found[0].lease != 0);
     }
@@ -251,19 +351,30 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
         let (_, mut writer) = rig.claim(None).await;
         let names: Vec<String> = (0..30).map(|n| format!("/node/{n:02}")).collect();
         let (begun, at) = (now(), now() + 600_000_000);
-        let rows: Vec<Change<'_>> = names.iter().map(|name| (Op::Put, name.as_str(), &b"v"[..], Some(at))).collect();
+        let rows: Vec<Change<'_>> = names
+            .iter()
+            .map(|name| (Op::Put, name.as_str(), &b"v"[..], Some(at)))
+            .collect();
         writer.commit(commit(1, &rows)).await.unwrap();
         let before = server.dump(&rig.prefix);
         let lease = before[0].lease;
-        until("a part of the lease has passed", || now() > begun + 9_000_000);
+        until("a part of the lease has passed", || {
+            now() > begun + 9_000_000
+        });
         server.restart();
         let reset = server.left(lease).unwrap();
-        assert!(reset > 597, "a new leader restarts each lease at its full time: {reset}");
+        assert!(
+            reset > 597,
+            "a new leader restarts each lease at its full time: {reset}"
+        );
         // One key is written in the meantime. An idle lane also commits every two seconds.
         let next = commit(2, &[(Op::Put, "/node/07", b"w", None)]);
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&next)).await {
-            assert!(error.fault() == Fault::Transient && std::time::Instant::now() < deadline, "{error}");
+            assert!(
+                error.fault() == Fault::Transient && std::time::Instant::now() < deadline,
+                "{error}"
+            );
         }
         until("each key has its own expiry again", || {
             let rows = server.dump(&rig.prefix);
@@ -271,12 +382,19 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
         });
         for (row, old) in server.dump(&rig.prefix).iter().zip(&before) {
             if row.key.ends_with(b"/07") {
-                assert_eq!((row.lease, &row.value), (0, &etcd::base64(b"w").into_bytes()));
+                assert_eq!(
+                    (row.lease, &row.value),
+                    (0, &etcd::base64(b"w").into_bytes())
+                );
                 continue;
             }
             assert_eq!(row.value, old.value);
             let end = now() + server.left(row.lease).unwrap() * 1_000_000;
-            assert!((at - 1_000_000..=at + 8_000_000).contains(&end), "{} ms", (end - at) / 1000);
+            assert!(
+                (at - 1_000_000..=at + 8_000_000).contains(&end),
+                "{} ms",
+                (end - at) / 1000
+            );
         }
         drop(writer);
     }
@@ -288,7 +406,11 @@ async fn expired_and_empty_items_are_deleted_instead_of_written() {
     let server = etcd::sink();
     let rig = into(server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
-    let old = [(Op::Put, "/over", &b"1"[..], None), (Op::Put, "/emptied", b"1", None), (Op::Put, "/stays", b"1", None)];
+    let old = [
+        (Op::Put, "/over", &b"1"[..], None),
+        (Op::Put, "/emptied", b"1", None),
+        (Op::Put, "/stays", b"1", None),
+    ];
     writer.commit(commit(1, &old)).await.unwrap();
     let now = now();
     let rows = [
@@ -298,9 +420,17 @@ async fn expired_and_empty_items_are_deleted_instead_of_written() {
         (Op::Put, "/soon", b"1", Some(now + 1_500_000)),
     ];
     writer.commit(commit(2, &rows)).await.unwrap();
-    assert_eq!(rig.keys(server), ["/soon".to_owned(), "/stays".to_owned()].into());
-    until("the expired key is gone", || !rig.keys(server).contains("/soon"));
-    assert!(self::now() > now + 1_500_000, "the key must not expire early");
+    assert_eq!(
+        rig.keys(server),
+        ["/soon".to_owned(), "/stays".to_owned()].into()
+    );
+    until("the expired key is gone", || {
+        !rig.keys(server).contains("/soon")
+    });
+    assert!(
+        self::now() > now + 1_500_000,
+        "the key must not expire early"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,8 +444,10 @@ async fn a_clear_replaces_all_keys_of_its_prefix_only() {
             let before = many(100, b"before");
             writer.commit(commit(number, &puts(&before))).await.unwrap();
             let mut rows: Vec<Change<'_>> = vec![(Op::Clear, "", b"", None)];
-            let after: Vec<_> =
-                many(count, b"after").into_iter().map(|(key, v)| (key.replace("00", "0a"), v)).collect();
+            let after: Vec<_> = many(count, b"after")
+                .into_iter()
+                .map(|(key, v)| (key.replace("00", "0a"), v))
+                .collect();
             let distinct: BTreeSet<_> = after.iter().map(|(key, _)| key.clone()).collect();
             rows.extend(puts(&after));
             let revision = server.revision();
@@ -338,10 +470,18 @@ async fn a_recreated_pipeline_fences_the_owner_of_the_forgotten_one() {
         // Epoch and number are the same as before, but the pipeline is not.
         let (record, mut new) = rig.claim(None).await;
         assert_eq!((record.epoch, record.number), (1, 0));
-        let fenced = old.commit(commit(1, &[(Op::Put, "/a", b"old", None)])).await.unwrap_err();
+        let fenced = old
+            .commit(commit(1, &[(Op::Put, "/a", b"old", None)]))
+            .await
+            .unwrap_err();
         assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
-        new.commit(commit(1, &[(Op::Put, "/a", b"new", None)])).await.unwrap();
-        assert_eq!(server.dump(&rig.prefix)[0].value, etcd::base64(b"new").into_bytes());
+        new.commit(commit(1, &[(Op::Put, "/a", b"new", None)]))
+            .await
+            .unwrap();
+        assert_eq!(
+            server.dump(&rig.prefix)[0].value,
+            etcd::base64(b"new").into_bytes()
+        );
     }
 }
 
@@ -355,7 +495,11 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
         (rig.prefix.clone(), Layout::Cluster, true),
         (inner, Layout::Cluster, true),
         (rig.prefix.clone(), Layout::Raw, true),
-        (format!("{}x/", rig.prefix.trim_end_matches('/')), Layout::Cluster, false),
+        (
+            format!("{}x/", rig.prefix.trim_end_matches('/')),
+            Layout::Cluster,
+            false,
+        ),
     ] {
         let mut other = into(server, |options| {
             options.prefix.clone_from(&prefix);
@@ -365,8 +509,14 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
         match other.sink.claim(&other.asking(None)).await.map(drop) {
             Ok(()) => assert!(!taken, "{prefix} {layout}"),
             Err(error) => {
-                assert!(taken && error.fault() == Fault::Config, "{prefix} {layout}: {error}");
-                assert!(error.to_string().contains(rig.pipeline().as_str()), "{error}");
+                assert!(
+                    taken && error.fault() == Fault::Config,
+                    "{prefix} {layout}: {error}"
+                );
+                assert!(
+                    error.to_string().contains(rig.pipeline().as_str()),
+                    "{error}"
+                );
             }
         }
     }
@@ -382,7 +532,10 @@ async fn a_commit_with_a_lost_response_lands_once() {
     for round in 0..10u64 {
         let first = commit(round * 2 + 1, &[(Op::Put, "/hot", b"older", None)]);
         let second = commit(round * 2 + 2, &[(Op::Put, "/hot", b"newer", None)]);
-        let sent = [writer.commit(Arc::clone(&first)), writer.commit(Arc::clone(&second))];
+        let sent = [
+            writer.commit(Arc::clone(&first)),
+            writer.commit(Arc::clone(&second)),
+        ];
         if round % 2 == 0 {
             proxy.set(Weather::Cut);
         }
@@ -395,14 +548,29 @@ async fn a_commit_with_a_lost_response_lands_once() {
                 answer = writer.commit(Arc::clone(&commit)).await;
             }
         }
-        assert_eq!(server.dump(&rig.prefix)[0].value, etcd::base64(b"newer").into_bytes());
+        assert_eq!(
+            server.dump(&rig.prefix)[0].value,
+            etcd::base64(b"newer").into_bytes()
+        );
     }
-    assert_eq!(rig.sink.inspect(&rig.pipeline()).await.unwrap().unwrap().lanes[0].number, 20);
+    assert_eq!(
+        rig.sink
+            .inspect(&rig.pipeline())
+            .await
+            .unwrap()
+            .unwrap()
+            .lanes[0]
+            .number,
+        20
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_cluster_is_a_temporary_error_with_advice() {
-    let setup = Setup { options: &["--quota-backend-bytes=2000000"], ..Setup::default() };
+    let setup = Setup {
+        options: &["--quota-backend-bytes=2000000"],
+        ..Setup::default()
+    };
     let server = Etcd::start("quota", Release::usual(), &setup);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
@@ -415,7 +583,10 @@ async fn a_full_cluster_is_a_temporary_error_with_advice() {
         assert!(told.to_string().contains(word), "{told}");
     }
     let last = commit(number, &[(Op::Put, "/large", &large, None)]);
-    assert_eq!(writer.commit(Arc::clone(&last)).await.unwrap_err().fault(), Fault::Transient);
+    assert_eq!(
+        writer.commit(Arc::clone(&last)).await.unwrap_err().fault(),
+        Fault::Transient
+    );
     server.compact();
     server.ctl(&["defrag"]);
     server.ctl(&["alarm", "disarm"]);
@@ -426,7 +597,10 @@ async fn a_full_cluster_is_a_temporary_error_with_advice() {
 /// Commits until the server refuses. Returns the number of successful commits and the error.
 async fn loop_until_refused(writer: &mut Box<dyn Writer>, value: &[u8]) -> (u64, Error) {
     for number in 1..100 {
-        if let Err(error) = writer.commit(commit(number, &[(Op::Put, "/large", value, None)])).await {
+        if let Err(error) = writer
+            .commit(commit(number, &[(Op::Put, "/large", value, None)]))
+            .await
+        {
             return (number - 1, error);
         }
     }
@@ -447,7 +621,10 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
             options.user = Some(("writer".into(), file));
         });
         let denied = refused(&rig, None).await;
-        assert!(denied.fault() == Fault::Refused && denied.to_string().contains("/driftless/"), "{denied}");
+        assert!(
+            denied.fault() == Fault::Refused && denied.to_string().contains("/driftless/"),
+            "{denied}"
+        );
         let root = format!("root:{}", etcd::PASSWORD);
         server.ctl(&[
             "--user",
@@ -460,16 +637,31 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
             "/driftless/",
         ]);
         let (_, mut writer) = rig.claim(None).await;
-        writer.commit(commit(1, &[(Op::Put, "/a", b"1", Some(now() + 60_000_000))])).await.unwrap();
+        writer
+            .commit(commit(
+                1,
+                &[(Op::Put, "/a", b"1", Some(now() + 60_000_000))],
+            ))
+            .await
+            .unwrap();
         // A login ends when its server restarts.
         server.restart();
-        let second = commit(2, &[(Op::Put, "/a", b"2", Some(now() + 60_000_000)), (Op::Put, "/b", b"2", None)]);
+        let second = commit(
+            2,
+            &[
+                (Op::Put, "/a", b"2", Some(now() + 60_000_000)),
+                (Op::Put, "/b", b"2", None),
+            ],
+        );
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&second)).await {
             assert_eq!(error.fault(), Fault::Transient, "{error}");
             assert!(std::time::Instant::now() < deadline, "{error}");
         }
         let found = server.ctl(&["--user", &root, "get", "--prefix", "/roles/", "--keys-only"]);
-        assert!(found.contains("/roles//a") && found.contains("/roles//b"), "{found}");
+        assert!(
+            found.contains("/roles//a") && found.contains("/roles//b"),
+            "{found}"
+        );
     }
 }

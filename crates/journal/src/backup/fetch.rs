@@ -17,7 +17,9 @@ use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before};
 use super::seal::Keyring;
 use crate::relay::blocking;
-use crate::{Coverage, Disk, Folder, KEY, Key, Keys, Note, Options, Pack, TableDifferences, Writer};
+use crate::{
+    Coverage, Disk, Folder, KEY, Key, Keys, Note, Options, Pack, TableDifferences, Writer,
+};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
@@ -57,24 +59,47 @@ pub(super) struct Search<'r> {
 impl<'r> Search<'r> {
     pub(super) async fn new(repository: &'r Repository, window: Window) -> Result<Self> {
         let parts = repository.parts().await?;
-        let id = repository.id(&parts).await?.ok_or_else(|| repository.empty())?;
+        let id = repository
+            .id(&parts)
+            .await?
+            .ok_or_else(|| repository.empty())?;
         let (catalog, headers, hashes) = Default::default();
-        Ok(Self { repository, window, id, parts, catalog, headers, hashes, start: u64::MAX })
+        Ok(Self {
+            repository,
+            window,
+            id,
+            parts,
+            catalog,
+            headers,
+            hashes,
+            start: u64::MAX,
+        })
     }
 
     /// Reads as much of the log as the best plan needs.
     pub(super) async fn read(&mut self) -> Result<()> {
-        let mut hints: Vec<_> = self.parts.keys().filter_map(|name| snapshot_of(name)).collect();
+        let mut hints: Vec<_> = self
+            .parts
+            .keys()
+            .filter_map(|name| snapshot_of(name))
+            .collect();
         hints.sort_by_key(|(number, time)| (*time, *number));
         // The oldest one stays, so that an error can name its exact time.
-        hints.truncate(hints.partition_point(|(_, time)| self.window.since.is_none_or(|since| *time <= since)).max(1));
+        hints.truncate(
+            hints
+                .partition_point(|(_, time)| self.window.since.is_none_or(|since| *time <= since))
+                .max(1),
+        );
         while let Some((number, _)) = hints.pop() {
             // Only an older snapshot helps with a damaged one, and with one that is still being written.
             let is_settled = |(_, snapshot): (_, &SnapshotInfo)| {
-                snapshot.start.number >= self.start && !self.catalog.damaged_snapshots.contains(&snapshot.name)
+                snapshot.start.number >= self.start
+                    && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
             let plan = self.catalog.plan(self.window);
-            if plan.is_some_and(|plan| !plan.falls_short || self.catalog.within(self.window).all(is_settled)) {
+            if plan.is_some_and(|plan| {
+                !plan.falls_short || self.catalog.within(self.window).all(is_settled)
+            }) {
                 break;
             }
             if number < self.start {
@@ -86,12 +111,18 @@ impl<'r> Search<'r> {
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
     pub(super) async fn orphan(&self) -> Result<Option<&str>> {
-        let is_needed = |last: &&Entry| self.window.until.is_none_or(|until| last.complete < Some(until));
-        let Some(last) = self.catalog.entries.values().next_back().filter(is_needed) else { return Ok(None) };
+        let is_needed = |last: &&Entry| {
+            self.window
+                .until
+                .is_none_or(|until| last.complete < Some(until))
+        };
+        let Some(last) = self.catalog.entries.values().next_back().filter(is_needed) else {
+            return Ok(None);
+        };
         for (name, parts) in &self.parts {
-            if snapshot_of(name)
-                .is_some_and(|(number, time)| number > last.number + 1 && time.as_second() >= last.written.as_second())
-                && self.repository.header(parts[0].clone()).await?.is_some()
+            if snapshot_of(name).is_some_and(|(number, time)| {
+                number > last.number + 1 && time.as_second() >= last.written.as_second()
+            }) && self.repository.header(parts[0].clone()).await?.is_some()
             {
                 return Ok(Some(name));
             }
@@ -101,21 +132,38 @@ impl<'r> Search<'r> {
 
     async fn read_from(&mut self, number: u64) -> Result<()> {
         let (after, end) = (before(number), std::mem::replace(&mut self.start, number));
-        let mut log = self.repository.entries(Some(&self.id), self.repository.log_until(&after, end));
+        let mut log = self
+            .repository
+            .entries(Some(&self.id), self.repository.log_until(&after, end));
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
                 Logged::Entry(entry, header, hash) => (*entry, *header, hash),
                 Logged::Foreign(name) => {
-                    tracing::warn!(name, "ignoring an object that is forged, destroyed, or for other recipients");
+                    tracing::warn!(
+                        name,
+                        "ignoring an object that is forged, destroyed, or for other recipients"
+                    );
                     continue;
                 }
             };
-            self.catalog.damaged.extend(hash.is_none().then_some(entry.number));
-            for (number, hash) in hash.map(|hash| (entry.number, hash)).into_iter().chain(entry.previous.clone()) {
-                let differs = self.hashes.insert(number, hash.clone()).is_some_and(|known| known != hash);
+            self.catalog
+                .damaged
+                .extend(hash.is_none().then_some(entry.number));
+            for (number, hash) in hash
+                .map(|hash| (entry.number, hash))
+                .into_iter()
+                .chain(entry.previous.clone())
+            {
+                let differs = self
+                    .hashes
+                    .insert(number, hash.clone())
+                    .is_some_and(|known| known != hash);
                 self.catalog.damaged.extend(differs.then_some(number));
             }
-            let beyond = entry.complete.zip(self.window.until).map(|(complete, until)| complete.duration_since(until));
+            let beyond = entry
+                .complete
+                .zip(self.window.until)
+                .map(|(complete, until)| complete.duration_since(until));
             let is_done = entry.resume.is_some() && beyond > Some(MARGIN);
             self.headers.insert(entry.number, header);
             self.catalog.entries.insert(entry.number, entry);
@@ -131,65 +179,122 @@ impl<'r> Search<'r> {
         const DAMAGED: &str = "objects are missing or damaged, as `driftless backup verify` shows";
         let has_end = self.orphan().await?.is_none();
         let error = match (self.catalog.plan(self.window), self.earliest()) {
-            (Some(plan), _) if !plan.falls_short && has_end => match self.catalog.gap(&plan, self.window) {
-                None => return Ok(plan),
-                Some([from, to]) => {
-                    Error::config(format!("it has nothing between {from} and {to}; give one of these times"))
+            (Some(plan), _) if !plan.falls_short && has_end => {
+                match self.catalog.gap(&plan, self.window) {
+                    None => return Ok(plan),
+                    Some([from, to]) => Error::config(format!(
+                        "it has nothing between {from} and {to}; give one of these times"
+                    )),
                 }
-            },
+            }
             (Some(Plan { last, snapshot, .. }), _) => {
-                let proven = last.complete.map_or(snapshot.time, |complete| complete.max(snapshot.time));
-                Error::corrupt(format!("{DAMAGED}; for the last moment before that, restore with `--at {proven}`"))
+                let proven = last
+                    .complete
+                    .map_or(snapshot.time, |complete| complete.max(snapshot.time));
+                Error::corrupt(format!(
+                    "{DAMAGED}; for the last moment before that, restore with `--at {proven}`"
+                ))
             }
             (None, Some(earliest)) if self.window.since.is_some_and(|since| since < earliest) => {
-                Error::config(format!("that time is out of range; the backup begins at {earliest}"))
+                Error::config(format!(
+                    "that time is out of range; the backup begins at {earliest}"
+                ))
             }
-            (None, _) => Error::corrupt("it has no whole snapshot; `driftless backup verify` says more"),
+            (None, _) => {
+                Error::corrupt("it has no whole snapshot; `driftless backup verify` says more")
+            }
         };
         Err(error.during(format!("read the backup in {}", self.repository.settings)))
     }
 
     fn earliest(&self) -> Option<Timestamp> {
-        let listed = self.catalog.within(Window::default()).filter(|(_, one)| self.parts.contains_key(&one.name));
+        let listed = self
+            .catalog
+            .within(Window::default())
+            .filter(|(_, one)| self.parts.contains_key(&one.name));
         listed.map(|(_, snapshot)| snapshot.time).min()
     }
 
     /// Returns the listed part `index` of a snapshot.
     pub(super) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<Object> {
-        let (all, name) = (self.parts.get(&snapshot.name)?, part_name(&snapshot.name, index));
-        all.binary_search_by(|object| object.name.cmp(&name)).ok().map(|found| all[found].clone())
+        let (all, name) = (
+            self.parts.get(&snapshot.name)?,
+            part_name(&snapshot.name, index),
+        );
+        all.binary_search_by(|object| object.name.cmp(&name))
+            .ok()
+            .map(|found| all[found].clone())
     }
 
     async fn pages(&self, snapshot: &SnapshotInfo, index: usize) -> Result<Option<Vec<Batch>>> {
-        let Some(object) = self.part(snapshot, index) else { return Ok(None) };
-        let Some(header) = self.repository.header(object).await? else { return Ok(None) };
-        self.repository.read(&header, |keys, all| Some(Decoder::default().decode(&keys.open(all)?).ok()?.0)).await
+        let Some(object) = self.part(snapshot, index) else {
+            return Ok(None);
+        };
+        let Some(header) = self.repository.header(object).await? else {
+            return Ok(None);
+        };
+        self.repository
+            .read(&header, |keys, all| {
+                Some(Decoder::default().decode(&keys.open(all)?).ok()?.0)
+            })
+            .await
     }
 
     async fn lines(&self, number: u64) -> Result<Vec<u8>> {
-        let lines = self.repository.read(&self.headers[&number], Keyring::open).await?;
-        lines.ok_or_else(|| Error::transient(format!("cannot read {}: it has just changed", entry_name(number))))
+        let lines = self
+            .repository
+            .read(&self.headers[&number], Keyring::open)
+            .await?;
+        lines.ok_or_else(|| {
+            Error::transient(format!(
+                "cannot read {}: it has just changed",
+                entry_name(number)
+            ))
+        })
     }
 
     /// Writes the journal of `plan`. Returns `None` if its snapshot is damaged.
-    async fn download(&self, Plan { snapshot, entries, last, .. }: &Plan<'_>) -> Result<Option<Download>> {
+    async fn download(
+        &self,
+        Plan {
+            snapshot,
+            entries,
+            last,
+            ..
+        }: &Plan<'_>,
+    ) -> Result<Option<Download>> {
         let mut now = snapshot.time.as_microsecond();
-        let consistent = entries.iter().find(|entry| entry.snapshot.as_ref() == Some(snapshot)).unwrap_or(last).number;
+        let consistent = entries
+            .iter()
+            .find(|entry| entry.snapshot.as_ref() == Some(snapshot))
+            .unwrap_or(last)
+            .number;
         let (mut download, writer) = begin(last, consistent, now)?;
-        writer
-            .front()
-            .note(&Note::Covers(Coverage { differences: snapshot.tables.clone(), ..Coverage::default() }), now)?;
-        let mut parts = stream::iter(0..snapshot.parts).map(|index| self.pages(snapshot, index)).buffered(OBJECTS);
+        writer.front().note(
+            &Note::Covers(Coverage {
+                differences: snapshot.tables.clone(),
+                ..Coverage::default()
+            }),
+            now,
+        )?;
+        let mut parts = stream::iter(0..snapshot.parts)
+            .map(|index| self.pages(snapshot, index))
+            .buffered(OBJECTS);
         while let Some(part) = parts.try_next().await? {
             let Some(pages) = part else { return Ok(None) };
             append(&writer, pages, Some(consistent), now).await?;
         }
         let (mut decoder, mut offset) = (Decoder::default(), snapshot.start.offset);
-        let mut all = stream::iter(0..entries.len()).map(|index| self.lines(entries[index].number)).buffered(OBJECTS);
+        let mut all = stream::iter(0..entries.len())
+            .map(|index| self.lines(entries[index].number))
+            .buffered(OBJECTS);
         for entry in entries {
             let lines = all.try_next().await?.unwrap_or_default();
-            let (batches, files) = decoder.decode(lines.get(std::mem::take(&mut offset)..).unwrap_or_default())?;
-            now = entry.latest.map_or(now, |latest| latest.max(snapshot.time).as_microsecond());
+            let (batches, files) =
+                decoder.decode(lines.get(std::mem::take(&mut offset)..).unwrap_or_default())?;
+            now = entry
+                .latest
+                .map_or(now, |latest| latest.max(snapshot.time).as_microsecond());
             append(&writer, batches, None, now).await?;
             if entry.number == consistent {
                 let mut whole = decoder.closed.clone();
@@ -197,15 +302,32 @@ impl<'r> Search<'r> {
                 whole.advance(&partition, &position);
                 writer.end_snapshot(consistent, &whole, true, snapshot.time.as_microsecond())?;
             }
-            if entry.number <= consistent || self.window.until.is_none_or(|until| entry.written <= until) {
-                download.files.extend(files.into_iter().map(|file| (file.path.clone(), file)));
+            if entry.number <= consistent
+                || self.window.until.is_none_or(|until| entry.written <= until)
+            {
+                download
+                    .files
+                    .extend(files.into_iter().map(|file| (file.path.clone(), file)));
             }
         }
         blocking("download the backup", move || writer.close()).await?;
-        let later = self.catalog.within(Window { since: self.window.until, until: None }).map(|(_, later)| later.time);
+        let later = self
+            .catalog
+            .within(Window {
+                since: self.window.until,
+                until: None,
+            })
+            .map(|(_, later)| later.time);
         download.continues = later.filter(|time| Some(*time) > last.complete).min();
-        let later = self.catalog.within(Window::default()).map(|(_, one)| one).filter(|one| one.time > snapshot.time);
-        download.next_tables = later.min_by_key(|one| one.time).map(|one| one.tables.clone()).unwrap_or_default();
+        let later = self
+            .catalog
+            .within(Window::default())
+            .map(|(_, one)| one)
+            .filter(|one| one.time > snapshot.time);
+        download.next_tables = later
+            .min_by_key(|one| one.time)
+            .map(|one| one.tables.clone())
+            .unwrap_or_default();
         Ok(Some(download))
     }
 }
@@ -229,7 +351,10 @@ impl Repository {
                 return Ok(download);
             }
             let snapshot = plan.snapshot.name.clone();
-            tracing::warn!(snapshot, "a part of this snapshot is missing or damaged; trying an older one");
+            tracing::warn!(
+                snapshot,
+                "a part of this snapshot is missing or damaged; trying an older one"
+            );
             search.catalog.damaged_snapshots.insert(snapshot);
         }
     }
@@ -244,22 +369,40 @@ fn snapshot_position(number: u64) -> (PartitionId, Position) {
 /// Creates a journal, and begins its snapshot. That has the number `id` of its entry, so that an interrupted restore
 /// never continues with another one.
 fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
-    let failed = |error| Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error);
-    let (folder, mut key) = (TempDir::with_prefix("driftless-").map_err(failed)?, [0; KEY]);
+    let failed = |error| {
+        Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error)
+    };
+    let (folder, mut key) = (
+        TempDir::with_prefix("driftless-").map_err(failed)?,
+        [0; KEY],
+    );
     aws_lc_rs::rand::fill(&mut key).map_err(|_| Error::transient("cannot get random bytes"))?;
-    let (disk, keys): (Arc<dyn Disk>, _) =
-        (Arc::new(Folder::temporary(&folder.path().join("journal"))?), Keys::new(Key::new(&key)));
+    let (disk, keys): (Arc<dyn Disk>, _) = (
+        Arc::new(Folder::temporary(&folder.path().join("journal"))?),
+        Keys::new(Key::new(&key)),
+    );
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = Writer::open(
         Arc::clone(&disk),
-        Options { keys: keys.clone(), pack: Pack::Never, ..Options::new(&last.origin.backend) },
+        Options {
+            keys: keys.clone(),
+            pack: Pack::Never,
+            ..Options::new(&last.origin.backend)
+        },
     )?;
     let mut first = Batch::unpooled();
     let (partition, position) = snapshot_position(id);
     first.begin(&partition, position.clone(), Steps::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
-    writer.front().note(&Note::Began { snapshot: id, at: now, head: Checkpoint::default() }, now)?;
+    writer.front().note(
+        &Note::Began {
+            snapshot: id,
+            at: now,
+            head: Checkpoint::default(),
+        },
+        now,
+    )?;
     Ok((
         Download {
             folder,
@@ -276,7 +419,12 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
 
 /// Appends changes, or the pages of `snapshot`. The same backup always gives the same frames: the position of an
 /// interrupted restore names one.
-async fn append(writer: &Writer, batches: Vec<Batch>, snapshot: Option<u64>, now: Micros) -> Result<()> {
+async fn append(
+    writer: &Writer,
+    batches: Vec<Batch>,
+    snapshot: Option<u64>,
+    now: Micros,
+) -> Result<()> {
     let writer = writer.clone();
     blocking("download the backup", move || {
         for mut batch in batches {

@@ -142,11 +142,18 @@ pub(super) fn entry_name(number: u64) -> String {
 }
 
 pub(super) fn entry_number(name: &str) -> Option<u64> {
-    name.strip_prefix(LOG)?.strip_suffix(ENDING).filter(|digits| digits.len() == 12)?.parse().ok()
+    name.strip_prefix(LOG)?
+        .strip_suffix(ENDING)
+        .filter(|digits| digits.len() == 12)?
+        .parse()
+        .ok()
 }
 
 pub(super) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String {
-    format!("{SNAPSHOTS}{number:012}-{}-{unique:08x}/", time.strftime(TIME))
+    format!(
+        "{SNAPSHOTS}{number:012}-{}-{unique:08x}/",
+        time.strftime(TIME)
+    )
 }
 
 /// Returns the number and the time, in whole seconds, of the snapshot whose folder is `name`.

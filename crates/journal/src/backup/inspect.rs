@@ -47,13 +47,28 @@ impl Repository {
     /// Config, if there is no backup for these keys. Those of the bucket.
     pub async fn list(&self) -> Result<(Entry, Vec<Listed>)> {
         let parts = self.parts().await?;
-        let newest = self.newest_among(&parts).await?.ok_or_else(|| self.empty())?;
+        let newest = self
+            .newest_among(&parts)
+            .await?
+            .ok_or_else(|| self.empty())?;
         let listed = stream::iter(parts).map(|(name, parts)| async move {
-            let time = snapshot_of(&name).and_then(|(_, time)| Timestamp::from_second(time.as_second() + 1).ok());
+            let time = snapshot_of(&name)
+                .and_then(|(_, time)| Timestamp::from_second(time.as_second() + 1).ok());
             let bytes = parts.iter().map(|part| part.size).sum();
-            self.header(parts[0].clone()).await.map(|header| header.and(time).map(|time| Listed { name, time, bytes }))
+            self.header(parts[0].clone())
+                .await
+                .map(|header| header.and(time).map(|time| Listed { name, time, bytes }))
         });
-        Ok((newest, listed.buffered(HEADERS).try_collect::<Vec<_>>().await?.into_iter().flatten().collect()))
+        Ok((
+            newest,
+            listed
+                .buffered(HEADERS)
+                .try_collect::<Vec<_>>()
+                .await?
+                .into_iter()
+                .flatten()
+                .collect(),
+        ))
     }
 
     /// Checks every object. What has expired at the beginning of the backup is no damage.
@@ -62,16 +77,27 @@ impl Repository {
     /// As [`Repository::list`].
     pub async fn verify(&self) -> Result<Report> {
         let mut search = Search::new(self, Window::default()).await?;
-        let mut report = Report { decrypted: self.keys.can_read(), ..Report::default() };
-        let (snapshots, mut damaged) = (self.verify_log(&search.id, &mut report).await?, BTreeSet::new());
+        let mut report = Report {
+            decrypted: self.keys.can_read(),
+            ..Report::default()
+        };
+        let (snapshots, mut damaged) = (
+            self.verify_log(&search.id, &mut report).await?,
+            BTreeSet::new(),
+        );
         // A writer may have added some meanwhile.
         search.parts = self.parts().await?;
-        for (snapshot, index) in snapshots.values().flat_map(|one| (0..one.parts).map(move |index| (one, index))) {
+        for (snapshot, index) in snapshots
+            .values()
+            .flat_map(|one| (0..one.parts).map(move |index| (one, index)))
+        {
             let name = part_name(&snapshot.name, index);
             let harm = match search.part(snapshot, index) {
                 None => "missing",
                 Some(object) => {
-                    report.warnings.extend(object.has_later_versions.then(|| overwritten(&name)));
+                    report
+                        .warnings
+                        .extend(object.has_later_versions.then(|| overwritten(&name)));
                     match self.header(object).await? {
                         Some(header) if self.check(&header).await?.is_some() => continue,
                         _ => "damaged",
@@ -83,39 +109,70 @@ impl Repository {
         }
         (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
         search.read().await?;
-        report.damage.extend(search.orphan().await?.map(|name| format!("the entries before {name} are missing")));
-        report.complete = search.catalog.plan(Window::default()).and_then(|plan| plan.last.complete);
-        report.damage.extend(report.complete.is_none().then(|| "no snapshot can be restored".to_owned()));
+        report.damage.extend(
+            search
+                .orphan()
+                .await?
+                .map(|name| format!("the entries before {name} are missing")),
+        );
+        report.complete = search
+            .catalog
+            .plan(Window::default())
+            .and_then(|plan| plan.last.complete);
+        report.damage.extend(
+            report
+                .complete
+                .is_none()
+                .then(|| "no snapshot can be restored".to_owned()),
+        );
         Ok(report)
     }
 
     /// Checks the chain, and returns the snapshots that begin within it.
-    async fn verify_log(&self, id: &str, report: &mut Report) -> Result<BTreeMap<String, SnapshotInfo>> {
+    async fn verify_log(
+        &self,
+        id: &str,
+        report: &mut Report,
+    ) -> Result<BTreeMap<String, SnapshotInfo>> {
         let (mut log, mut snapshots) = (self.entries(Some(id), self.log("")), BTreeMap::new());
         let (mut first, mut last, mut damaged) = (None, None::<(u64, String)>, BTreeSet::new());
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
                 Logged::Entry(entry, header, hash) => (entry, header, hash),
                 Logged::Foreign(name) => {
-                    report.warnings.push(format!("{name} is forged, destroyed, or for other recipients"));
+                    report.warnings.push(format!(
+                        "{name} is forged, destroyed, or for other recipients"
+                    ));
                     continue;
                 }
             };
             let (name, first) = (&header.object.name, *first.get_or_insert(entry.number));
             report.entries += 1;
-            report.warnings.extend(header.object.has_later_versions.then(|| overwritten(name)));
-            if let Some((number, _)) =
-                entry.previous.as_ref().filter(|_| entry.number > first && entry.previous != last)
+            report
+                .warnings
+                .extend(header.object.has_later_versions.then(|| overwritten(name)));
+            if let Some((number, _)) = entry
+                .previous
+                .as_ref()
+                .filter(|_| entry.number > first && entry.previous != last)
                 && !damaged.contains(number)
             {
-                report.damage.push(format!("{} is missing, or not what {name} continues", entry_name(*number)));
+                report.damage.push(format!(
+                    "{} is missing, or not what {name} continues",
+                    entry_name(*number)
+                ));
             }
             if hash.is_none() {
                 damaged.insert(entry.number);
                 report.damage.push(format!("{name} is damaged"));
             }
             last = hash.map(|hash| (entry.number, hash)).or(last);
-            snapshots.extend(entry.snapshot.filter(|one| one.start.number >= first).map(|one| (one.name.clone(), one)));
+            snapshots.extend(
+                entry
+                    .snapshot
+                    .filter(|one| one.start.number >= first)
+                    .map(|one| (one.name.clone(), one)),
+            );
         }
         Ok(snapshots)
     }

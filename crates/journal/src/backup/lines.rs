@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Row, Steps, Table, commit_time};
+use driftless_core::model::{
+    Batch, Checkpoint, Op, PartitionId, Position, Row, Steps, Table, commit_time,
+};
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -95,11 +97,21 @@ impl<'de> Deserialize<'de> for Base64 {
 
 impl<'a> Line<'a> {
     fn new(op: Kind, key: &'a [u8], body: &[u8], value: Option<&'a [u8]>) -> Self {
-        let (name, text) = (str::from_utf8(key).ok(), value.and_then(|value| str::from_utf8(value).ok()));
-        let is_object = |text: &&str| text.starts_with('{') && text.ends_with('}') && !text.contains('\n');
-        let value = text.filter(is_object).and_then(|text| serde_json::from_str(text).ok());
-        let cut = text.and_then(|text| Some((body.element_offset(text.as_bytes().first()?)?, text.len())));
-        let rest = cut.map_or_else(|| body.to_vec(), |(at, length)| [&body[..at], &body[at + length..]].concat());
+        let (name, text) = (
+            str::from_utf8(key).ok(),
+            value.and_then(|value| str::from_utf8(value).ok()),
+        );
+        let is_object =
+            |text: &&str| text.starts_with('{') && text.ends_with('}') && !text.contains('\n');
+        let value = text
+            .filter(is_object)
+            .and_then(|text| serde_json::from_str(text).ok());
+        let cut = text
+            .and_then(|text| Some((body.element_offset(text.as_bytes().first()?)?, text.len())));
+        let rest = cut.map_or_else(
+            || body.to_vec(),
+            |(at, length)| [&body[..at], &body[at + length..]].concat(),
+        );
         Self {
             op,
             key: name.map(Cow::Borrowed),
@@ -114,9 +126,21 @@ impl<'a> Line<'a> {
 
     fn take_body(&mut self) -> Option<Vec<u8>> {
         let Base64(rest) = self.body.take().unwrap_or_default();
-        let Some(offset) = self.offset else { return Some(rest) };
+        let Some(offset) = self.offset else {
+            return Some(rest);
+        };
         let (before, after) = rest.split_at_checked(offset)?;
-        Some([before, self.value.map(RawValue::get).or(self.text.as_deref())?.as_bytes(), after].concat())
+        Some(
+            [
+                before,
+                self.value
+                    .map(RawValue::get)
+                    .or(self.text.as_deref())?
+                    .as_bytes(),
+                after,
+            ]
+            .concat(),
+        )
     }
 }
 
@@ -134,7 +158,10 @@ pub(super) struct Encoder {
 
 impl Encoder {
     pub(super) fn new(items: Option<Items>) -> Self {
-        Self { items, ..Self::default() }
+        Self {
+            items,
+            ..Self::default()
+        }
     }
 
     /// Lets a decoder begin at the next line. Returns its offset.
@@ -148,7 +175,14 @@ impl Encoder {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             if points.next_if(|point| point.changes == index).is_some() && std::mem::take(is_open) {
-                self.write(Line { op: Kind::Commit, ..Line::default() }, None, Some(&batch.partition));
+                self.write(
+                    Line {
+                        op: Kind::Commit,
+                        ..Line::default()
+                    },
+                    None,
+                    Some(&batch.partition),
+                );
             }
             *is_open |= index < batch.len() && self.row(batch.row(index), Some(&batch.partition));
         }
@@ -156,28 +190,69 @@ impl Encoder {
 
     /// Adds the rows of a snapshot's page, and its empty tables.
     pub(super) fn page(&mut self, page: &Batch) {
-        for table in page.tables().iter().filter(|table| page.is_empty() && !table.name.is_empty()) {
-            self.write(Line { op: Kind::Table, ..Line::default() }, Some(table), None);
+        for table in page
+            .tables()
+            .iter()
+            .filter(|table| page.is_empty() && !table.name.is_empty())
+        {
+            self.write(
+                Line {
+                    op: Kind::Table,
+                    ..Line::default()
+                },
+                Some(table),
+                None,
+            );
         }
         for row in page.rows() {
             self.row(row, None);
         }
     }
 
-    pub(super) fn file(&mut self, SavedFile { path, mode, contents }: &SavedFile) {
-        let line = Line::new(Kind::File, path.as_os_str().as_encoded_bytes(), contents, Some(contents));
-        self.write(Line { mode: Some(*mode), ..line }, None, None);
+    pub(super) fn file(
+        &mut self,
+        SavedFile {
+            path,
+            mode,
+            contents,
+        }: &SavedFile,
+    ) {
+        let line = Line::new(
+            Kind::File,
+            path.as_os_str().as_encoded_bytes(),
+            contents,
+            Some(contents),
+        );
+        self.write(
+            Line {
+                mode: Some(*mode),
+                ..line
+            },
+            None,
+            None,
+        );
     }
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
     fn row(&mut self, row: Row<'_>, partition: Option<&PartitionId>) -> bool {
         let (mut value, mut expires) = (None, None);
-        if let (Some(Items { codec, is_heartbeat, .. }), Op::Put | Op::Patch) = (&self.items, row.op) {
+        if let (
+            Some(Items {
+                codec,
+                is_heartbeat,
+                ..
+            }),
+            Op::Put | Op::Patch,
+        ) = (&self.items, row.op)
+        {
             if matches!(codec.expires(row), Ok(Some(true))) {
                 if is_heartbeat(row.key) {
                     return false;
                 }
-                expires = codec.item(row).ok().and_then(|item| commit_time((item.expires? / 1_000).try_into().ok()?));
+                expires = codec
+                    .item(row)
+                    .ok()
+                    .and_then(|item| commit_time((item.expires? / 1_000).try_into().ok()?));
             }
             value = codec.value(row).unwrap_or_default();
         }
@@ -187,15 +262,28 @@ impl Encoder {
             Op::Delete => Kind::Delete,
             Op::Clear => Kind::Clear,
         };
-        let (time, from) = (commit_time(row.at), row.from.map(|from| Base64(from.to_vec())));
+        let (time, from) = (
+            commit_time(row.at),
+            row.from.map(|from| Base64(from.to_vec())),
+        );
         self.rows += u64::from(!row.table.is_pseudo());
         self.latest = self.latest.max(time);
-        let line = Line { time, from, expires, ..Line::new(op, row.key, row.body, value.as_deref()) };
+        let line = Line {
+            time,
+            from,
+            expires,
+            ..Line::new(op, row.key, row.body, value.as_deref())
+        };
         self.write(line, Some(row.table), partition);
         true
     }
 
-    fn write(&mut self, mut line: Line<'_>, table: Option<&Arc<Table>>, partition: Option<&PartitionId>) {
+    fn write(
+        &mut self,
+        mut line: Line<'_>,
+        table: Option<&Arc<Table>>,
+        partition: Option<&PartitionId>,
+    ) {
         if let Some(table) = table.filter(|_| table != self.table.as_ref()) {
             line.table = Some((table.name.clone(), Base64(table.shape.clone())));
             self.table = Some(Arc::clone(table));
@@ -204,7 +292,8 @@ impl Encoder {
             line.partition = Some(partition.as_str().to_owned());
             self.partition = Some(partition.clone());
         }
-        serde_json::to_writer(&mut self.lines, &line).expect("a line must have only texts and numbers");
+        serde_json::to_writer(&mut self.lines, &line)
+            .expect("a line must have only texts and numbers");
         self.lines.push(b'\n');
     }
 }
@@ -223,20 +312,27 @@ impl Decoder {
     /// Returns the rows and the files of one object.
     pub(super) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<Batch>, Vec<SavedFile>)> {
         // The parser's error could quote a value.
-        self.parse(lines).ok_or_else(|| Error::corrupt("cannot read the backup: an object has a malformed line"))
+        self.parse(lines)
+            .ok_or_else(|| Error::corrupt("cannot read the backup: an object has a malformed line"))
     }
 
     fn parse(&mut self, lines: &[u8]) -> Option<(Vec<Batch>, Vec<SavedFile>)> {
         let (mut batches, mut files, mut table) = (Vec::new(), Vec::new(), Arc::default());
         let mut batch = Batch::unpooled();
-        for line in serde_json::Deserializer::from_str(str::from_utf8(lines).ok()?).into_iter::<Line<'_>>() {
+        for line in
+            serde_json::Deserializer::from_str(str::from_utf8(lines).ok()?).into_iter::<Line<'_>>()
+        {
             let mut line = line.ok()?;
             if let Some((name, Base64(shape))) = line.table.take() {
                 table = self.table(Table { name, shape });
             }
             if let Some(partition) = line.partition.take().map(PartitionId::new) {
                 batches.extend(self.finish(std::mem::take(&mut batch)));
-                batch.begin(&partition, self.reached.get(&partition).clone(), Steps::Ordinal);
+                batch.begin(
+                    &partition,
+                    self.reached.get(&partition).clone(),
+                    Steps::Ordinal,
+                );
             }
             let body = line.take_body()?;
             let op = match line.op {
@@ -255,13 +351,29 @@ impl Decoder {
                     continue;
                 }
                 Kind::File => {
-                    files.push(SavedFile { path: line.key?.into_owned().into(), mode: line.mode?, contents: body });
+                    files.push(SavedFile {
+                        path: line.key?.into_owned().into(),
+                        mode: line.mode?,
+                        contents: body,
+                    });
                     continue;
                 }
             };
-            let key = line.key.as_deref().map(str::as_bytes).or(line.key_base64.as_ref().map(|key| &*key.0))?;
+            let key = line
+                .key
+                .as_deref()
+                .map(str::as_bytes)
+                .or(line.key_base64.as_ref().map(|key| &*key.0))?;
             let (table, from) = (batch.table(&table), line.from.as_ref().map(|from| &*from.0));
-            batch.push_moved(op, false, table, key, &body, from, line.time.map_or(0, Timestamp::as_microsecond));
+            batch.push_moved(
+                op,
+                false,
+                table,
+                key,
+                &body,
+                from,
+                line.time.map_or(0, Timestamp::as_microsecond),
+            );
         }
         batches.extend(self.finish(batch));
         Some((batches, files))

@@ -38,43 +38,78 @@ impl Catalog {
     /// Returns the plan that goes furthest into `window`.
     pub(super) fn plan(&self, window: Window) -> Option<Plan<'_>> {
         // No moment is later than the last entry, whatever an earlier writer's clock has said.
-        let end = self.entries.values().next_back()?.written.min(window.until.unwrap_or(Timestamp::MAX));
+        let end = self
+            .entries
+            .values()
+            .next_back()?
+            .written
+            .min(window.until.unwrap_or(Timestamp::MAX));
         let reach = |entry: &Entry| entry.end().min(Some(end));
-        let snapshots: BTreeMap<_, _> =
-            self.within(window).map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot))).collect();
-        let plans = snapshots.into_values().filter_map(|(series, snapshot)| self.follow(series, snapshot));
+        let snapshots: BTreeMap<_, _> = self
+            .within(window)
+            .map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot)))
+            .collect();
+        let plans = snapshots
+            .into_values()
+            .filter_map(|(series, snapshot)| self.follow(series, snapshot));
         let furthest = |plan: &Plan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
-        let best = plans.max_by_key(|plan| (furthest(plan), plan.last.number, plan.snapshot.start.index))?;
+        let best = plans
+            .max_by_key(|plan| (furthest(plan), plan.last.number, plan.snapshot.start.index))?;
         let reached = furthest(&best);
-        let is_cut = self.entries.values().any(|one| one.series == best.last.series && one.index > best.last.index);
-        let falls_short = (is_cut && window.until.is_none_or(|until| best.last.complete < Some(until)))
+        let is_cut = self
+            .entries
+            .values()
+            .any(|one| one.series == best.last.series && one.index > best.last.index);
+        let falls_short = (is_cut
+            && window
+                .until
+                .is_none_or(|until| best.last.complete < Some(until)))
             || self.within(window).any(|(entry, _)| reach(entry) > reached);
-        Some(Plan { falls_short, ..best })
+        Some(Plan {
+            falls_short,
+            ..best
+        })
     }
 
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
     pub(super) fn gap(&self, plan: &Plan<'_>, window: Window) -> Option<[Timestamp; 2]> {
         let end = plan.entries.iter().filter_map(|entry| entry.end()).max()?;
-        let at = window.since.filter(|at| window.until == Some(*at) && end < *at)?;
-        let later = self.within(Window::default()).map(|(_, snapshot)| snapshot.time).filter(|time| *time > at);
+        let at = window
+            .since
+            .filter(|at| window.until == Some(*at) && end < *at)?;
+        let later = self
+            .within(Window::default())
+            .map(|(_, snapshot)| snapshot.time)
+            .filter(|time| *time > at);
         Some([end, later.min()?])
     }
 
     /// Returns the entries whose snapshot is early enough for `window`.
     pub(super) fn within(&self, window: Window) -> impl Iterator<Item = (&Entry, &SnapshotInfo)> {
-        let all = self.entries.values().filter_map(|entry| Some((entry, entry.snapshot.as_ref()?)));
+        let all = self
+            .entries
+            .values()
+            .filter_map(|entry| Some((entry, entry.snapshot.as_ref()?)));
         all.filter(move |(_, snapshot)| window.since.is_none_or(|since| snapshot.time <= since))
     }
 
     fn follow<'c>(&'c self, series: &str, snapshot: &'c SnapshotInfo) -> Option<Plan<'c>> {
         let mut entries = Vec::new();
         for (number, entry) in self.entries.range(snapshot.start.number..) {
-            let is_next = entry.series == series && entry.index == snapshot.start.index + entries.len() as u64;
+            let is_next = entry.series == series
+                && entry.index == snapshot.start.index + entries.len() as u64;
             entries.extend((is_next && !self.damaged.contains(number)).then_some(entry));
         }
-        let is_whole = entries.iter().any(|entry| entry.snapshot.as_ref() == Some(snapshot))
+        let is_whole = entries
+            .iter()
+            .any(|entry| entry.snapshot.as_ref() == Some(snapshot))
             && !self.damaged_snapshots.contains(&snapshot.name);
-        is_whole.then_some(Plan { snapshot, last: entries.last()?, entries, falls_short: false })
+        is_whole.then_some(Plan {
+            snapshot,
+            last: entries.last()?,
+            entries,
+            falls_short: false,
+        })
     }
 }
 
@@ -87,14 +122,40 @@ mod tests {
     fn catalog(log: &str) -> Catalog {
         let mut catalog = Catalog::default();
         for (number, letter) in (1..).zip(log.chars()) {
-            let (series, time) = (letter.to_lowercase().to_string(), Timestamp::from_second(number as i64).unwrap());
-            let before = catalog.entries.values().rfind(|entry| entry.series == series);
+            let (series, time) = (
+                letter.to_lowercase().to_string(),
+                Timestamp::from_second(number as i64).unwrap(),
+            );
+            let before = catalog
+                .entries
+                .values()
+                .rfind(|entry| entry.series == series);
             let index = before.map_or(0, |entry| entry.index + 1);
-            let start = Start { number, index, offset: 0 };
-            let new = SnapshotInfo { name: number.to_string(), time, start, ..SnapshotInfo::default() };
-            let snapshot = if letter.is_uppercase() { Some(new) } else { before.unwrap().snapshot.clone() };
-            let entry =
-                Entry { number, series, index, snapshot, written: time, complete: Some(time), ..Entry::default() };
+            let start = Start {
+                number,
+                index,
+                offset: 0,
+            };
+            let new = SnapshotInfo {
+                name: number.to_string(),
+                time,
+                start,
+                ..SnapshotInfo::default()
+            };
+            let snapshot = if letter.is_uppercase() {
+                Some(new)
+            } else {
+                before.unwrap().snapshot.clone()
+            };
+            let entry = Entry {
+                number,
+                series,
+                index,
+                snapshot,
+                written: time,
+                complete: Some(time),
+                ..Entry::default()
+            };
             catalog.entries.insert(number, entry);
         }
         catalog
@@ -122,15 +183,34 @@ mod tests {
         ];
         for (log, harm, number, at, expected) in table {
             let mut catalog = catalog(log);
-            catalog.entries.retain(|known, _| (harm, *known) != ("missing", number));
-            catalog.damaged.extend((harm == "damaged").then_some(number));
-            catalog.damaged_snapshots.extend((harm == "snapshot").then(|| number.to_string()));
+            catalog
+                .entries
+                .retain(|known, _| (harm, *known) != ("missing", number));
+            catalog
+                .damaged
+                .extend((harm == "damaged").then_some(number));
+            catalog
+                .damaged_snapshots
+                .extend((harm == "snapshot").then(|| number.to_string()));
             let at = at.map(|second| Timestamp::from_second(second).unwrap());
-            let found = catalog.plan(Window { since: at, until: at }).map(|plan| {
-                let numbers: String = plan.entries.iter().map(|entry| entry.number.to_string()).collect();
-                numbers + if plan.falls_short { " short" } else { "" }
-            });
-            assert_eq!(found.unwrap_or_default(), expected, "{log} {harm} {number} {at:?}");
+            let found = catalog
+                .plan(Window {
+                    since: at,
+                    until: at,
+                })
+                .map(|plan| {
+                    let numbers: String = plan
+                        .entries
+                        .iter()
+                        .map(|entry| entry.number.to_string())
+                        .collect();
+                    numbers + if plan.falls_short { " short" } else { "" }
+                });
+            assert_eq!(
+                found.unwrap_or_default(),
+                expected,
+                "{log} {harm} {number} {at:?}"
+            );
         }
     }
 }

@@ -60,7 +60,11 @@ impl Repository {
     pub fn open(mut settings: Settings, keys: Keyring) -> Result<Self> {
         // An object has its name only once it is whole.
         settings.timing.periods.settle = Duration::ZERO;
-        Ok(Self { store: driftless_objects::open(&settings)?, settings: Arc::new(settings), keys: Arc::new(keys) })
+        Ok(Self {
+            store: driftless_objects::open(&settings)?,
+            settings: Arc::new(settings),
+            keys: Arc::new(keys),
+        })
     }
 
     pub(super) async fn parts(&self) -> Result<Parts> {
@@ -85,28 +89,55 @@ impl Repository {
         if object.obstacle.is_some() {
             return Ok(None);
         }
-        let bytes = self.store.read(&object, 0..object.size.min(HEADER_BYTES)).await?.to_vec();
-        let found = self.keys.manifest(&bytes)?.filter(|(manifest, _)| manifest.name == object.name);
-        Ok(found.map(|(manifest, size)| Header { is_whole: size == object.size, object, manifest, bytes }))
+        let bytes = self
+            .store
+            .read(&object, 0..object.size.min(HEADER_BYTES))
+            .await?
+            .to_vec();
+        let found = self
+            .keys
+            .manifest(&bytes)?
+            .filter(|(manifest, _)| manifest.name == object.name);
+        Ok(found.map(|(manifest, size)| Header {
+            is_whole: size == object.size,
+            object,
+            manifest,
+            bytes,
+        }))
     }
 
     /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        Header { object, bytes, is_whole, .. }: &Header,
+        Header {
+            object,
+            bytes,
+            is_whole,
+            ..
+        }: &Header,
         work: impl FnOnce(&Keyring, &[u8]) -> Option<T> + Send + 'static,
     ) -> Result<Option<T>> {
         if !is_whole {
             return Ok(None);
         }
-        let all = [&bytes[..], &self.store.read(object, bytes.len() as u64..object.size).await?].concat();
+        let all = [
+            &bytes[..],
+            &self
+                .store
+                .read(object, bytes.len() as u64..object.size)
+                .await?,
+        ]
+        .concat();
         let keys = Arc::clone(&self.keys);
         blocking("read the backup", move || Ok(work(&keys, &all))).await
     }
 
     /// Checks an object as far as the keys allow, and returns its hash; `None` if it is damaged.
     pub(super) async fn check(&self, header: &Header) -> Result<Option<String>> {
-        self.read(header, |keys, all| (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))).await
+        self.read(header, |keys, all| {
+            (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))
+        })
+        .await
     }
 
     /// Reads and checks objects of the log, in their order. With an `id`, entries of other backups are foreign.
@@ -115,16 +146,28 @@ impl Repository {
         id: Option<&'a str>,
         objects: BoxStream<'a, Result<Object>>,
     ) -> BoxStream<'a, Result<Logged>> {
-        let header = move |object: Object| async move { Ok((object.name.clone(), self.header(object).await?)) };
+        let header = move |object: Object| async move {
+            Ok((object.name.clone(), self.header(object).await?))
+        };
         let check = move |(name, mut header): (String, Option<Header>)| async move {
-            let entry = header.as_mut().and_then(|header| header.manifest.entry.take());
-            let Some((entry, header)) = entry.filter(|entry| id.is_none_or(|id| id == entry.backup)).zip(header) else {
+            let entry = header
+                .as_mut()
+                .and_then(|header| header.manifest.entry.take());
+            let Some((entry, header)) = entry
+                .filter(|entry| id.is_none_or(|id| id == entry.backup))
+                .zip(header)
+            else {
                 return Ok(Logged::Foreign(name));
             };
             let hash = self.check(&header).await?;
             Ok(Logged::Entry(entry.into(), header.into(), hash))
         };
-        objects.map_ok(header).try_buffered(HEADERS).map_ok(check).try_buffered(OBJECTS).boxed()
+        objects
+            .map_ok(header)
+            .try_buffered(HEADERS)
+            .map_ok(check)
+            .try_buffered(OBJECTS)
+            .boxed()
     }
 
     /// Returns the id of the backup, from its oldest entry for these keys; `None` if the log is empty.
@@ -145,19 +188,32 @@ impl Repository {
         let why = match self.keys.can_read() {
             _ if is_empty => return Ok(None),
             true => "it was not written for this identity; use that of one of its `recipients`",
-            false => "it was written for other `recipients`; keep one of those in the list, or choose another `uri`",
+            false => {
+                "it was written for other `recipients`; keep one of those in the list, or choose another `uri`"
+            }
         };
-        Err(Error::config(format!("cannot open the backup in {}: {why}", self.settings)))
+        Err(Error::config(format!(
+            "cannot open the backup in {}: {why}",
+            self.settings
+        )))
     }
 
     /// Returns the last undamaged entries with their hashes, the newest first.
     pub(super) async fn recent(&self, parts: &Parts) -> Result<Vec<(Entry, String)>> {
-        let (mut found, Some(id)) = (Vec::new(), self.id(parts).await?) else { return Ok(Vec::new()) };
+        let (mut found, Some(id)) = (Vec::new(), self.id(parts).await?) else {
+            return Ok(Vec::new());
+        };
         let mut end = u64::MAX;
         for start in starts(parts).into_iter().rev() {
             let after = before(start);
-            let objects: Vec<_> = self.log_until(&after, std::mem::replace(&mut end, start)).try_collect().await?;
-            let mut entries = self.entries(Some(&id), stream::iter(objects.into_iter().rev().map(Ok)).boxed());
+            let objects: Vec<_> = self
+                .log_until(&after, std::mem::replace(&mut end, start))
+                .try_collect()
+                .await?;
+            let mut entries = self.entries(
+                Some(&id),
+                stream::iter(objects.into_iter().rev().map(Ok)).boxed(),
+            );
             while let Some(logged) = entries.try_next().await? {
                 if let Logged::Entry(entry, _, Some(hash)) = logged {
                     found.push((*entry, hash));
@@ -171,8 +227,14 @@ impl Repository {
     }
 
     /// Lists the log like [`Repository::log`], and stops before the number `end`.
-    pub(super) fn log_until<'a>(&'a self, after: &'a str, end: u64) -> BoxStream<'a, Result<Object>> {
-        self.log(after).try_take_while(move |object| ready(Ok(entry_number(&object.name) < Some(end)))).boxed()
+    pub(super) fn log_until<'a>(
+        &'a self,
+        after: &'a str,
+        end: u64,
+    ) -> BoxStream<'a, Result<Object>> {
+        self.log(after)
+            .try_take_while(move |object| ready(Ok(entry_number(&object.name) < Some(end))))
+            .boxed()
     }
 
     /// Returns the newest entry that has a snapshot; `None` if there is none.
@@ -185,7 +247,10 @@ impl Repository {
 
     pub(super) async fn newest_among(&self, parts: &Parts) -> Result<Option<Entry>> {
         let recent = self.recent(parts).await?;
-        Ok(recent.into_iter().map(|(entry, _)| entry).find(|entry| entry.snapshot.is_some()))
+        Ok(recent
+            .into_iter()
+            .map(|(entry, _)| entry)
+            .find(|entry| entry.snapshot.is_some()))
     }
 
     pub(super) fn empty(&self) -> Error {
@@ -198,10 +263,18 @@ impl Repository {
 
 /// Returns the name after which a listing begins with the entry `number`.
 pub(super) fn before(number: u64) -> String {
-    if number > 1 { entry_name(number - 1) } else { String::new() }
+    if number > 1 {
+        entry_name(number - 1)
+    } else {
+        String::new()
+    }
 }
 
 /// Returns the numbers at which the log and the snapshots begin. They spare a reader the listing of the whole log.
 fn starts(parts: &Parts) -> BTreeSet<u64> {
-    parts.keys().filter_map(|name| Some(snapshot_of(name)?.0)).chain([1]).collect()
+    parts
+        .keys()
+        .filter_map(|name| Some(snapshot_of(name)?.0))
+        .chain([1])
+        .collect()
 }

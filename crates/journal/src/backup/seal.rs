@@ -3,7 +3,10 @@
 //! age does not say who wrote a file, but only someone who knows a recipient can write to it, and a file does not show
 //! its recipients. So the recipients are secrets here. The manifest is one more stanza of the header, which other
 //! clients skip, with an HMAC for each recipient. A writer can thus trust the manifests of objects that it cannot read.
-#![expect(deprecated, reason = "the `age` of Debian and Ubuntu cannot read post-quantum recipients yet")]
+#![expect(
+    deprecated,
+    reason = "the `age` of Debian and Ubuntu cannot read post-quantum recipients yet"
+)]
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -44,20 +47,35 @@ impl Keyring {
     pub fn generate() -> (Secret, Secret) {
         let identity = x25519::Identity::generate();
         let text = identity.to_string().expose_secret().to_owned();
-        (Secret::new(text, None), Secret::new(identity.to_public().to_string(), None))
+        (
+            Secret::new(text, None),
+            Secret::new(identity.to_public().to_string(), None),
+        )
     }
 
     /// Returns the keys of a writer; `None` unless there are 1 to 32 X25519 recipients (`age1…`).
     pub fn of_recipients(texts: &[String]) -> Option<Self> {
-        let recipients = texts.iter().map(|text| text.trim().parse().ok()).collect::<Option<_>>()?;
-        (1..=RECIPIENTS_MAX).contains(&texts.len()).then_some(Self { recipients, identities: Vec::new() })
+        let recipients = texts
+            .iter()
+            .map(|text| text.trim().parse().ok())
+            .collect::<Option<_>>()?;
+        (1..=RECIPIENTS_MAX).contains(&texts.len()).then_some(Self {
+            recipients,
+            identities: Vec::new(),
+        })
     }
 
     /// Returns the keys of a reader; `None` unless a line of `file` is an X25519 identity (`AGE-SECRET-KEY-1…`).
     pub fn of_identities(file: &str) -> Option<Self> {
-        let identities: Vec<x25519::Identity> = file.lines().filter_map(|line| line.trim().parse().ok()).collect();
+        let identities: Vec<x25519::Identity> = file
+            .lines()
+            .filter_map(|line| line.trim().parse().ok())
+            .collect();
         let recipients = identities.iter().map(x25519::Identity::to_public).collect();
-        (!identities.is_empty()).then_some(Self { recipients, identities })
+        (!identities.is_empty()).then_some(Self {
+            recipients,
+            identities,
+        })
     }
 
     /// Whether these keys decrypt.
@@ -67,11 +85,20 @@ impl Keyring {
 
     /// Returns a text that changes with the recipients, and does not show them.
     pub(super) fn digest(&self) -> String {
-        hash(self.signatures(b"recipients").collect::<String>().as_bytes())
+        hash(
+            self.signatures(b"recipients")
+                .collect::<String>()
+                .as_bytes(),
+        )
     }
 
     fn keys(&self) -> impl Iterator<Item = hmac::Key> {
-        let key = |recipient| hmac::Key::new(hmac::HMAC_SHA256, format!("driftless backup {recipient}").as_bytes());
+        let key = |recipient| {
+            hmac::Key::new(
+                hmac::HMAC_SHA256,
+                format!("driftless backup {recipient}").as_bytes(),
+            )
+        };
         self.recipients.iter().map(key)
     }
 
@@ -80,15 +107,37 @@ impl Keyring {
     }
 
     /// Returns the bytes of the object `name`.
-    pub(super) fn seal(&self, name: &str, entry: Option<super::Entry>, lines: &[u8]) -> Result<Vec<u8>> {
+    pub(super) fn seal(
+        &self,
+        name: &str,
+        entry: Option<super::Entry>,
+        lines: &[u8],
+    ) -> Result<Vec<u8>> {
         let seal = || {
             let packed = zstd::bulk::compress(lines, 1)?;
-            let body = serde_json::to_vec(&Manifest { name: name.to_owned(), size: packed.len() as u64, entry })?;
+            let body = serde_json::to_vec(&Manifest {
+                name: name.to_owned(),
+                size: packed.len() as u64,
+                entry,
+            })?;
             let signed = [VERSION.as_bytes(), &body].concat();
-            let args = [VERSION.to_owned()].into_iter().chain(self.signatures(&signed)).collect();
-            let manifest = ManifestStanza(Cell::new(Some(Stanza { tag: TAG.to_owned(), args, body })));
-            let all = self.recipients.iter().map(|one| one as &dyn age::Recipient).chain([&manifest as _]);
-            let mut writer = Encryptor::with_recipients(all).map_err(io::Error::other)?.wrap_output(Vec::new())?;
+            let args = [VERSION.to_owned()]
+                .into_iter()
+                .chain(self.signatures(&signed))
+                .collect();
+            let manifest = ManifestStanza(Cell::new(Some(Stanza {
+                tag: TAG.to_owned(),
+                args,
+                body,
+            })));
+            let all = self
+                .recipients
+                .iter()
+                .map(|one| one as &dyn age::Recipient)
+                .chain([&manifest as _]);
+            let mut writer = Encryptor::with_recipients(all)
+                .map_err(io::Error::other)?
+                .wrap_output(Vec::new())?;
             writer.write_all(&packed)?;
             writer.finish()
         };
@@ -102,26 +151,50 @@ impl Keyring {
     /// Config, if it is authentic, and has an unknown format.
     pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(Manifest, u64)>> {
         let (found, mut rest) = (ManifestStanza(Cell::new(None)), head);
-        drop(Decryptor::new_buffered(&mut rest).and_then(|file| file.decrypt([&found as _].into_iter())));
-        let Some(Stanza { args, body, .. }) = found.0.take() else { return Ok(None) };
-        let Some((version, signatures)) = args.split_first() else { return Ok(None) };
+        drop(
+            Decryptor::new_buffered(&mut rest)
+                .and_then(|file| file.decrypt([&found as _].into_iter())),
+        );
+        let Some(Stanza { args, body, .. }) = found.0.take() else {
+            return Ok(None);
+        };
+        let Some((version, signatures)) = args.split_first() else {
+            return Ok(None);
+        };
         let signed = [version.as_bytes(), &body].concat();
-        let is_ours = |signature: Vec<u8>| self.keys().any(|key| hmac::verify(&key, &signed, &signature).is_ok());
+        let is_ours = |signature: Vec<u8>| {
+            self.keys()
+                .any(|key| hmac::verify(&key, &signed, &signature).is_ok())
+        };
         if !signatures.iter().flat_map(hex::decode).any(is_ours) {
             return Ok(None);
         }
-        let unknown = || Error::config("cannot read the backup: a newer version of driftless has written it; use that");
-        let manifest: Manifest =
-            serde_json::from_slice(&body).ok().filter(|_| version == VERSION).ok_or_else(unknown)?;
+        let unknown = || {
+            Error::config(
+                "cannot read the backup: a newer version of driftless has written it; use that",
+            )
+        };
+        let manifest: Manifest = serde_json::from_slice(&body)
+            .ok()
+            .filter(|_| version == VERSION)
+            .ok_or_else(unknown)?;
         // age adds a tag of 16 bytes to each 64 KiB.
-        let size = (head.len() - rest.len()) as u64 + manifest.size + 16 * manifest.size.div_ceil(64 << 10);
+        let size = (head.len() - rest.len()) as u64
+            + manifest.size
+            + 16 * manifest.size.div_ceil(64 << 10);
         Ok(Some((manifest, size)))
     }
 
     /// Returns the lines of an authentic object; `None` if it is damaged.
     pub(super) fn open(&self, object: &[u8]) -> Option<Vec<u8>> {
         let identities = self.identities.iter().map(|one| one as _);
-        zstd::decode_all(Decryptor::new_buffered(object).ok()?.decrypt(identities).ok()?).ok()
+        zstd::decode_all(
+            Decryptor::new_buffered(object)
+                .ok()?
+                .decrypt(identities)
+                .ok()?,
+        )
+        .ok()
     }
 }
 
@@ -140,9 +213,16 @@ impl age::Recipient for ManifestStanza {
 }
 
 impl age::Identity for ManifestStanza {
-    fn unwrap_stanza(&self, Stanza { tag, args, body }: &Stanza) -> Option<Result<FileKey, DecryptError>> {
+    fn unwrap_stanza(
+        &self,
+        Stanza { tag, args, body }: &Stanza,
+    ) -> Option<Result<FileKey, DecryptError>> {
         if tag == TAG {
-            self.0.set(Some(Stanza { tag: tag.clone(), args: args.clone(), body: body.clone() }));
+            self.0.set(Some(Stanza {
+                tag: tag.clone(),
+                args: args.clone(),
+                body: body.clone(),
+            }));
         }
         None
     }

@@ -44,7 +44,12 @@ struct ShipSession {
 impl Shipper {
     /// Creates the shipper of the journal that `relay` writes. It ships nothing before that has begun.
     pub fn new(uploader: Uploader, relay: Arc<Relay>) -> Self {
-        Self { uploader, relay, session: None, damaged: None }
+        Self {
+            uploader,
+            relay,
+            session: None,
+            damaged: None,
+        }
     }
 
     /// Does one round: ships what the journal has got since the last one, and `files` if they have changed. `complete`
@@ -60,36 +65,66 @@ impl Shipper {
         mut brake: impl FnMut(&mut BrakeState),
     ) -> Result<Option<Timestamp>> {
         let mut open = self.session.take();
-        let due = open.as_ref().filter(|open| open.rounds.is_multiple_of(IDLE_ROUNDS));
-        if let Some(SnapshotInfo { name, parts, .. }) = due.and_then(|open| open.entry.snapshot.clone())
-            && self.uploader.repository.store.list(&name, "").try_collect::<Vec<_>>().await?.len() < parts
+        let due = open
+            .as_ref()
+            .filter(|open| open.rounds.is_multiple_of(IDLE_ROUNDS));
+        if let Some(SnapshotInfo { name, parts, .. }) =
+            due.and_then(|open| open.entry.snapshot.clone())
+            && self
+                .uploader
+                .repository
+                .store
+                .list(&name, "")
+                .try_collect::<Vec<_>>()
+                .await?
+                .len()
+                < parts
         {
-            tracing::error!(name, "someone has removed the newest snapshot of the backup; shipping it again");
+            tracing::error!(
+                name,
+                "someone has removed the newest snapshot of the backup; shipping it again"
+            );
             open = None;
         }
         let session = match open {
             None => Box::pin(self.connect()).await?,
             open => open,
         };
-        let Some(mut session) = session else { return Ok(None) };
+        let Some(mut session) = session else {
+            return Ok(None);
+        };
         let through = Reader::settled(&*session.reader.disk);
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
                 (session.resume.start, session.resume.is_in_transaction) = (None, false);
             }
-            let (encoder, number) = (Encoder::new(self.uploader.items.clone()), self.uploader.next_number());
+            let (encoder, number) = (
+                Encoder::new(self.uploader.items.clone()),
+                self.uploader.next_number(),
+            );
             let chunk;
-            (chunk, session) =
-                blocking("read the journal", move || Ok((session.read(encoder, number, through), session))).await?;
-            let Chunk { mut encoder, snapshot, is_last } =
-                chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
+            (chunk, session) = blocking("read the journal", move || {
+                Ok((session.read(encoder, number, through), session))
+            })
+            .await?;
+            let Chunk {
+                mut encoder,
+                snapshot,
+                is_last,
+            } = chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
             let hold = session.entry.brake.hold.clone();
             session.entry.latest = encoder.latest;
             if let Some((snapshot, start)) = snapshot {
                 Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
             }
-            let ShipSession { entry, resume, files: shipped, rounds, .. } = &mut *session;
+            let ShipSession {
+                entry,
+                resume,
+                files: shipped,
+                rounds,
+                ..
+            } = &mut *session;
             files
                 .iter()
                 .filter(|file| snapshot.is_some() || !shipped.contains(file))
@@ -98,7 +133,8 @@ impl Shipper {
             brake(&mut entry.brake);
             let proven = complete.filter(|_| is_last && entry.snapshot.is_some());
             entry.complete = proven.or(entry.complete);
-            let is_news = !encoder.lines.is_empty() || snapshot.is_some() || entry.brake.hold != hold;
+            let is_news =
+                !encoder.lines.is_empty() || snapshot.is_some() || entry.brake.hold != hold;
             let is_useful = entry.snapshot.is_some() || resume.start.is_some();
             if is_useful && (is_news || (proven.is_some() && rounds.is_multiple_of(IDLE_ROUNDS))) {
                 entry.resume = Some(resume.clone());
@@ -119,50 +155,110 @@ impl Shipper {
 
     /// Whether the newest snapshot should hold a cluster, and has no item at all.
     pub fn is_empty(&self) -> bool {
-        let snapshot = self.session.as_ref().and_then(|session| session.entry.snapshot.as_ref());
+        let snapshot = self
+            .session
+            .as_ref()
+            .and_then(|session| session.entry.snapshot.as_ref());
         self.uploader.items.is_some() && snapshot.is_some_and(|snapshot| snapshot.items == 0)
     }
 
     /// Continues this journal's series, or else begins one with its newest snapshot. `None` if it has no snapshot.
     async fn connect(&mut self) -> Result<Option<Box<ShipSession>>> {
-        let Some(journal) = self.relay.journal() else { return Ok(None) };
+        let Some(journal) = self.relay.journal() else {
+            return Ok(None);
+        };
         let (disk, keys) = journal.clone();
-        let newest = blocking("read the journal", move || Ok(snapshots(&disk, &keys)?.pop())).await?;
-        let Some(Snapshot { began, .. }) = newest else { return Ok(None) };
+        let newest = blocking("read the journal", move || {
+            Ok(snapshots(&disk, &keys)?.pop())
+        })
+        .await?;
+        let Some(Snapshot { began, .. }) = newest else {
+            return Ok(None);
+        };
         let (mut recent, parts) = self.uploader.connect().await?;
-        let (mut seen, skips_damage) = (HashSet::new(), self.damaged.take().is_some_and(|frame| frame < began));
+        let (mut seen, skips_damage) = (
+            HashSet::new(),
+            self.damaged.take().is_some_and(|frame| frame < began),
+        );
         recent.retain(|entry| {
-            let is_listed = |own: &SnapshotInfo| parts.get(&own.name).is_some_and(|all| all.len() >= own.parts);
-            seen.insert(entry.series.clone()) && entry.snapshot.iter().all(is_listed) && !skips_damage
+            let is_listed = |own: &SnapshotInfo| {
+                parts
+                    .get(&own.name)
+                    .is_some_and(|all| all.len() >= own.parts)
+            };
+            seen.insert(entry.series.clone())
+                && entry.snapshot.iter().all(is_listed)
+                && !skips_damage
         });
         let ((disk, keys), first) = (journal, self.uploader.new_series());
         let recipients = self.uploader.repository.keys.digest();
         blocking("read the journal", move || {
             let at = |frame| Reader::at_sequence(Arc::clone(&disk), keys.clone(), frame);
             let continued = recent.into_iter().find_map(|mut last| {
-                let resume = last.resume.take().filter(|resume| resume.recipients == recipients)?;
+                let resume = last
+                    .resume
+                    .take()
+                    .filter(|resume| resume.recipients == recipients)?;
                 let mut reader = at(resume.frame).ok()?;
                 reader.skip_until(resume.frame, |_, _| false).ok()?;
-                let is_same = reader.sequence() == resume.frame && hex::encode(reader.salt()) == resume.salt;
-                is_same.then(|| (reader, Entry { index: last.index + 1, brake: first.brake.clone(), ..last }, resume))
+                let is_same =
+                    reader.sequence() == resume.frame && hex::encode(reader.salt()) == resume.salt;
+                is_same.then(|| {
+                    (
+                        reader,
+                        Entry {
+                            index: last.index + 1,
+                            brake: first.brake.clone(),
+                            ..last
+                        },
+                        resume,
+                    )
+                })
             });
             let (reader, entry, resume) = match continued {
                 Some(continued) => continued,
-                None => (at(began)?, first, Resume { recipients, ..Resume::default() }),
+                None => (
+                    at(began)?,
+                    first,
+                    Resume {
+                        recipients,
+                        ..Resume::default()
+                    },
+                ),
             };
-            Ok(Some(Box::new(ShipSession { reader, entry, resume, files: Vec::new(), rounds: 0 })))
+            Ok(Some(Box::new(ShipSession {
+                reader,
+                entry,
+                resume,
+                files: Vec::new(),
+                rounds: 0,
+            })))
         })
         .await
     }
 
     /// Ships a snapshot of the journal, and names it in the next entry.
-    async fn snapshot(&mut self, session: &mut ShipSession, snapshot: Snapshot, start: Start) -> Result<()> {
-        let (disk, keys) = (Arc::clone(&session.reader.disk), session.reader.keys.clone());
+    async fn snapshot(
+        &mut self,
+        session: &mut ShipSession,
+        snapshot: Snapshot,
+        start: Start,
+    ) -> Result<()> {
+        let (disk, keys) = (
+            Arc::clone(&session.reader.disk),
+            session.reader.keys.clone(),
+        );
         let pages = blocking("read the journal", move || {
-            Ok((Pages::open(&disk, &keys, snapshot, &[])?, Coverage::read(&disk, &keys, &snapshot)?))
+            Ok((
+                Pages::open(&disk, &keys, snapshot, &[])?,
+                Coverage::read(&disk, &keys, &snapshot)?,
+            ))
         })
         .await;
-        if pages.as_ref().is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost)) {
+        if pages
+            .as_ref()
+            .is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost))
+        {
             self.damaged = Some(snapshot.began);
         }
         let ((pages, coverage), uploader, mut cluster) = (pages?, &self.uploader, None);
@@ -175,9 +271,12 @@ impl Shipper {
         resume.is_refused = !uploader.takes(&cluster);
         if !resume.is_refused {
             let time = commit_time(snapshot.ended_at).max(entry.latest);
-            let time = time.ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
-            entry.snapshot =
-                Some(SnapshotInfo { tables: coverage.differences, ..uploader.snapshot(&pages, start, time).await? });
+            let time = time
+                .ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
+            entry.snapshot = Some(SnapshotInfo {
+                tables: coverage.differences,
+                ..uploader.snapshot(&pages, start, time).await?
+            });
             (entry.cluster, entry.complete) = (cluster, Some(time));
         }
         Ok(())
@@ -195,7 +294,15 @@ struct Chunk {
 impl ShipSession {
     /// Reads whole frames up to `through`, for an entry that will have at least this `number`.
     fn read(&mut self, mut encoder: Encoder, number: u64, through: u64) -> Result<Chunk> {
-        let (Self { reader, resume, entry, .. }, mut snapshot) = (self, None);
+        let (
+            Self {
+                reader,
+                resume,
+                entry,
+                ..
+            },
+            mut snapshot,
+        ) = (self, None);
         while snapshot.is_none() && !resume.is_at_gap && encoder.lines.len() < OBJECT_BYTES {
             let frame = reader.needs();
             loop {
@@ -203,10 +310,20 @@ impl ShipSession {
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
                     Fetched::Run => encoder.changes(&batch, &mut resume.is_in_transaction),
                     Fetched::Note(Note::Began { .. }) => {
-                        resume.start = Some(Start { number, index: entry.index, offset: encoder.restart() });
+                        resume.start = Some(Start {
+                            number,
+                            index: entry.index,
+                            offset: encoder.restart(),
+                        });
                     }
                     Fetched::Note(Note::Ended { whole, .. }) => {
-                        snapshot = reader.state.whole().last().copied().zip(resume.start.take()).filter(|_| whole);
+                        snapshot = reader
+                            .state
+                            .whole()
+                            .last()
+                            .copied()
+                            .zip(resume.start.take())
+                            .filter(|_| whole);
                     }
                     Fetched::Note(Note::Gap { .. }) => resume.is_at_gap = true,
                     Fetched::Note(_) | Fetched::Page(_) => {}
@@ -214,10 +331,18 @@ impl ShipSession {
                 }
             }
             if reader.sequence() < frame {
-                return Ok(Chunk { encoder, snapshot, is_last: true });
+                return Ok(Chunk {
+                    encoder,
+                    snapshot,
+                    is_last: true,
+                });
             }
             (resume.frame, resume.salt) = (frame, hex::encode(reader.salt()));
         }
-        Ok(Chunk { encoder, snapshot, is_last: false })
+        Ok(Chunk {
+            encoder,
+            snapshot,
+            is_last: false,
+        })
     }
 }

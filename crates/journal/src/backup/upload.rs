@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::format::{
-    BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name, snapshot_name,
+    BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name,
+    snapshot_name,
 };
 use super::lines::{Encoder, Items};
 use super::repository::{Logged, OBJECTS, Parts, Repository};
@@ -38,7 +39,12 @@ pub struct Uploader {
 impl Uploader {
     /// Creates a writer. `items` is `None` for other data than a cluster's state. Connects to nothing.
     pub fn new(repository: Repository, origin: Origin, items: Option<Items>) -> Self {
-        Self { repository, items, origin, head: None }
+        Self {
+            repository,
+            items,
+            origin,
+            head: None,
+        }
     }
 
     /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal. Set
@@ -46,7 +52,12 @@ impl Uploader {
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
-    pub async fn back_up(&mut self, store: &dyn Store, files: &[SavedFile], ends_hold: bool) -> Result<SnapshotInfo> {
+    pub async fn back_up(
+        &mut self,
+        store: &dyn Store,
+        files: &[SavedFile],
+        ends_hold: bool,
+    ) -> Result<SnapshotInfo> {
         self.connect().await?;
         // A reader asks in whole microseconds.
         let time = commit_time(Timestamp::now().as_microsecond()).unwrap_or_default();
@@ -54,20 +65,34 @@ impl Uploader {
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
         let is_abandoned = |accepted| time.duration_since(accepted) > JUDGED_FOR;
-        if ends_hold || (entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned)) {
+        if ends_hold
+            || (entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned))
+        {
             entry.brake = BrakeState::default();
         }
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
-            cluster = store.get(table, &[key], Batch::unpooled()).await?.rows().find_map(|row| self.cluster_in(row));
+            cluster = store
+                .get(table, &[key], Batch::unpooled())
+                .await?
+                .rows()
+                .find_map(|row| self.cluster_in(row));
         }
-        let is_wiped = self.items.is_some() && cluster.is_none() && !any_row(store, |_| Ok(true)).await?;
+        let is_wiped =
+            self.items.is_some() && cluster.is_none() && !any_row(store, |_| Ok(true)).await?;
         if is_wiped || !self.takes(&cluster) {
             return Err(self.refusal());
         }
-        let start = Start { number: self.next_number(), index: 0, offset: 0 };
-        let snapshot = self.snapshot(frozen.as_deref().unwrap_or(store), start, time).await?;
-        (entry.cluster, entry.snapshot, entry.complete) = (cluster, Some(snapshot.clone()), Some(time));
+        let start = Start {
+            number: self.next_number(),
+            index: 0,
+            offset: 0,
+        };
+        let snapshot = self
+            .snapshot(frozen.as_deref().unwrap_or(store), start, time)
+            .await?;
+        (entry.cluster, entry.snapshot, entry.complete) =
+            (cluster, Some(snapshot.clone()), Some(time));
         let mut encoder = Encoder::default();
         files.iter().for_each(|file| encoder.file(file));
         self.append(entry, encoder.lines).await.map(|()| snapshot)
@@ -84,8 +109,16 @@ impl Uploader {
 
     /// Returns the first entry of a new series. What the brake has decided holds across series.
     pub(super) fn new_series(&self) -> Entry {
-        let brake = self.head.as_ref().map(|(head, _)| head.brake.clone()).unwrap_or_default();
-        Entry { series: Uuid::new_v4().to_string(), brake, ..Entry::default() }
+        let brake = self
+            .head
+            .as_ref()
+            .map(|(head, _)| head.brake.clone())
+            .unwrap_or_default();
+        Entry {
+            series: Uuid::new_v4().to_string(),
+            brake,
+            ..Entry::default()
+        }
     }
 
     pub(super) fn next_number(&self) -> u64 {
@@ -98,15 +131,22 @@ impl Uploader {
 
     /// Returns the id of the cluster, if `row` has it.
     pub(super) fn cluster_in(&self, row: Row<'_>) -> Option<String> {
-        self.items.as_ref().filter(|_| self.identity_key() == Some(row.key))?.converter.identity(row, false).ok()?
+        self.items
+            .as_ref()
+            .filter(|_| self.identity_key() == Some(row.key))?
+            .converter
+            .identity(row, false)
+            .ok()?
     }
 
     /// Whether a snapshot of `cluster` belongs here. That of a wiped or reinstalled source must not become the newest.
     pub(super) fn takes(&self, cluster: &Option<String>) -> bool {
-        self.head.as_ref().is_none_or(|(head, _)| match head.cluster {
-            Some(_) => head.cluster == *cluster,
-            None => head.origin.pipeline == self.origin.pipeline,
-        })
+        self.head
+            .as_ref()
+            .is_none_or(|(head, _)| match head.cluster {
+                Some(_) => head.cluster == *cluster,
+                None => head.origin.pipeline == self.origin.pipeline,
+            })
     }
 
     pub(super) fn refusal(&self) -> Error {
@@ -118,37 +158,71 @@ impl Uploader {
     }
 
     /// Writes all rows of `store` as the parts of a snapshot. It counts once an entry names it.
-    pub(super) async fn snapshot(&self, store: &dyn Store, start: Start, time: Timestamp) -> Result<SnapshotInfo> {
+    pub(super) async fn snapshot(
+        &self,
+        store: &dyn Store,
+        start: Start,
+        time: Timestamp,
+    ) -> Result<SnapshotInfo> {
         let name = snapshot_name(start.number, time, Uuid::new_v4().as_fields().0);
         let (sender, mut receiver) = mpsc::channel(1);
         let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).enumerate();
-        let parts = parts.map(|(index, pages)| self.part(part_name(&name, index), pages)).buffered(OBJECTS);
+        let parts = parts
+            .map(|(index, pages)| self.part(part_name(&name, index), pages))
+            .buffered(OBJECTS);
         let ((), parts) = tokio::try_join!(scan(store, sender), parts.try_collect::<Vec<_>>())?;
-        let (items, bytes) = parts.iter().fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
-        Ok(SnapshotInfo { name, time, items, bytes, tables: Default::default(), parts: parts.len(), start })
+        let (items, bytes) = parts
+            .iter()
+            .fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1));
+        Ok(SnapshotInfo {
+            name,
+            time,
+            items,
+            bytes,
+            tables: Default::default(),
+            parts: parts.len(),
+            start,
+        })
     }
 
     /// Writes one part. Returns its number of items, and its bytes.
     async fn part(&self, name: String, pages: Vec<Batch>) -> Result<(u64, u64)> {
-        let (keys, mut encoder, own) =
-            (Arc::clone(&self.repository.keys), Encoder::new(self.items.clone()), name.clone());
+        let (keys, mut encoder, own) = (
+            Arc::clone(&self.repository.keys),
+            Encoder::new(self.items.clone()),
+            name.clone(),
+        );
         let (items, object) = blocking("write a backup", move || {
             pages.into_iter().for_each(|page| encoder.page(&page));
             Ok((encoder.rows, keys.seal(&own, None, &encoder.lines)?))
         })
         .await?;
         let bytes = object.len() as u64;
-        let is_taken = || Error::transient(format!("cannot create {}/{name}: it exists", self.repository.settings));
-        self.create(&name, object).await?.then_some((items, bytes)).ok_or_else(is_taken)
+        let is_taken = || {
+            Error::transient(format!(
+                "cannot create {}/{name}: it exists",
+                self.repository.settings
+            ))
+        };
+        self.create(&name, object)
+            .await?
+            .then_some((items, bytes))
+            .ok_or_else(is_taken)
     }
 
     /// Creates an object. Returns false if readers would see another one under its name.
     async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
-        let Repository { store, settings, .. } = &self.repository;
+        let Repository {
+            store, settings, ..
+        } = &self.repository;
         // In S3, a delete marker lets a taken name look free.
-        Ok(store.create(name, object.into(), &Attributes::default()).await?
+        Ok(store
+            .create(name, object.into(), &Attributes::default())
+            .await?
             && (!matches!(settings.location, Location::S3(_))
-                || find(&**store, name).await?.is_some_and(|oldest| !oldest.has_later_versions)))
+                || find(&**store, name)
+                    .await?
+                    .is_some_and(|oldest| !oldest.has_later_versions)))
     }
 
     /// Writes `entry` under the next free number.
@@ -158,20 +232,42 @@ impl Uploader {
         loop {
             let id = self.head.as_ref().map(|(head, _)| head.backup.clone());
             entry.backup = id.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
-            entry.previous = self.head.as_ref().map(|(head, hash)| (head.number, hash.clone()));
-            entry.cluster = entry.cluster.or_else(|| self.head.as_ref()?.0.cluster.clone());
+            entry.previous = self
+                .head
+                .as_ref()
+                .map(|(head, hash)| (head.number, hash.clone()));
+            entry.cluster = entry
+                .cluster
+                .or_else(|| self.head.as_ref()?.0.cluster.clone());
             entry.written = Timestamp::now();
-            let (keys, own, lines) = (Arc::clone(&self.repository.keys), entry.clone(), Arc::clone(&lines));
-            let object =
-                blocking("write a backup", move || keys.seal(&entry_name(own.number), Some(own), &lines)).await?;
+            let (keys, own, lines) = (
+                Arc::clone(&self.repository.keys),
+                entry.clone(),
+                Arc::clone(&lines),
+            );
+            let object = blocking("write a backup", move || {
+                keys.seal(&entry_name(own.number), Some(own), &lines)
+            })
+            .await?;
             let (name, hash) = (entry_name(entry.number), hash(&object));
             if self.create(&name, object).await? {
                 self.head = Some((entry, hash));
                 return Ok(());
             }
-            let other = stream::iter(find(&*self.repository.store, &name).await.transpose()).boxed();
-            let conflict = || Error::transient(format!("cannot create {name}: another request writes it, too"));
-            match self.repository.entries(id.as_deref(), other).try_next().await?.ok_or_else(conflict)? {
+            let other =
+                stream::iter(find(&*self.repository.store, &name).await.transpose()).boxed();
+            let conflict = || {
+                Error::transient(format!(
+                    "cannot create {name}: another request writes it, too"
+                ))
+            };
+            match self
+                .repository
+                .entries(id.as_deref(), other)
+                .try_next()
+                .await?
+                .ok_or_else(conflict)?
+            {
                 Logged::Entry(other, _, Some(found)) => {
                     let (is_own, is_same) = (other.series == entry.series, found == hash);
                     self.head = Some((*other, found));
@@ -201,7 +297,12 @@ async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> 
         while let Some(page) = pages.next().await? {
             part.push(page);
             // A line takes about 64 bytes more than its row.
-            if part.iter().map(|page| page.bytes() + 64 * page.len()).sum::<usize>() >= OBJECT_BYTES {
+            if part
+                .iter()
+                .map(|page| page.bytes() + 64 * page.len())
+                .sum::<usize>()
+                >= OBJECT_BYTES
+            {
                 drop(parts.send(std::mem::take(&mut part)).await);
             }
         }

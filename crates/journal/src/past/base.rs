@@ -28,7 +28,12 @@ pub struct Base {
 ///
 /// # Errors
 /// Corrupt, when the search reads a damaged part of the journal.
-pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, end: &RecoveryPoint) -> Result<Option<Base>> {
+pub fn base(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    bound: &Bound,
+    end: &RecoveryPoint,
+) -> Result<Option<Base>> {
     let mut all = snapshots(disk, keys)?;
     while let Some(snapshot) = all.pop() {
         // A snapshot that began after `end` may hold changes that are too new.
@@ -43,12 +48,18 @@ pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, end: &RecoveryPoin
             continue;
         }
         let (whole, _) = note(disk, keys, snapshot.ended, |note| match note {
-            Note::Ended { snapshot: id, whole: true, head, .. } if *id == snapshot.id => Some(head.clone()),
+            Note::Ended {
+                snapshot: id,
+                whole: true,
+                head,
+                ..
+            } if *id == snapshot.id => Some(head.clone()),
             _ => None,
         })?;
         // `end` may not name a closed partition, because the journal may have forgotten it. The positions of its
         // children decide instead.
-        let knows = |(partition, at): (&_, &Position)| end.at.names(partition) || *at == Position::End;
+        let knows =
+            |(partition, at): (&_, &Position)| end.at.names(partition) || *at == Position::End;
         if !whole.iter().all(knows) || !end.at.covers_open_partitions(&whole) {
             continue;
         }
@@ -57,8 +68,15 @@ pub fn base(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, end: &RecoveryPoin
             Note::Began { snapshot: id, .. } if *id == snapshot.id => Some(Checkpoint::default()),
             _ => None,
         })?;
-        let begin = held.iter().map(|(partition, at)| (partition.clone(), part::closed(at))).collect();
-        return Ok(Some(Base { snapshot, begin, whole }));
+        let begin = held
+            .iter()
+            .map(|(partition, at)| (partition.clone(), part::closed(at)))
+            .collect();
+        return Ok(Some(Base {
+            snapshot,
+            begin,
+            whole,
+        }));
     }
     Ok(None)
 }
@@ -79,6 +97,10 @@ fn note(
         }
         head.is_some()
     })?;
-    let lacks = || Error::corrupt(format!("cannot read the journal: frame {frame} lacks a snapshot's start or end"));
+    let lacks = || {
+        Error::corrupt(format!(
+            "cannot read the journal: frame {frame} lacks a snapshot's start or end"
+        ))
+    };
     Ok((head.ok_or_else(lacks)?, reader.reached().clone()))
 }

@@ -39,17 +39,35 @@ pub(super) enum Placement {
 }
 
 /// Looks for steps of the clock around `time`. Reads no change after the frame `through`.
-pub(super) fn place(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros, through: u64) -> Result<Placement> {
+pub(super) fn place(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    time: Micros,
+    through: u64,
+) -> Result<Placement> {
     let all = segments(&**disk)?;
     let reader = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
     // A wrong time outlives its segment in the state with which each later one begins.
-    let latest = all.iter().find_map(|first| reader(*first).initial_state().ok()?).map_or(0, |state| state.latest);
+    let latest = all
+        .iter()
+        .find_map(|first| reader(*first).initial_state().ok()?)
+        .map_or(0, |state| state.latest);
     if is_in_order(&**disk, &all, latest).unwrap_or(false) {
         return Ok(Placement::Unaffected);
     }
-    let mut timeline = Timeline { time, latest, ..Timeline::default() };
-    for (index, first) in all.iter().enumerate().filter(|(_, first)| **first <= through) {
-        let last = all.get(index + 1).map_or(through, |next| through.min(next - 1));
+    let mut timeline = Timeline {
+        time,
+        latest,
+        ..Timeline::default()
+    };
+    for (index, first) in all
+        .iter()
+        .enumerate()
+        .filter(|(_, first)| **first <= through)
+    {
+        let last = all
+            .get(index + 1)
+            .map_or(through, |next| through.min(next - 1));
         // Damage matters only if the time lies there, and then no crossing is certain.
         if timeline.read(reader(*first), last).is_err() {
             timeline.here.before = 0;
@@ -62,7 +80,9 @@ pub(super) fn place(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros, through: u6
 /// Returns whether the heads of segments and frames rule out a step. That saves reading the whole journal.
 fn is_in_order(disk: &dyn Disk, all: &[u64], mut latest: Micros) -> Result<bool> {
     for first in all {
-        let Some(mut segment) = Segment::open(disk, *first, None)? else { continue };
+        let Some(mut segment) = Segment::open(disk, *first, None)? else {
+            continue;
+        };
         if went_back(latest, segment.head().made) {
             return Ok(false);
         }
@@ -94,7 +114,9 @@ impl Timeline {
     /// Reads the segment at which `reader` begins, up to the frame `last`.
     fn read(&mut self, mut reader: Reader, last: u64) -> Result<()> {
         (self.here.segment, self.here.changes) = (reader.needs(), 0);
-        if let Some(head) = head_of(&*reader.disk, reader.needs())?.filter(|head| went_back(self.latest, head.made)) {
+        if let Some(head) =
+            head_of(&*reader.disk, reader.needs())?.filter(|head| went_back(self.latest, head.made))
+        {
             self.step_back(head.made);
         }
         loop {
@@ -109,9 +131,14 @@ impl Timeline {
     }
 
     fn take(&mut self, batch: &Batch) {
-        for row in batch.rows().filter(|row| !row.table.is_pseudo() && row.at != 0) {
+        for row in batch
+            .rows()
+            .filter(|row| !row.table.is_pseudo() && row.at != 0)
+        {
             match &self.previous {
-                Some((partition, at)) if *partition == batch.partition && went_back(*at, row.at) => {
+                Some((partition, at))
+                    if *partition == batch.partition && went_back(*at, row.at) =>
+                {
                     self.step_back(row.at);
                 }
                 _ => self.advance(row.at),
@@ -128,7 +155,10 @@ impl Timeline {
 
     fn advance(&mut self, to: Micros) {
         if (self.latest..to).contains(&self.time) {
-            self.crossings.push(Crossing { after: to, ..self.here });
+            self.crossings.push(Crossing {
+                after: to,
+                ..self.here
+            });
         }
         self.latest = self.latest.max(to);
         self.here.before = self.latest;
@@ -137,13 +167,21 @@ impl Timeline {
     fn judge(self) -> Placement {
         // The size of the smallest step whose times overlap with those of a crossing.
         let step = |crossing: &Crossing| {
-            let near = self.steps.iter().filter(|(from, to)| crossing.before < *from && *to < crossing.after);
+            let near = self
+                .steps
+                .iter()
+                .filter(|(from, to)| crossing.before < *from && *to < crossing.after);
             near.map(|(from, to)| from.abs_diff(*to)).min()
         };
-        if self.crossings.iter().all(|crossing| step(crossing).is_none()) {
+        if self
+            .crossings
+            .iter()
+            .all(|crossing| step(crossing).is_none())
+        {
             return Placement::Unaffected;
         }
-        let is_real = |one: &&Crossing| step(one).is_none_or(|step| one.after.abs_diff(one.before) < step);
+        let is_real =
+            |one: &&Crossing| step(one).is_none_or(|step| one.after.abs_diff(one.before) < step);
         match self.crossings.iter().filter(is_real).collect::<Vec<_>>()[..] {
             [only] => Placement::At(*only),
             _ => Placement::Uncertain(self.crossings),

@@ -84,8 +84,18 @@ struct PastState {
 impl Past {
     /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: Span, speed: Speed) -> Arc<Self> {
-        let (polled, done, last_error) = (AtomicBool::new(false), CancellationToken::new(), Mutex::default());
-        Arc::new(Self(Arc::new(PastState { span, speed, polled, done, last_error })))
+        let (polled, done, last_error) = (
+            AtomicBool::new(false),
+            CancellationToken::new(),
+            Mutex::default(),
+        );
+        Arc::new(Self(Arc::new(PastState {
+            span,
+            speed,
+            polled,
+            done,
+            last_error,
+        })))
     }
 
     /// Waits until the destination has stored the whole span durably.
@@ -101,7 +111,9 @@ impl Past {
     /// Returns the last error from reading the journal, if there was one.
     pub fn last_error(&self) -> Option<Error> {
         let last_error = self.0.last_error.lock();
-        last_error.as_ref().map(|(fault, text)| Error::new(*fault, text.clone()))
+        last_error
+            .as_ref()
+            .map(|(fault, text)| Error::new(*fault, text.clone()))
     }
 }
 
@@ -116,7 +128,11 @@ impl PastState {
     /// Remembers `error`, and returns it for the pipeline. Turns PositionLost into Corrupt, so that the pipeline does
     /// not resync. A resync compares the destination with the source's current state, and a replay has none.
     fn record_error(&self, error: Error) -> Error {
-        let fault = if error.fault() == Fault::PositionLost { Fault::Corrupt } else { error.fault() };
+        let fault = if error.fault() == Fault::PositionLost {
+            Fault::Corrupt
+        } else {
+            error.fault()
+        };
         let text = error.to_string();
         *self.last_error.lock() = Some((fault, text.clone()));
         Error::new(fault, text)
@@ -130,7 +146,11 @@ impl Source for Past {
     fn head(&self) -> Fut<'_, Checkpoint> {
         let span = &self.0.span;
         // ORDERING: Relaxed, because the same task uses the tail and asks for heads.
-        let mut head = if self.0.polled.load(Ordering::Relaxed) { span.end.clone() } else { span.whole.clone() };
+        let mut head = if self.0.polled.load(Ordering::Relaxed) {
+            span.end.clone()
+        } else {
+            span.whole.clone()
+        };
         let ended = span.begin.iter().filter(|(_, at)| **at == Position::End);
         ended.for_each(|(partition, at)| head.advance(partition, at));
         Box::pin(async { Ok(head) })
@@ -144,18 +164,24 @@ impl Source for Past {
         Box::pin(async move {
             let (span, from) = (self.0.span.clone(), from.tail());
             let (own, fill) = (from.clone(), pool.batch_bytes());
-            let opened = tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
-            let opened = opened.map_err(|_| Error::bug("cannot open the journal: the task has panicked"))?;
+            let opened =
+                tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
+            let opened =
+                opened.map_err(|_| Error::bug("cannot open the journal: the task has panicked"))?;
             let span_reader = opened.map_err(|error| self.0.record_error(error))?;
             // ORDERING: Relaxed, see `head`.
             self.0.polled.store(false, Ordering::Relaxed);
             self.0.passed(&from);
-            Ok(Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from)) as Box<dyn Tail>)
+            Ok(
+                Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from))
+                    as Box<dyn Tail>,
+            )
         })
     }
 }
 
 /// Returns the time `at` as text, for messages.
 fn instant(at: Micros) -> String {
-    jiff::Timestamp::from_microsecond(at).map_or_else(|_| "an unknown time".to_owned(), |at| at.to_string())
+    jiff::Timestamp::from_microsecond(at)
+        .map_or_else(|_| "an unknown time".to_owned(), |at| at.to_string())
 }

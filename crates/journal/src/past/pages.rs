@@ -41,19 +41,35 @@ impl Pages {
     ///
     /// # Errors
     /// Corrupt, when the snapshot is damaged; PositionLost, when it is no longer there.
-    pub fn open(disk: &Arc<dyn Disk>, keys: &Keys, snapshot: Snapshot, tables: &[Arc<Table>]) -> Result<Self> {
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        keys: &Keys,
+        snapshot: Snapshot,
+        tables: &[Arc<Table>],
+    ) -> Result<Self> {
         let mut walk = Walk::open(disk, keys, snapshot.began)?;
         let (mut all, mut items) = (Vec::new(), 0);
         while let Some((page, _)) = walk.next(&snapshot, FILL)? {
             items += page.rows().filter(|row| !row.table.is_pseudo()).count() as u64;
             // An empty page comes from an empty table. The page does not name that table, but the segment defines it.
-            let known = if page.is_empty() { walk.reader.tables() } else { page.tables() };
+            let known = if page.is_empty() {
+                walk.reader.tables()
+            } else {
+                page.tables()
+            };
             add_tables(&mut all, known);
         }
         // Later changes may have newer definitions of the snapshot's tables. List only the newer ones.
         add_tables(&mut all, tables);
         let (disk, keys) = (Arc::clone(disk), keys.clone());
-        Ok(Self(Arc::new(Inner { disk, keys, snapshot, tables: all, items, open: Mutex::default() })))
+        Ok(Self(Arc::new(Inner {
+            disk,
+            keys,
+            snapshot,
+            tables: all,
+            items,
+            open: Mutex::default(),
+        })))
     }
 
     /// Returns the number of items in the snapshot.
@@ -105,8 +121,11 @@ fn cursor(frame: u64, row: u64) -> String {
 
 /// Returns the frame and the row that the position `at` names. Rows are counted from 1.
 fn parse_cursor(at: &Position) -> Result<(u64, u64)> {
-    let broken =
-        || Error::corrupt("cannot read a snapshot of the journal: the saved position in the snapshot is invalid");
+    let broken = || {
+        Error::corrupt(
+            "cannot read a snapshot of the journal: the saved position in the snapshot is invalid",
+        )
+    };
     let text = std::str::from_utf8(at.boundary().ok_or_else(broken)?).map_err(|_| broken())?;
     if text.is_empty() {
         return Ok((0, 0));
@@ -127,7 +146,11 @@ struct Walk {
 impl Walk {
     fn open(disk: &Arc<dyn Disk>, keys: &Keys, frame: u64) -> Result<Self> {
         let reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
-        Ok(Self { reader, frame: 0, rows: 0 })
+        Ok(Self {
+            reader,
+            frame: 0,
+            rows: 0,
+        })
     }
 
     /// Returns the next rows of `snapshot`, and the number that the first of these rows has within its frame. Returns
@@ -159,23 +182,42 @@ impl Store for Pages {
     }
 
     fn ranges(&self, _count: usize) -> Fut<'_, Vec<Range>> {
-        Box::pin(async { Ok(vec![Range { name: ALL.to_owned(), table: Arc::default() }]) })
+        Box::pin(async {
+            Ok(vec![Range {
+                name: ALL.to_owned(),
+                table: Arc::default(),
+            }])
+        })
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             if name != ALL {
-                return Err(Error::corrupt("cannot read a snapshot of the journal: the snapshot has no such range"));
+                return Err(Error::corrupt(
+                    "cannot read a snapshot of the journal: the snapshot has no such range",
+                ));
             }
-            Ok(Range { name: ALL.to_owned(), table: Arc::default() })
+            Ok(Range {
+                name: ALL.to_owned(),
+                table: Arc::default(),
+            })
         })
     }
 
-    fn scan<'a>(&'a self, _: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        _: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         let (pages, after) = (self.clone(), after.clone());
         Box::pin(async move {
-            let read = tokio::task::spawn_blocking(move || pages.fill(&after, batch, fill_bytes)).await;
-            read.map_err(|_| Error::bug("cannot read a snapshot of the journal: the reader has panicked"))?
+            let read =
+                tokio::task::spawn_blocking(move || pages.fill(&after, batch, fill_bytes)).await;
+            read.map_err(|_| {
+                Error::bug("cannot read a snapshot of the journal: the reader has panicked")
+            })?
         })
     }
 
@@ -206,7 +248,11 @@ impl Store for EmptyStore {
     }
 
     fn range<'a>(&'a self, _name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Err(Error::bug("cannot find a range of a store: the store holds nothing")) })
+        Box::pin(async {
+            Err(Error::bug(
+                "cannot find a range of a store: the store holds nothing",
+            ))
+        })
     }
 
     fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, _: Batch, _: usize) -> Fut<'a, Batch> {

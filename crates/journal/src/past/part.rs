@@ -15,7 +15,9 @@ fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Positi
         }
         let row = batch.row(index);
         let table = part.table(row.table);
-        part.push_moved(row.op, row.fresh, table, row.key, row.body, row.from, row.at);
+        part.push_moved(
+            row.op, row.fresh, table, row.key, row.body, row.from, row.at,
+        );
     }
     for point in points {
         part.resume_at(point.upto.clone());
@@ -25,16 +27,28 @@ fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Positi
 
 /// Returns the front of `batch`, up to and including its first `points` marks. `points` must be at least 1.
 pub(super) fn front(batch: &Batch, points: usize) -> Batch {
-    between(batch, 0..batch.resume_points()[points - 1].changes, 0..points, batch.base().clone())
+    between(
+        batch,
+        0..batch.resume_points()[points - 1].changes,
+        0..points,
+        batch.base().clone(),
+    )
 }
 
 /// Returns the rest of `batch` after its first `points` marks. Returns `None` if there is no rest, or if `points` is 0.
 pub(super) fn after(batch: &Batch, points: usize) -> Option<Batch> {
     let last = &batch.resume_points()[points.checked_sub(1)?];
-    if last.upto == Position::End || (last.changes == batch.len() && points == batch.resume_points().len()) {
+    if last.upto == Position::End
+        || (last.changes == batch.len() && points == batch.resume_points().len())
+    {
         return None;
     }
-    Some(between(batch, last.changes..batch.len(), points..batch.resume_points().len(), last.upto.clone()))
+    Some(between(
+        batch,
+        last.changes..batch.len(),
+        points..batch.resume_points().len(),
+        last.upto.clone(),
+    ))
 }
 
 /// Returns a batch without changes, which only says where `batch` begins.

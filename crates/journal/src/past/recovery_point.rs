@@ -50,25 +50,54 @@ pub struct RecoveryPoint {
 /// PositionLost, when the journal begins after `bound`, or ends before the position in `bound`; Corrupt, when anything
 /// on the way there is damaged; Config, when the journal is empty, holds no commit times, or captured nothing around
 /// the time in `bound`, or when a step of a clock leaves open where that time lies.
-pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
+pub fn find_point(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    bound: &Bound,
+    through: u64,
+) -> Result<RecoveryPoint> {
     let at_segment = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
     match bound {
         Bound::Time(time) => {
             let resolve = |crossing: &Crossing| {
-                if let Some(state) = at_segment(crossing.segment).initial_state()?.filter(|_| crossing.changes == 0) {
-                    refuse_gap(disk, crossing.segment, &JournalState { latest: crossing.before, ..state }, *time)?;
+                if let Some(state) = at_segment(crossing.segment)
+                    .initial_state()?
+                    .filter(|_| crossing.changes == 0)
+                {
+                    refuse_gap(
+                        disk,
+                        crossing.segment,
+                        &JournalState {
+                            latest: crossing.before,
+                            ..state
+                        },
+                        *time,
+                    )?;
                 }
-                let found = seek(at_segment(crossing.segment), bound, 0, crossing.changes, through)?;
-                Ok(RecoveryPoint { latest: commit_time(crossing.before), ..found })
+                let found = seek(
+                    at_segment(crossing.segment),
+                    bound,
+                    0,
+                    crossing.changes,
+                    through,
+                )?;
+                Ok(RecoveryPoint {
+                    latest: commit_time(crossing.before),
+                    ..found
+                })
             };
             match place(disk, keys, *time, through)? {
                 Placement::Unaffected => {}
                 Placement::At(crossing) => return resolve(&crossing),
-                Placement::Uncertain(crossings) => return Err(uncertain(*time, crossings.iter().flat_map(resolve))),
+                Placement::Uncertain(crossings) => {
+                    return Err(uncertain(*time, crossings.iter().flat_map(resolve)));
+                }
             }
             let all = segments(&**disk)?;
             for (index, first) in all.iter().enumerate().rev() {
-                let Some(state) = at_segment(*first).initial_state()? else { continue };
+                let Some(state) = at_segment(*first).initial_state()? else {
+                    continue;
+                };
                 // Read the whole segment: a search by times would skip frames without times.
                 if state.latest <= *time {
                     let found = seek(at_segment(*first), bound, state.latest, 0, through)?;
@@ -78,12 +107,20 @@ pub fn find_point(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64
                     };
                 }
             }
-            let Some(first) = all.first() else { return Err(empty_journal()) };
-            Err(Error::position_lost(format!("cannot find that time: the journal begins later, at frame {first}")))
+            let Some(first) = all.first() else {
+                return Err(empty_journal());
+            };
+            Err(Error::position_lost(format!(
+                "cannot find that time: the journal begins later, at frame {first}"
+            )))
         }
-        Bound::Position(partition, position) => {
-            seek(Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?, bound, 0, 0, through)
-        }
+        Bound::Position(partition, position) => seek(
+            Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?,
+            bound,
+            0,
+            0,
+            through,
+        ),
         Bound::End => {
             // The newest segment may be empty. Then use the one before it.
             for first in segments(&**disk)?.into_iter().rev().take(2) {
@@ -109,20 +146,35 @@ fn before_gap(
     time: Micros,
     found: &RecoveryPoint,
 ) -> Result<Option<RecoveryPoint>> {
-    let (at_segment, mut earliest) = (|first| Reader::at_segment(Arc::clone(disk), keys.clone(), first), None);
+    let (at_segment, mut earliest) = (
+        |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first),
+        None,
+    );
     for (index, first) in all.iter().enumerate().rev() {
-        let Some(state) = at_segment(*first).initial_state()? else { continue };
-        if commit_time(state.latest) != found.latest || head_of(&**disk, *first)?.is_none_or(|head| head.made <= time) {
+        let Some(state) = at_segment(*first).initial_state()? else {
+            continue;
+        };
+        if commit_time(state.latest) != found.latest
+            || head_of(&**disk, *first)?.is_none_or(|head| head.made <= time)
+        {
             break;
         }
         if state.reached.is_empty() {
             earliest = Some((index, state));
         }
     }
-    let Some((index, state)) = earliest else { return Ok(None) };
+    let Some((index, state)) = earliest else {
+        return Ok(None);
+    };
     let (first, continued) = (all[index], continued_at(disk, keys, all[index]));
     if index > 0 && !continued.is_empty() {
-        let before = seek(at_segment(all[index - 1]), &Bound::Time(time), 0, 0, first - 1)?;
+        let before = seek(
+            at_segment(all[index - 1]),
+            &Bound::Time(time),
+            0,
+            0,
+            first - 1,
+        )?;
         if before.at.covers(&continued) {
             return Ok(Some(before));
         }
@@ -141,7 +193,11 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
     if time >= made {
         return Ok(());
     }
-    let from = if state.latest == 0 { "an unknown time".to_owned() } else { instant(state.latest) };
+    let from = if state.latest == 0 {
+        "an unknown time".to_owned()
+    } else {
+        instant(state.latest)
+    };
     let (time, to) = (instant(time), instant(made));
     Err(Error::config(format!(
         "cannot find {time} in the journal: driftless captured nothing between {from} and {to}, so the state at that \
@@ -153,7 +209,9 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
 fn uncertain(time: Micros, points: impl Iterator<Item = RecoveryPoint>) -> Error {
     let position = |point: RecoveryPoint| {
         let (partition, position) = point.at.iter().find(|(_, at)| **at != Position::End)?;
-        Some(format!(", or give `restore` or `replay` the position '{partition}{position}'"))
+        Some(format!(
+            ", or give `restore` or `replay` the position '{partition}{position}'"
+        ))
     };
     Error::config(format!(
         "cannot find {} in the journal: a clock was set back, so it is unknown which changes came before that time; \
@@ -170,7 +228,13 @@ fn empty_journal() -> Error {
 /// Reads from `reader` up to the recovery point for `bound`. `latest` is the latest commit time before the point where
 /// `reader` starts. The caller passes that time because a new reader may not know it yet. The first `earlier`
 /// changes lie before `bound`, whatever their times.
-fn seek(mut reader: Reader, bound: &Bound, latest: Micros, earlier: u64, through: u64) -> Result<RecoveryPoint> {
+fn seek(
+    mut reader: Reader,
+    bound: &Bound,
+    latest: Micros,
+    earlier: u64,
+    through: u64,
+) -> Result<RecoveryPoint> {
     let mut seeker = Seeker {
         bound,
         earlier,
@@ -212,7 +276,9 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, earlier: u64, through
                 break;
             }
             Fetched::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
-                seeker.at.retain(|partition| !lost.names(partition) || seeker.stopped.contains(partition));
+                seeker.at.retain(|partition| {
+                    !lost.names(partition) || seeker.stopped.contains(partition)
+                });
             }
             Fetched::Note(_) | Fetched::Page(_) => {}
             Fetched::End => break,
@@ -223,8 +289,17 @@ fn seek(mut reader: Reader, bound: &Bound, latest: Micros, earlier: u64, through
         seeker.begin(reader.reached(), None);
     }
     let has_more = seeker.frame != 0;
-    let frame = if has_more { seeker.frame } else { reader.needs() };
-    Ok(RecoveryPoint { at: seeker.at, frame, has_more, latest: commit_time(seeker.latest) })
+    let frame = if has_more {
+        seeker.frame
+    } else {
+        reader.needs()
+    };
+    Ok(RecoveryPoint {
+        at: seeker.at,
+        frame,
+        has_more,
+        latest: commit_time(seeker.latest),
+    })
 }
 
 struct Seeker<'b> {
@@ -247,7 +322,9 @@ impl Seeker<'_> {
     fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
         self.began = true;
         for (partition, position) in reached.iter() {
-            let at = first.filter(|batch| batch.partition == *partition).map_or(position, |batch| batch.base());
+            let at = first
+                .filter(|batch| batch.partition == *partition)
+                .map_or(position, |batch| batch.base());
             self.at.advance(partition, &part::closed(at));
         }
     }
@@ -257,7 +334,11 @@ impl Seeker<'_> {
     /// all partitions.
     fn stop_at(&mut self, partition: &PartitionId, frame: u64) {
         let frame = self.open.remove(partition).unwrap_or(frame);
-        self.frame = if self.frame == 0 { frame } else { self.frame.min(frame) };
+        self.frame = if self.frame == 0 {
+            frame
+        } else {
+            self.frame.min(frame)
+        };
     }
 
     /// Remembers in which frame a transaction began, if it is still open at the end of `batch`. `frame` is the batch's
@@ -284,13 +365,18 @@ impl Seeker<'_> {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             while let Some(point) = points.next_if(|point| point.changes <= index) {
-                if matches!(self.bound, Bound::Position(own, at) if own == partition && point.upto > *at) {
+                if matches!(self.bound, Bound::Position(own, at) if own == partition && point.upto > *at)
+                {
                     return Ok(self.stopped.insert(partition.clone()));
                 }
                 self.at.advance(partition, &point.upto);
             }
-            let Bound::Time(time) = self.bound else { continue };
-            let Some(row) = (index < batch.len()).then(|| batch.row(index)) else { continue };
+            let Bound::Time(time) = self.bound else {
+                continue;
+            };
+            let Some(row) = (index < batch.len()).then(|| batch.row(index)) else {
+                continue;
+            };
             let at = row.at;
             // Items that only accompany changes, such as values of sequences, have no commit time.
             if row.table.is_pseudo() {
@@ -318,7 +404,9 @@ impl Seeker<'_> {
             Bound::End => false,
             Bound::Position(..) => !self.stopped.is_empty(),
             Bound::Time(_) => {
-                let done = |(name, at): (&PartitionId, &Position)| *at == Position::End || self.stopped.contains(name);
+                let done = |(name, at): (&PartitionId, &Position)| {
+                    *at == Position::End || self.stopped.contains(name)
+                };
                 !self.stopped.is_empty() && self.at.iter().all(done)
             }
         }

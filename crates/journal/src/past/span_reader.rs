@@ -40,12 +40,21 @@ impl SpanReader {
         // occur on both sides of a gap.
         let all = segments(&*span.disk)?;
         let Some(first) = all.iter().rev().find(|first| **first <= span.frame) else {
-            return Err(Error::position_lost(format!("cannot read the journal from {from}: the journal begins later")));
+            return Err(Error::position_lost(format!(
+                "cannot read the journal from {from}: the journal begins later"
+            )));
         };
         let mut reader = Reader::at_segment(Arc::clone(&span.disk), span.keys.clone(), *first);
         reader.from = Some(from.clone());
         let (through, end, delivered) = (span.through, span.end.clone(), from.clone());
-        Ok(Self { reader, through, fill, from, end, delivered })
+        Ok(Self {
+            reader,
+            through,
+            fill,
+            from,
+            end,
+            delivered,
+        })
     }
 
     /// Returns the sequence of a frame from which reading can resume: no earlier frame holds a remaining change.
@@ -63,14 +72,18 @@ impl SpanReader {
             match self.reader.next(&mut batch, self.fill, self.through)? {
                 Fetched::Run => {
                     if let Some(part) = self.within(batch) {
-                        self.delivered.advance(&part.partition, &records::reached(&part));
+                        self.delivered
+                            .advance(&part.partition, &records::reached(&part));
                         return Ok(Some(part));
                     }
                 }
                 Fetched::Note(Note::Gap { at, why, lost }) => self.refuse_gap(at, &why, &lost)?,
                 Fetched::Note(_) | Fetched::Page(_) => {}
                 Fetched::End | Fetched::Torn(_) => {
-                    let text = format!("cannot read the journal up to {}: it ends at {}", self.end, self.delivered);
+                    let text = format!(
+                        "cannot read the journal up to {}: it ends at {}",
+                        self.end, self.delivered
+                    );
                     return Err(Error::corrupt(text));
                 }
             }
@@ -83,7 +96,10 @@ impl SpanReader {
         let partition = batch.partition.clone();
         if self.from.names(&partition) {
             let from = self.from.get(&partition);
-            match batch.resume_points().partition_point(|point| point.upto <= *from) {
+            match batch
+                .resume_points()
+                .partition_point(|point| point.upto <= *from)
+            {
                 0 => {}
                 passed => batch = part::after(&batch, passed)?,
             }
@@ -96,16 +112,24 @@ impl SpanReader {
             return Some(batch);
         }
         let end = self.end.get(&partition);
-        match batch.resume_points().partition_point(|point| point.upto <= *end) {
+        match batch
+            .resume_points()
+            .partition_point(|point| point.upto <= *end)
+        {
             // The batch begins at `end`, so only the position of its partition is needed.
-            0 => (!self.delivered.names(&partition) && batch.base() == end).then(|| part::empty_at_base(&batch)),
+            0 => (!self.delivered.names(&partition) && batch.base() == end)
+                .then(|| part::empty_at_base(&batch)),
             points => Some(part::front(&batch, points)),
         }
     }
 
     fn refuse_gap(&self, at: Micros, why: &str, lost: &Checkpoint) -> Result<()> {
         let is_done = |p| self.end.names(p) && self.delivered.get(p) >= self.end.get(p);
-        if lost.iter().all(|(partition, _)| is_done(partition)) { Ok(()) } else { Err(gap(at, why)) }
+        if lost.iter().all(|(partition, _)| is_done(partition)) {
+            Ok(())
+        } else {
+            Err(gap(at, why))
+        }
     }
 }
 
@@ -120,11 +144,18 @@ fn gap(at: Micros, why: &str) -> Error {
 /// Looks for a gap after the beginning of `span`, and returns the error for it.
 fn gap_after(span: &Span) -> Result<Option<Error>> {
     for (partition, position) in span.begin.iter() {
-        let reader = Reader::at_position(Arc::clone(&span.disk), span.keys.clone(), partition, position);
+        let reader = Reader::at_position(
+            Arc::clone(&span.disk),
+            span.keys.clone(),
+            partition,
+            position,
+        );
         let Ok(mut reader) = reader else { continue };
         loop {
             match reader.next(&mut Batch::unpooled(), FILL, span.through)? {
-                Fetched::Note(Note::Gap { at, why, lost }) if lost.names(partition) => return Ok(Some(gap(at, &why))),
+                Fetched::Note(Note::Gap { at, why, lost }) if lost.names(partition) => {
+                    return Ok(Some(gap(at, &why)));
+                }
                 Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
                 Fetched::End | Fetched::Torn(_) => break,
             }
@@ -155,14 +186,19 @@ pub struct Survey {
 /// damaged.
 pub fn survey(span: &Span) -> Result<Survey> {
     match read(span) {
-        Err(error) if error.fault() == Fault::PositionLost => Err(gap_after(span)?.unwrap_or(error)),
+        Err(error) if error.fault() == Fault::PositionLost => {
+            Err(gap_after(span)?.unwrap_or(error))
+        }
         found => found,
     }
 }
 
 fn read(span: &Span) -> Result<Survey> {
     let mut span_reader = SpanReader::open(span, span.begin.clone(), FILL)?;
-    let mut found = Survey { needs: span_reader.needs(), ..Survey::default() };
+    let mut found = Survey {
+        needs: span_reader.needs(),
+        ..Survey::default()
+    };
     while let Some(batch) = span_reader.next()? {
         found.changes += batch.len() as u64;
         for at in batch.rows().filter_map(|row| commit_time(row.at)) {

@@ -57,9 +57,24 @@ impl Clock {
 }
 
 impl PastTail {
-    pub(super) fn new(shared: Arc<PastState>, span_reader: SpanReader, pool: &Pool, from: Checkpoint) -> Self {
-        let (pool, span_reader, durable) = (pool.clone(), Some(Box::new(span_reader)), from.clone());
-        Self { shared, pool, span_reader, reading: None, next: None, durable, delivered: from, clock: None }
+    pub(super) fn new(
+        shared: Arc<PastState>,
+        span_reader: SpanReader,
+        pool: &Pool,
+        from: Checkpoint,
+    ) -> Self {
+        let (pool, span_reader, durable) =
+            (pool.clone(), Some(Box::new(span_reader)), from.clone());
+        Self {
+            shared,
+            pool,
+            span_reader,
+            reading: None,
+            next: None,
+            durable,
+            delivered: from,
+            clock: None,
+        }
     }
 
     /// Returns the next batch once it is due. Cancel-safe: if a caller drops this future, the next call returns what
@@ -79,7 +94,9 @@ impl PastTail {
             }
             self.wait_until_due().await;
             let mut batch = self.pool.take().await;
-            let Some(next) = self.next.take() else { continue };
+            let Some(next) = self.next.take() else {
+                continue;
+            };
             let (now, later) = self.cut(next);
             self.next = later;
             batch.copy_from(&now);
@@ -98,10 +115,13 @@ impl PastTail {
                 (span_reader, piece)
             }));
         }
-        let Some(reading) = self.reading.as_mut() else { return Ok(()) };
+        let Some(reading) = self.reading.as_mut() else {
+            return Ok(());
+        };
         let ended = reading.await;
         self.reading = None;
-        let (span_reader, piece) = ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
+        let (span_reader, piece) =
+            ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
         self.next = piece.map_err(|error| self.shared.record_error(error))?;
         self.span_reader = Some(span_reader);
         if self.next.is_none() {
@@ -113,9 +133,15 @@ impl PastTail {
 
     /// Waits until the first transaction in `next` is due.
     async fn wait_until_due(&mut self) {
-        let (Speed::Times(times), Some(next)) = (self.shared.speed, &self.next) else { return };
+        let (Speed::Times(times), Some(next)) = (self.shared.speed, &self.next) else {
+            return;
+        };
         let Some(at) = time_of(next, 0) else { return };
-        let clock = *self.clock.get_or_insert_with(|| Clock { then: at, now: Instant::now(), times });
+        let clock = *self.clock.get_or_insert_with(|| Clock {
+            then: at,
+            now: Instant::now(),
+            times,
+        });
         let due = clock.due(at);
         if due > Instant::now() {
             tokio::time::sleep_until(due).await;
@@ -127,13 +153,21 @@ impl PastTail {
     fn cut(&self, batch: Batch) -> (Batch, Option<Batch>) {
         let whole = &self.shared.span.whole;
         let mut points = batch.resume_points().len();
-        if whole.names(&batch.partition) && self.delivered.get(&batch.partition) < whole.get(&batch.partition) {
+        if whole.names(&batch.partition)
+            && self.delivered.get(&batch.partition) < whole.get(&batch.partition)
+        {
             let at = whole.get(&batch.partition);
-            points = points.min(batch.resume_points().partition_point(|point| point.upto < *at) + 1);
+            points = points.min(
+                batch
+                    .resume_points()
+                    .partition_point(|point| point.upto < *at)
+                    + 1,
+            );
         }
         if let Some(clock) = &self.clock {
             let soon = Instant::now() + GRAIN;
-            let is_due = |point: usize| time_of(&batch, point).is_none_or(|at| clock.due(at) <= soon);
+            let is_due =
+                |point: usize| time_of(&batch, point).is_none_or(|at| clock.due(at) <= soon);
             points = (1..points).find(|point| !is_due(*point)).unwrap_or(points);
         }
         match part::after(&batch, points) {
@@ -147,9 +181,17 @@ impl PastTail {
 /// transaction; an index past the last resume point selects the changes after that resume point. Returns `None` if the
 /// transaction has no changes, or if the time is unknown.
 fn time_of(batch: &Batch, point: usize) -> Option<Micros> {
-    let begin = point.checked_sub(1).map_or(0, |before| batch.resume_points()[before].changes);
-    let end = batch.resume_points().get(point).map_or(batch.len(), |point| point.changes);
-    (begin..end).map(|index| batch.row(index).at).max().filter(|at| *at != 0)
+    let begin = point
+        .checked_sub(1)
+        .map_or(0, |before| batch.resume_points()[before].changes);
+    let end = batch
+        .resume_points()
+        .get(point)
+        .map_or(batch.len(), |point| point.changes);
+    (begin..end)
+        .map(|index| batch.row(index).at)
+        .max()
+        .filter(|at| *at != 0)
 }
 
 impl Tail for PastTail {

@@ -28,13 +28,24 @@ fn write(writer: &Writer, first: u32, all: &[Transaction], cut: usize) {
     for (number, (at, changes)) in (first..).zip(all) {
         for change in 0..*changes {
             if batch.len() >= cut {
-                let at = if batch.is_open() { batch.position(batch.len() - 1) } else { batch.upto().clone() };
+                let at = if batch.is_open() {
+                    batch.position(batch.len() - 1)
+                } else {
+                    batch.upto().clone()
+                };
                 append(writer, &batch);
                 batch = Batch::unpooled();
                 batch.begin(&partition(), at, Steps::Ordinal);
             }
             let table = batch.table(&table);
-            batch.push(Op::Put, false, table, number.to_string().as_bytes(), change.to_string().as_bytes(), *at);
+            batch.push(
+                Op::Put,
+                false,
+                table,
+                number.to_string().as_bytes(),
+                change.to_string().as_bytes(),
+                *at,
+            );
         }
         batch.resume_at(spot(number + 1));
     }
@@ -55,10 +66,21 @@ fn find(faulty: &Faulty, bound: &Bound) -> RecoveryPoint {
 }
 
 fn span(faulty: &Faulty, begin: Checkpoint, end: Checkpoint) -> Span {
-    let bound = begin.iter().next().map(|(partition, position)| Bound::Position(partition.clone(), position.clone()));
+    let bound = begin
+        .iter()
+        .next()
+        .map(|(partition, position)| Bound::Position(partition.clone(), position.clone()));
     let found = bound.and_then(|bound| find_point(&disk(faulty), &keys(None), &bound, ALL).ok());
     let frame = found.map_or(1, |found| found.frame);
-    Span { disk: disk(faulty), keys: keys(None), through: ALL, whole: begin.clone(), begin, frame, end }
+    Span {
+        disk: disk(faulty),
+        keys: keys(None),
+        through: ALL,
+        whole: begin.clone(),
+        begin,
+        frame,
+        end,
+    }
 }
 
 /// Returns the changes between `begin` and `end` as numbers of their transactions.
@@ -66,7 +88,12 @@ fn given(faulty: &Faulty, begin: Checkpoint, end: Checkpoint, fill: usize) -> Ve
     let mut span_reader = SpanReader::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
     let mut all = Vec::new();
     while let Some(batch) = span_reader.next().unwrap() {
-        all.extend(batch.rows().map(|row| std::str::from_utf8(row.key).unwrap().parse::<u32>().unwrap()));
+        all.extend(batch.rows().map(|row| {
+            std::str::from_utf8(row.key)
+                .unwrap()
+                .parse::<u32>()
+                .unwrap()
+        }));
     }
     all
 }
@@ -127,7 +154,11 @@ fn end_is_the_last_transaction_boundary() {
     append(&writer, &open_one);
     for bound in [Bound::End, Bound::Time(9)] {
         let found = find(&faulty, &bound);
-        assert_eq!((found.at, found.has_more), (at(spot(3)), false), "{bound:?}");
+        assert_eq!(
+            (found.at, found.has_more),
+            (at(spot(3)), false),
+            "{bound:?}"
+        );
     }
     drop(writer);
     // A new writer changes nothing until it writes.
@@ -149,15 +180,23 @@ fn internal_tables_have_no_time_and_are_not_listed() {
     let writer = open(&faulty, options(400, None));
     let mut batch = Batch::unpooled();
     batch.begin(&partition(), spot(0), Steps::Ordinal);
-    let (own, beside) =
-        (batch.table(&Arc::default()), batch.table(&Arc::new(Table { name: "!beside".into(), shape: vec![] })));
+    let (own, beside) = (
+        batch.table(&Arc::default()),
+        batch.table(&Arc::new(Table {
+            name: "!beside".into(),
+            shape: vec![],
+        })),
+    );
     batch.push(Op::Put, false, own, b"0", b"", 5);
     batch.push(Op::Put, false, beside, b"s", b"7", 0);
     batch.resume_at(spot(1));
     append(&writer, &batch);
     write(&writer, 1, &[(9, 1)], 1);
     let end = find(&faulty, &Bound::Time(6));
-    assert_eq!((&end.at, end.latest), (&at(spot(1)), driftless_core::model::commit_time(5)));
+    assert_eq!(
+        (&end.at, end.latest),
+        (&at(spot(1)), driftless_core::model::commit_time(5))
+    );
     let found = survey(&span(&faulty, at(spot(0)), end.at)).unwrap();
     assert_eq!((found.changes, found.tables), (2, vec![Arc::default()]));
 }
@@ -173,12 +212,22 @@ fn with_a_gap(all: &[Transaction], why: &str, at: i64) -> (Faulty, Writer) {
 
 #[test]
 fn replay_across_a_gap_or_damage_is_refused() {
-    let (faulty, writer) = with_a_gap(&[(1, 1), (2, 1), (3, 1)], "the slot was dropped", 1_775_045_430_000_000);
+    let (faulty, writer) = with_a_gap(
+        &[(1, 1), (2, 1), (3, 1)],
+        "the slot was dropped",
+        1_775_045_430_000_000,
+    );
     write(&writer, 10, &[(11, 1), (12, 1)], 1);
     let error = survey(&span(&faulty, at(spot(0)), at(spot(12)))).unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost);
-    assert!(error.to_string().contains("2026-04-01T12:10:30Z"), "{error}");
-    assert!(error.to_string().contains("the slot was dropped"), "{error}");
+    assert!(
+        error.to_string().contains("2026-04-01T12:10:30Z"),
+        "{error}"
+    );
+    assert!(
+        error.to_string().contains("the slot was dropped"),
+        "{error}"
+    );
     assert_eq!(given(&faulty, at(spot(1)), at(spot(3)), 9), [1, 2]);
     assert_eq!(given(&faulty, at(spot(10)), at(spot(12)), 9), [10, 11]);
     // Flip a bit near the end of the first segment.
@@ -199,12 +248,24 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
     let other = PartitionId::new("other/2");
     for number in 0..20 {
         let (key, at) = (number.to_string(), 11 + i64::from(number));
-        writer.append(&put(&other, spot(number), number + 1, key.as_bytes(), b"", at), 10).unwrap();
+        writer
+            .append(
+                &put(&other, spot(number), number + 1, key.as_bytes(), b"", at),
+                10,
+            )
+            .unwrap();
     }
     writer.commit().unwrap();
-    let there = |number| [(other.clone(), spot(number))].into_iter().collect::<Checkpoint>();
+    let there = |number| {
+        [(other.clone(), spot(number))]
+            .into_iter()
+            .collect::<Checkpoint>()
+    };
     for begin in [0, 1, 15] {
-        assert_eq!(given(&faulty, there(begin), there(20), 9), (begin..20).collect::<Vec<_>>());
+        assert_eq!(
+            given(&faulty, there(begin), there(20), 9),
+            (begin..20).collect::<Vec<_>>()
+        );
     }
     assert_eq!(find(&faulty, &Bound::Time(2)).at, at(spot(2)));
     assert_eq!(find(&faulty, &Bound::Time(10)).at, there(0));
@@ -212,7 +273,10 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
     for time in [3, 9] {
         let refused = find_point(&disk(&faulty), &keys(None), &Bound::Time(time), ALL).unwrap_err();
         assert_eq!(refused.fault(), Fault::Config);
-        assert!(refused.to_string().contains("captured nothing between"), "{refused}");
+        assert!(
+            refused.to_string().contains("captured nothing between"),
+            "{refused}"
+        );
     }
 }
 
@@ -221,14 +285,30 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
 fn replay_does_not_join_two_histories_of_a_source() {
     let (faulty, writer) = with_a_gap(&[(1, 1); 10], "the source went back in time", 2);
     write(&writer, 5, &[(3, 1); 10], 1);
-    let before = Span { frame: 1, ..span(&faulty, at(spot(0)), at(spot(15))) };
+    let before = Span {
+        frame: 1,
+        ..span(&faulty, at(spot(0)), at(spot(15)))
+    };
     for begin in [0, 5, 8] {
-        let error = survey(&Span { begin: at(spot(begin)), ..before.clone() }).unwrap_err();
+        let error = survey(&Span {
+            begin: at(spot(begin)),
+            ..before.clone()
+        })
+        .unwrap_err();
         assert_eq!(error.fault(), Fault::PositionLost);
     }
     let behind = find_point(&disk(&faulty), &keys(None), &Bound::Time(2), ALL).unwrap();
     assert_eq!(behind.at, at(spot(5)));
-    assert_eq!(survey(&Span { frame: behind.frame, begin: behind.at, ..before }).unwrap().changes, 10);
+    assert_eq!(
+        survey(&Span {
+            frame: behind.frame,
+            begin: behind.at,
+            ..before
+        })
+        .unwrap()
+        .changes,
+        10
+    );
 }
 
 #[test]
@@ -237,15 +317,31 @@ fn each_partition_ends_at_its_own_boundary() {
     let writer = open(&faulty, options(4000, None));
     let other = PartitionId::new("pg/7/1/other");
     let one = |partition: &PartitionId, number: u32, at: i64| {
-        let base = if number == 0 { Position::Start } else { spot(number) };
-        append(&writer, &put(partition, base, number + 1, number.to_string().as_bytes(), b"", at));
+        let base = if number == 0 {
+            Position::Start
+        } else {
+            spot(number)
+        };
+        append(
+            &writer,
+            &put(
+                partition,
+                base,
+                number + 1,
+                number.to_string().as_bytes(),
+                b"",
+                at,
+            ),
+        );
     };
     one(&partition(), 0, 5);
     one(&other, 0, 9);
     one(&partition(), 1, 5);
     one(&partition(), 2, 9);
     let end = find(&faulty, &Bound::Time(6));
-    let expected: Checkpoint = [(partition(), spot(2)), (other, Position::Start)].into_iter().collect();
+    let expected: Checkpoint = [(partition(), spot(2)), (other, Position::Start)]
+        .into_iter()
+        .collect();
     assert_eq!(end.at, expected);
     assert_eq!(given(&faulty, Checkpoint::default(), end.at, 9), [0, 1]);
 }
@@ -255,19 +351,37 @@ fn with_pages(faulty: &Faulty) -> Snapshot {
     let writer = open(faulty, options(500, None));
     write(&writer, 0, &[(1, 1), (2, 1)], 1);
     let snapshot = writer.begin_snapshot(&at(spot(2)), 5).unwrap();
-    let name = |n: usize| Arc::new(Table { name: format!("public.t{n}"), shape: vec![] });
+    let name = |n: usize| {
+        Arc::new(Table {
+            name: format!("public.t{n}"),
+            shape: vec![],
+        })
+    };
     for page in 0..6u32 {
         let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new(format!("!snapshot/1/t{}", page / 3)), Position::Start, Steps::Key);
+        batch.begin(
+            &PartitionId::new(format!("!snapshot/1/t{}", page / 3)),
+            Position::Start,
+            Steps::Key,
+        );
         let table = batch.table(&name(page as usize / 3));
         for row in 0..5 {
-            batch.push(Op::Put, false, table, format!("{page}-{row}").as_bytes(), b"body", 0);
+            batch.push(
+                Op::Put,
+                false,
+                table,
+                format!("{page}-{row}").as_bytes(),
+                b"body",
+                0,
+            );
         }
         batch.resume_at(Position::End);
         writer.append_page(snapshot, &batch, 6).unwrap();
         write(&writer, page + 2, &[(10 + i64::from(page), 2)], 1);
     }
-    writer.end_snapshot(snapshot, &at(spot(7)), true, 7).unwrap();
+    writer
+        .end_snapshot(snapshot, &at(spot(7)), true, 7)
+        .unwrap();
     writer.commit().unwrap();
     write(&writer, 8, &[(30, 1), (31, 1)], 1);
     snapshots(&disk(faulty), &keys(None)).unwrap()[0]
@@ -276,7 +390,11 @@ fn with_pages(faulty: &Faulty) -> Snapshot {
 async fn page(pages: &Pages, after: &Position, fill: usize) -> Batch {
     let range = pages.ranges(1).await.unwrap().remove(0);
     let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("!snapshot/1/.."), after.clone(), Steps::Key);
+    batch.begin(
+        &PartitionId::new("!snapshot/1/.."),
+        after.clone(),
+        Steps::Key,
+    );
     pages.scan(&range, after, batch, fill).await.unwrap()
 }
 
@@ -287,7 +405,13 @@ async fn snapshot_read_resumes_after_any_row() {
     let own = || Pages::open(&disk(&faulty), &keys(None), snapshot, &[]).unwrap();
     let pages = own();
     assert_eq!(pages.items(), 30);
-    let names: Vec<String> = pages.tables().await.unwrap().iter().map(|table| table.name.clone()).collect();
+    let names: Vec<String> = pages
+        .tables()
+        .await
+        .unwrap()
+        .iter()
+        .map(|table| table.name.clone())
+        .collect();
     assert_eq!(names, ["public.t0", "public.t1"]);
     let whole = page(&pages, &Position::Start, usize::MAX).await;
     assert_eq!((whole.len(), whole.upto()), (30, &Position::End));
@@ -314,13 +438,26 @@ async fn snapshot_read_resumes_after_any_row() {
 fn snapshot_serves_only_positions_from_its_end_on() {
     let faulty = Faulty::default();
     let snapshot = with_pages(&faulty);
-    let serves = |bound: Bound| base(&disk(&faulty), &keys(None), &bound, &find(&faulty, &bound)).unwrap();
-    let expected = Base { snapshot, begin: at(spot(2)), whole: at(spot(7)) };
+    let serves =
+        |bound: Bound| base(&disk(&faulty), &keys(None), &bound, &find(&faulty, &bound)).unwrap();
+    let expected = Base {
+        snapshot,
+        begin: at(spot(2)),
+        whole: at(spot(7)),
+    };
     for number in 0..=10 {
         let found = serves(Bound::Position(partition(), spot(number)));
-        assert_eq!(found, (number >= 7).then(|| expected.clone()), "at {number}");
+        assert_eq!(
+            found,
+            (number >= 7).then(|| expected.clone()),
+            "at {number}"
+        );
     }
-    assert_eq!(serves(Bound::Time(13)), None, "the changes until then do not reach the end of the snapshot");
+    assert_eq!(
+        serves(Bound::Time(13)),
+        None,
+        "the changes until then do not reach the end of the snapshot"
+    );
     assert_eq!(serves(Bound::Time(30)), Some(expected));
 }
 
@@ -333,20 +470,39 @@ async fn replay_waits_until_the_complete_state_is_durable() {
     let faulty = Faulty::default();
     let writer = open(&faulty, options(4000, None));
     write(&writer, 0, &[(1, 1), (2, 1), (3, 1), (4, 1)], 100);
-    let past = Past::new(Span { whole: at(spot(2)), ..span(&faulty, at(spot(0)), at(spot(3))) }, Speed::Max);
+    let past = Past::new(
+        Span {
+            whole: at(spot(2)),
+            ..span(&faulty, at(spot(0)), at(spot(3)))
+        },
+        Speed::Max,
+    );
     assert_eq!(past.snapshot_position().await.unwrap(), at(spot(0)));
     let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
-    assert_eq!(past.head().await.unwrap(), at(spot(2)), "first, the head is where the state is complete");
+    assert_eq!(
+        past.head().await.unwrap(),
+        at(spot(2)),
+        "first, the head is where the state is complete"
+    );
     let first = tail.next().await.unwrap();
     assert_eq!((first.len(), first.upto()), (2, &spot(2)));
-    assert_eq!(past.head().await.unwrap(), at(spot(3)), "then, the head is the end");
+    assert_eq!(
+        past.head().await.unwrap(),
+        at(spot(3)),
+        "then, the head is the end"
+    );
     let waits = tokio::time::timeout(Duration::from_millis(50), tail.next()).await;
     assert!(waits.is_err());
     tail.release(&at(spot(2))).await.unwrap();
     let last = tail.next().await.unwrap();
-    assert_eq!((last.len(), last.base(), last.upto()), (1, &spot(2), &spot(3)));
+    assert_eq!(
+        (last.len(), last.base(), last.upto()),
+        (1, &spot(2), &spot(3))
+    );
     assert!(
-        tokio::time::timeout(Duration::from_millis(50), tail.next()).await.is_err(),
+        tokio::time::timeout(Duration::from_millis(50), tail.next())
+            .await
+            .is_err(),
         "nothing follows after the end"
     );
     assert!(!past.is_done());
@@ -359,15 +515,26 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
     let faulty = Faulty::default();
     let writer = open(&faulty, options(4000, None));
     // Write three commits, 400 ms apart.
-    write(&writer, 0, &[(1_000_000, 1), (1_400_000, 2), (1_800_000, 1)], 100);
-    for (times, expected) in [(1.0, Duration::from_millis(800)), (10.0, Duration::from_millis(80))] {
+    write(
+        &writer,
+        0,
+        &[(1_000_000, 1), (1_400_000, 2), (1_800_000, 1)],
+        100,
+    );
+    for (times, expected) in [
+        (1.0, Duration::from_millis(800)),
+        (10.0, Duration::from_millis(80)),
+    ] {
         let past = Past::new(span(&faulty, at(spot(0)), at(spot(3))), Speed::Times(times));
         let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
         let begun = tokio::time::Instant::now();
         let (mut upto, mut changes) = (spot(0), 0);
         while upto != spot(3) {
             // If the caller drops a wait, nothing is lost. The next call returns all changes that are due by then.
-            let Ok(batch) = tokio::time::timeout(Duration::from_millis(1), tail.next()).await else { continue };
+            let Ok(batch) = tokio::time::timeout(Duration::from_millis(1), tail.next()).await
+            else {
+                continue;
+            };
             let batch = batch.unwrap();
             (upto, changes) = (batch.upto().clone(), changes + batch.len());
         }
@@ -385,8 +552,17 @@ fn stamped(minutes: &[i64], segment_bytes: u64, is_shared: bool) -> Faulty {
     let faulty = Faulty::default();
     let writer = open(&faulty, options(segment_bytes, None));
     for (number, minute) in (0..).zip(minutes) {
-        let batch = put(&partition(), spot(number), number + 1, b"key", b"", minute * MINUTE);
-        writer.append(&batch, if is_shared { *minute } else { 900_000 } * MINUTE).unwrap();
+        let batch = put(
+            &partition(),
+            spot(number),
+            number + 1,
+            b"key",
+            b"",
+            minute * MINUTE,
+        );
+        writer
+            .append(&batch, if is_shared { *minute } else { 900_000 } * MINUTE)
+            .unwrap();
         writer.commit().unwrap();
     }
     faulty
@@ -396,24 +572,48 @@ fn stamped(minutes: &[i64], segment_bytes: u64, is_shared: bool) -> Faulty {
 fn time_around_a_clock_step_is_exact_or_refused() {
     // For each wanted minute: how many changes lie before it, or `None` if nobody can know.
     let check = |minutes: &[i64], wanted: &[(i64, Option<u32>)]| {
-        for (segment_bytes, is_shared) in [(1, true), (1, false), (1 << 20, true), (1 << 20, false)] {
+        for (segment_bytes, is_shared) in [(1, true), (1, false), (1 << 20, true), (1 << 20, false)]
+        {
             let faulty = stamped(minutes, segment_bytes, is_shared);
             for (minute, expected) in wanted {
-                let found = find_point(&disk(&faulty), &keys(None), &Bound::Time(minute * MINUTE), ALL);
-                let found = found.map(|found| found.at).map_err(|error| error.to_string().contains("set back"));
+                let found = find_point(
+                    &disk(&faulty),
+                    &keys(None),
+                    &Bound::Time(minute * MINUTE),
+                    ALL,
+                );
+                let found = found
+                    .map(|found| found.at)
+                    .map_err(|error| error.to_string().contains("set back"));
                 let case = format!("{minute} in {minutes:?}, {segment_bytes}, {is_shared}");
-                assert_eq!(found, expected.map(|number| at(spot(number))).ok_or(true), "{case}");
+                assert_eq!(
+                    found,
+                    expected.map(|number| at(spot(number))).ok_or(true),
+                    "{case}"
+                );
             }
         }
     };
     // Ahead for a while.
-    check(&[590, 600, 722, 604, 610], &[(595, Some(1)), (603, None), (605, Some(4)), (615, Some(5))]);
+    check(
+        &[590, 600, 722, 604, 610],
+        &[(595, Some(1)), (603, None), (605, Some(4)), (615, Some(5))],
+    );
     // Behind for a while.
-    check(&[470, 540, 600, 482, 604, 610], &[(500, Some(1)), (550, Some(2)), (601, None), (605, Some(5))]);
+    check(
+        &[470, 540, 600, 482, 604, 610],
+        &[(500, Some(1)), (550, Some(2)), (601, None), (605, Some(5))],
+    );
     // Set back for good: one hour has happened twice.
-    check(&[500, 530, 560, 600, 541, 570, 605, 620], &[(510, Some(1)), (565, None), (610, Some(7))]);
+    check(
+        &[500, 530, 560, 600, 541, 570, 605, 620],
+        &[(510, Some(1)), (565, None), (610, Some(7))],
+    );
     // Ahead from the start, and once more.
-    check(&[500_000, 600, 610, 800, 620, 630], &[(599, None), (605, Some(2)), (615, None), (625, Some(5))]);
+    check(
+        &[500_000, 600, 610, 800, 620, 630],
+        &[(599, None), (605, Some(2)), (615, None), (625, Some(5))],
+    );
 }
 
 #[test]

@@ -132,16 +132,18 @@ fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
 
 impl Appender {
     pub(super) fn start(self) -> std::io::Result<std::thread::JoinHandle<()>> {
-        std::thread::Builder::new().name("journal".into()).spawn(move || {
-            let done = self.done.clone();
-            let hub = Arc::clone(&self.hub);
-            let result = self.run();
-            if let Err(error) = &result {
-                hub.fail(error);
-            }
-            // Ignore an error: when the process ends, no receiver may be left.
-            drop(done.send(result));
-        })
+        std::thread::Builder::new()
+            .name("journal".into())
+            .spawn(move || {
+                let done = self.done.clone();
+                let hub = Arc::clone(&self.hub);
+                let result = self.run();
+                if let Err(error) = &result {
+                    hub.fail(error);
+                }
+                // Ignore an error: when the process ends, no receiver may be left.
+                drop(done.send(result));
+            })
     }
 
     fn run(mut self) -> Result<Writer> {
@@ -227,9 +229,15 @@ impl Appender {
 
     /// Publishes the round that has just become durable, and replies to its snapshot steps.
     fn settle(&mut self) {
-        let Some(round) = self.under_way.take() else { return };
-        assert!(self.writer.durable() >= round.sequence, "a round must be durable before it is settled");
-        self.hub.settle(round.last, round.sequence, &round.reached, &round.closed);
+        let Some(round) = self.under_way.take() else {
+            return;
+        };
+        assert!(
+            self.writer.durable() >= round.sequence,
+            "a round must be durable before it is settled"
+        );
+        self.hub
+            .settle(round.last, round.sequence, &round.reached, &round.closed);
         for (done, answer) in round.answers {
             // Ignore an error: after the capture has ended, no receiver may be left.
             drop(answer.send(done));
@@ -241,10 +249,16 @@ impl Appender {
     fn tidy(&mut self, full: Option<Eviction>) -> Result<bool> {
         let now = (self.now)();
         self.tidied = Instant::now();
-        let Some(done) = unless_full(self.retain(now, full))? else { return Ok(false) };
+        let Some(done) = unless_full(self.retain(now, full))? else {
+            return Ok(false);
+        };
         self.report(&done);
         gauge!(names::JOURNAL_BYTES, "journal" => self.name.clone()).set(done.bytes as f64);
-        if self.hub.snapshot().is_some_and(|snapshot| snapshot.began < done.oldest) {
+        if self
+            .hub
+            .snapshot()
+            .is_some_and(|snapshot| snapshot.began < done.oldest)
+        {
             self.hub.set_snapshot(None);
         }
         self.update_snapshot_metric();
@@ -272,18 +286,28 @@ impl Appender {
             }
         }
         let done = self.writer.retain(&self.retention, now)?;
-        let Some(outrun) = full.filter(|_| done.removed == 0) else { return Ok(done) };
+        let Some(outrun) = full.filter(|_| done.removed == 0) else {
+            return Ok(done);
+        };
         let oldest_ends = segments(&*self.disk)?.get(1).copied().unwrap_or(u64::MAX);
         for sink in &self.sinks {
             // Remove nothing if a destination is not registered: it may need everything, for example because its first
             // copy is still running. But if `needs` shows that it does not need the oldest segment, only the full disk
             // has prevented the registration.
-            let known = || needs.iter().any(|(name, sequence)| name == sink && *sequence >= oldest_ends);
+            let known = || {
+                needs
+                    .iter()
+                    .any(|(name, sequence)| name == sink && *sequence >= oldest_ends)
+            };
             if Cursor::of(&*self.disk, sink)?.is_none() && !known() {
                 return Ok(done);
             }
         }
-        let less = Retention { bytes: done.bytes.saturating_sub(1), outrun, ..self.retention };
+        let less = Retention {
+            bytes: done.bytes.saturating_sub(1),
+            outrun,
+            ..self.retention
+        };
         let done = self.writer.retain(&less, now)?;
         if done.removed > 0 {
             tracing::warn!(
@@ -308,7 +332,10 @@ impl Appender {
             return Ok(());
         }
         // Ignore damage here: readers report it when they get there.
-        let gone = self.writer.ended_before_oldest_frame(unlisted).unwrap_or_default();
+        let gone = self
+            .writer
+            .ended_before_oldest_frame(unlisted)
+            .unwrap_or_default();
         if !gone.is_empty() && unless_full(self.writer.forget(&gone, now))?.is_some() {
             self.round.any = true;
         }
@@ -318,7 +345,11 @@ impl Appender {
     /// Warns once about each reader or snapshot that keeps the journal above its limits. Also logs which readers and
     /// snapshots have lost segments that they needed.
     fn report(&mut self, done: &Retained) {
-        for held in done.held.iter().filter(|held| self.reported.iter().all(|reported| reported.by != held.by)) {
+        for held in done
+            .held
+            .iter()
+            .filter(|held| self.reported.iter().all(|reported| reported.by != held.by))
+        {
             tracing::warn!(
                 by = %describe(held),
                 bytes = done.bytes,
@@ -345,7 +376,10 @@ impl Appender {
 
     /// Updates the metric that says when the last complete snapshot ended.
     fn update_snapshot_metric(&self) {
-        let ended = self.hub.snapshot().map_or(f64::NAN, |snapshot| snapshot.ended_at as f64 / 1e6);
+        let ended = self
+            .hub
+            .snapshot()
+            .map_or(f64::NAN, |snapshot| snapshot.ended_at as f64 / 1e6);
         gauge!(names::JOURNAL_SNAPSHOT, "journal" => self.name.clone()).set(ended);
     }
 
@@ -353,7 +387,9 @@ impl Appender {
     /// error fails only this step, and the outer error ends the appender.
     fn step(&mut self, step: &Step) -> Result<Result<u64>> {
         match self.try_step(step) {
-            Err(error) if error.fault() == Fault::Transient => self.flush().map(|()| self.try_step(step)),
+            Err(error) if error.fault() == Fault::Transient => {
+                self.flush().map(|()| self.try_step(step))
+            }
             done => Ok(done),
         }
     }
@@ -366,7 +402,10 @@ impl Appender {
                 self.require_room(*bytes)?;
                 self.writer.begin_snapshot(head, now)
             }
-            Step::Cover(coverage) => self.writer.front().note(&Note::Covers(coverage.clone()), now),
+            Step::Cover(coverage) => self
+                .writer
+                .front()
+                .note(&Note::Covers(coverage.clone()), now),
             Step::Page(snapshot, batch) => {
                 if self.unchecked_bytes >= ROOM_EVERY {
                     self.require_room(0)?;
@@ -380,7 +419,8 @@ impl Appender {
             Step::End(snapshot, head, whole) => {
                 self.writer.end_snapshot(*snapshot, head, *whole, now)?;
                 if *whole {
-                    self.hub.set_snapshot(self.writer.snapshots().last().copied());
+                    self.hub
+                        .set_snapshot(self.writer.snapshots().last().copied());
                     self.update_snapshot_metric();
                 }
                 Ok(*snapshot)
@@ -392,7 +432,12 @@ impl Appender {
     /// snapshot and the frames that destinations need. It must also leave disk space for new changes.
     fn require_room(&self, bytes: u64) -> Result<()> {
         let limit = self.retention.bytes;
-        if self.writer.room(&self.retention)?.saturating_sub(limit / SPARE) <= bytes {
+        if self
+            .writer
+            .room(&self.retention)?
+            .saturating_sub(limit / SPARE)
+            <= bytes
+        {
             return Err(Error::config(format!(
                 "cannot take a snapshot: the journal is limited to {} MiB, and the data that it must keep leaves no \
                  room for a snapshot; set a larger `max_bytes`",
@@ -400,18 +445,24 @@ impl Appender {
             )));
         }
         match self.disk.free() {
-            Some(free) if !leaves_as_much(free, self.snapshot_bytes, bytes) => Err(Error::config(format!(
-                "cannot take a snapshot: the journal's disk has {} MiB free, and a snapshot may take at most half of \
+            Some(free) if !leaves_as_much(free, self.snapshot_bytes, bytes) => {
+                Err(Error::config(format!(
+                    "cannot take a snapshot: the journal's disk has {} MiB free, and a snapshot may take at most half of \
                  the free space; make room there, or set `snapshot_every: never`",
-                free >> 20
-            ))),
+                    free >> 20
+                )))
+            }
             _ => Ok(()),
         }
     }
 
     /// Appends `batch` to the journal. If the write buffer is full, flushes it first.
     fn append(&mut self, batch: &Batch) -> Result<()> {
-        if !self.hub.moved.get() && batch.rows().any(|row| row.op == Op::Patch && row.from.is_some()) {
+        if !self.hub.moved.get()
+            && batch
+                .rows()
+                .any(|row| row.op == Op::Patch && row.from.is_some())
+        {
             self.hub.moved.set(true);
         }
         if !self.hub.cleared.get() && batch.rows().any(|row| row.op == Op::Clear) {

@@ -33,7 +33,9 @@ impl Relay {
     /// such a gap only on a read, not when their stream is opened.
     fn was_lost(&self) -> bool {
         let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
-        ended.is_some_and(|error| error.fault() == Fault::PositionLost && !self.left_out.isolates(&error))
+        ended.is_some_and(|error| {
+            error.fault() == Fault::PositionLost && !self.left_out.isolates(&error)
+        })
     }
 
     /// Starts a capture for `requester` where the journal ends. If that is impossible, records a gap first.
@@ -50,21 +52,27 @@ impl Relay {
         }
         // Whether the journal ends before the destination's checkpoint. Then only the journal has lost data: the
         // source's history was not replaced, and checkpoints stay valid.
-        let is_short = !reached.is_empty() && sink.is_some_and(|(_, from)| ends_before(&reached, from));
+        let is_short =
+            !reached.is_empty() && sink.is_some_and(|(_, from)| ends_before(&reached, from));
         let mut gap = None;
         if !reached.is_empty() {
             let joined = match is_short {
-                false if sink.is_none() && self.was_lost() => {
-                    Err(Error::position_lost("the source no longer has the changes after the journal's end"))
-                }
+                false if sink.is_none() && self.was_lost() => Err(Error::position_lost(
+                    "the source no longer has the changes after the journal's end",
+                )),
                 false => self.follow(&reached).await,
-                true => Err(Error::position_lost("the journal ends before the position of a destination")),
+                true => Err(Error::position_lost(
+                    "the journal ends before the position of a destination",
+                )),
             };
             match joined {
                 Ok(tail) => return self.continue_capture(writer, snapshot, tail).await,
                 Err(error) if error.fault() == Fault::PositionLost => gap = Some(error.to_string()),
                 // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
-                Err(error) if error.fault().is_recoverable() && matches!(requester, Requester::Follower(..)) => {
+                Err(error)
+                    if error.fault().is_recoverable()
+                        && matches!(requester, Requester::Follower(..)) =>
+                {
                     return self.begin(writer, snapshot, Box::new(FailedTail(error)));
                 }
                 Err(error) => return Err(error),
@@ -73,9 +81,12 @@ impl Relay {
         // Open the new stream before the gap is written. If that fails, the other destinations can still read the
         // journal.
         let (from, tail) = match requester {
-            Requester::Follower(_, from) | Requester::Absent(_, from) => (from.clone(), self.follow(from).await?),
+            Requester::Follower(_, from) | Requester::Absent(_, from) => {
+                (from.clone(), self.follow(from).await?)
+            }
             Requester::Pin { again } if again || gap.is_some() || self.settings.names.len() < 2 => {
-                self.follow_snapshot_position(again || gap.is_some()).await?
+                self.follow_snapshot_position(again || gap.is_some())
+                    .await?
             }
             // A new destination may ask before an old one, which still needs what the source has kept.
             Requester::Pin { .. } | Requester::Journal => match self.follow_kept().await? {
@@ -84,7 +95,10 @@ impl Relay {
             },
         };
         if let Some(why) = gap {
-            tracing::error!(why, "recording a gap in the journal: cannot continue where the journal ended");
+            tracing::error!(
+                why,
+                "recording a gap in the journal: cannot continue where the journal ended"
+            );
             if !is_short {
                 self.invalidate_readers(sink).await?;
             }
@@ -103,11 +117,17 @@ impl Relay {
         snapshot: Option<Snapshot>,
         tail: Box<dyn Tail>,
     ) -> Result<Running> {
-        let (now, next) = (self.left_out.now.lock().clone(), self.left_out.next.lock().clone());
+        let (now, next) = (
+            self.left_out.now.lock().clone(),
+            self.left_out.next.lock().clone(),
+        );
         if now == next {
             return self.begin(writer, snapshot, tail);
         }
-        let (reached, tables) = (writer.reached(), Vec::from_iter(now.union(&next).map(String::as_str)).join(", "));
+        let (reached, tables) = (
+            writer.reached(),
+            Vec::from_iter(now.union(&next).map(String::as_str)).join(", "),
+        );
         let why = format!("the source's schema has changed in {tables}");
         writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
         self.write_positions(&writer, reached, true).await?;
@@ -124,7 +144,9 @@ impl Relay {
     /// Opens the source's stream at the oldest position that the source has kept for driftless. Returns `None` if there
     /// is no such position, or if the source cannot continue from it.
     async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn Tail>)>> {
-        let Some(kept) = self.source.kept().await? else { return Ok(None) };
+        let Some(kept) = self.source.kept().await? else {
+            return Ok(None);
+        };
         match self.follow(&kept).await {
             Err(error) if error.fault() == Fault::PositionLost => Ok(None),
             tail => tail.map(|tail| Some((kept, tail))),
@@ -133,14 +155,26 @@ impl Relay {
 
     /// Writes the position of each partition in `from` into the journal. So a reader knows these positions even before
     /// the first change. `is_continued` says that the journal has ended there before its gap.
-    async fn write_positions(&self, writer: &Writer, from: Checkpoint, is_continued: bool) -> Result<()> {
-        let (writer, now, next) = (writer.clone(), (self.settings.now)(), self.left_out.next.lock().clone());
+    async fn write_positions(
+        &self,
+        writer: &Writer,
+        from: Checkpoint,
+        is_continued: bool,
+    ) -> Result<()> {
+        let (writer, now, next) = (
+            writer.clone(),
+            (self.settings.now)(),
+            self.left_out.next.lock().clone(),
+        );
         let without = Vec::from_iter(next.iter().cloned());
         blocking("begin the journal", move || {
             if is_continued || !without.is_empty() {
                 writer.continued(from.clone(), without, now)?;
             }
-            for (partition, position) in from.iter().filter(|(_, position)| **position != Position::End) {
+            for (partition, position) in from
+                .iter()
+                .filter(|(_, position)| **position != Position::End)
+            {
                 let mut batch = Batch::unpooled();
                 batch.begin(partition, position.clone(), Steps::Ordinal);
                 batch.resume_at(position.clone());
@@ -155,12 +189,19 @@ impl Relay {
 
     /// Pins the underlying source, not the journal. Set `again` if the source was pinned before.
     pub(super) async fn source_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
-        if again { self.source.resync_position().await } else { self.source.snapshot_position().await }
+        if again {
+            self.source.resync_position().await
+        } else {
+            self.source.snapshot_position().await
+        }
     }
 }
 
 fn partitions(checkpoint: &Checkpoint) -> Vec<PartitionId> {
-    checkpoint.iter().map(|(partition, _)| partition.clone()).collect()
+    checkpoint
+        .iter()
+        .map(|(partition, _)| partition.clone())
+        .collect()
 }
 
 /// The tail of a source that does not answer: fails at once, with the reason.
@@ -182,7 +223,9 @@ impl Tail for FailedTail {
 /// `sink`.
 fn ends_before(reached: &Checkpoint, sink: &Checkpoint) -> bool {
     match reached.iter().any(|(partition, _)| sink.names(partition)) {
-        true => reached.iter().any(|(partition, at)| sink.get(partition) > at),
+        true => reached
+            .iter()
+            .any(|(partition, at)| sink.get(partition) > at),
         false => !reached.covers(sink),
     }
 }

@@ -56,11 +56,18 @@ async fn follow(
     let mut look = tokio::time::interval(tick);
     releases.mark_changed();
     let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
-    let (mut returning, mut returned, mut is_open) = (pin!(left_out.returning(source, hub, tick)), None, false);
+    let (mut returning, mut returned, mut is_open) =
+        (pin!(left_out.returning(source, hub, tick)), None, false);
     loop {
         if let Some(tables) = returned.take_if(|_| !is_open) {
-            left_out.next.lock().retain(|name| !Tables::contains(&tables, name));
-            return Err(Error::new(Fault::StageLost, "some tables come back into the journal"));
+            left_out
+                .next
+                .lock()
+                .retain(|name| !Tables::contains(&tables, name));
+            return Err(Error::new(
+                Fault::StageLost,
+                "some tables come back into the journal",
+            ));
         }
         tokio::select! {
             biased;

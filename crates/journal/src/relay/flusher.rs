@@ -30,7 +30,11 @@ impl Drop for Flusher {
     fn drop(&mut self) {
         self.go = None;
         // Wait until the thread has finished its write. Ignore a panic: `ended` reports it.
-        self.thread.take().map(JoinHandle::join).transpose().map_or_else(drop, drop);
+        self.thread
+            .take()
+            .map(JoinHandle::join)
+            .transpose()
+            .map_or_else(drop, drop);
     }
 }
 
@@ -42,8 +46,15 @@ impl Flusher {
         let work = move || {
             while started.recv().is_ok() && answer.send(put(&writer)).is_ok() {}
         };
-        let thread = std::thread::Builder::new().name("journal-disk".into()).spawn(work)?;
-        Ok(Self { go: Some(go), results, busy: false, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("journal-disk".into())
+            .spawn(work)?;
+        Ok(Self {
+            go: Some(go),
+            results,
+            busy: false,
+            thread: Some(thread),
+        })
     }
 
     /// Starts to write the frames that [`Writer::take`] has collected.
@@ -51,7 +62,9 @@ impl Flusher {
         assert!(!self.busy, "the previous write must have ended");
         self.busy = true;
         // Ignore an error: if the thread is gone, `ended` reports that.
-        self.go.iter().for_each(|go| go.send(()).unwrap_or_default());
+        self.go
+            .iter()
+            .for_each(|go| go.send(()).unwrap_or_default());
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -64,9 +77,14 @@ impl Flusher {
     }
 
     /// Marks the flusher as idle, and returns whether the write succeeded. `received` comes from [`Flusher::results`].
-    pub(super) fn ended(&mut self, received: Result<Result<u64>, crossbeam_channel::RecvError>) -> Result<()> {
+    pub(super) fn ended(
+        &mut self,
+        received: Result<Result<u64>, crossbeam_channel::RecvError>,
+    ) -> Result<()> {
         self.busy = false;
-        received.map_err(|_| Error::bug("cannot write to the journal: its disk thread has panicked"))?.map(drop)
+        received
+            .map_err(|_| Error::bug("cannot write to the journal: its disk thread has panicked"))?
+            .map(drop)
     }
 
     /// Waits for the write that is under way, if there is one, and returns how it ended.

@@ -74,8 +74,17 @@ impl Follower {
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it.
-    pub(super) async fn new(relay: &Relay, hub: &Arc<Hub>, name: &str, pool: &Pool, from: &Checkpoint) -> Result<Self> {
-        let (stale, from) = (from.stale_tables().map(str::to_owned).collect(), &from.tail());
+    pub(super) async fn new(
+        relay: &Relay,
+        hub: &Arc<Hub>,
+        name: &str,
+        pool: &Pool,
+        from: &Checkpoint,
+    ) -> Result<Self> {
+        let (stale, from) = (
+            from.stale_tables().map(str::to_owned).collect(),
+            &from.tail(),
+        );
         let mut follower = Self {
             hub: Arc::clone(hub),
             news: hub.news(),
@@ -91,15 +100,24 @@ impl Follower {
             resume_point: None,
             stale,
         };
-        let (disk, keys, start) = (Arc::clone(&follower.disk), follower.keys.clone(), from.clone());
+        let (disk, keys, start) = (
+            Arc::clone(&follower.disk),
+            follower.keys.clone(),
+            from.clone(),
+        );
         let through = hub.durable().1;
-        let found = blocking("find a position in the journal", move || aliases(&disk, &keys, &start, through)).await;
+        let found = blocking("find a position in the journal", move || {
+            aliases(&disk, &keys, &start, through)
+        })
+        .await;
         follower.aliases = found.map_err(damage_as_gap)?;
         let catch_up = opened(follower.start_seek().await)?;
         // Tell the hub before registering. Otherwise the appender could overwrite the registration with an earlier
         // position of this destination.
         hub.set_checkpoint(name, from);
-        relay.register((name, from), Some(catch_up.reader.needs())).await?;
+        relay
+            .register((name, from), Some(catch_up.reader.needs()))
+            .await?;
         follower.read_from = ReadFrom::Disk(catch_up);
         Ok(follower)
     }
@@ -125,7 +143,11 @@ impl Follower {
                     let batch = self.pool.take().await;
                     self.start_read(batch);
                 }
-                ReadFrom::Nowhere => return Err(Error::bug("cannot read the journal: an earlier read failed")),
+                ReadFrom::Nowhere => {
+                    return Err(Error::bug(
+                        "cannot read the journal: an earlier read failed",
+                    ));
+                }
             }
         }
     }
@@ -157,7 +179,11 @@ impl Follower {
     /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
     /// other task.
     fn start_read(&mut self, mut batch: Batch) {
-        let ReadFrom::Disk(mut catch_up) = std::mem::replace(&mut self.read_from, ReadFrom::Nowhere) else { return };
+        let ReadFrom::Disk(mut catch_up) =
+            std::mem::replace(&mut self.read_from, ReadFrom::Nowhere)
+        else {
+            return;
+        };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
             let fetched = catch_up.reader.next(&mut batch, fill, catch_up.through);
@@ -168,28 +194,41 @@ impl Follower {
     /// Waits until the current read of the journal ends, and returns the batch. Returns `None` if no read was started,
     /// or if the read found no changes.
     async fn read(&mut self) -> Result<Option<Batch>> {
-        let Some(reading) = self.reading.as_mut() else { return Ok(None) };
+        let Some(reading) = self.reading.as_mut() else {
+            return Ok(None);
+        };
         let ended = reading.await;
         self.reading = None;
         let (catch_up, mut batch, fetched) =
             ended.map_err(|_| Error::bug("cannot read the journal: the reader has panicked"))?;
         // Retention may have removed a frame that this destination does not need. So search again. If the destination
         // needs the frame, the search fails.
-        if fetched.as_ref().is_err_and(|error| error.fault() == Fault::PositionLost) {
+        if fetched
+            .as_ref()
+            .is_err_and(|error| error.fault() == Fault::PositionLost)
+        {
             self.resume_point = None;
             self.opening = Some(self.start_seek());
             return Ok(None);
         }
         match fetched.map_err(damage_as_gap)? {
             Fetched::Run => {
-                self.hub.note_progress(catch_up.reader.reached(), catch_up.reader.needs());
+                self.hub
+                    .note_progress(catch_up.reader.reached(), catch_up.reader.needs());
                 self.read_from = ReadFrom::Disk(catch_up);
                 self.track(&mut batch)?;
                 Ok(Some(batch))
             }
-            Fetched::Note(Note::Continued { without, .. }) if without.iter().any(|name| !self.stale.contains(name)) => {
-                let lacking = without.into_iter().filter(|name| !self.stale.contains(name));
-                Err(Error::position_lost("the journal lacks changes, because of a schema change").in_tables(lacking))
+            Fetched::Note(Note::Continued { without, .. })
+                if without.iter().any(|name| !self.stale.contains(name)) =>
+            {
+                let lacking = without
+                    .into_iter()
+                    .filter(|name| !self.stale.contains(name));
+                Err(
+                    Error::position_lost("the journal lacks changes, because of a schema change")
+                        .in_tables(lacking),
+                )
             }
             // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
             // the next batch.
@@ -200,7 +239,11 @@ impl Follower {
             Fetched::End => {
                 let (last, through) = self.hub.durable();
                 self.read_from = if through > catch_up.through {
-                    ReadFrom::Disk(Box::new(CatchUp { through, then: last + 1, ..*catch_up }))
+                    ReadFrom::Disk(Box::new(CatchUp {
+                        through,
+                        then: last + 1,
+                        ..*catch_up
+                    }))
                 } else {
                     self.resume_point = catch_up.reader.resume_point().or(self.resume_point.take());
                     ReadFrom::Memory(catch_up.then)
@@ -233,17 +276,27 @@ impl Follower {
     /// Starts to search the journal for the first change that was not returned yet.
     fn start_seek(&self) -> Opening {
         let (last, through) = self.hub.durable();
-        let (disk, keys, delivered) = (Arc::clone(&self.disk), self.keys.clone(), self.delivered.clone());
+        let (disk, keys, delivered) = (
+            Arc::clone(&self.disk),
+            self.keys.clone(),
+            self.delivered.clone(),
+        );
         let resume_point = self.resume_point.clone();
         tokio::task::spawn_blocking(move || {
             let reader = Reader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
-            Ok(Box::new(CatchUp { reader, through, then: last + 1 }))
+            Ok(Box::new(CatchUp {
+                reader,
+                through,
+                then: last + 1,
+            }))
         })
     }
 }
 
 fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>> {
-    ended.map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?.map_err(damage_as_gap)
+    ended
+        .map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?
+        .map_err(damage_as_gap)
 }
 
 /// Turns damage in the journal into a lost position, as if the source had forgotten the changes. The pipeline then

@@ -38,7 +38,11 @@ fn position(change: usize) -> Position {
 impl Chain {
     fn new() -> Self {
         let (written, unnamed) = (watch::Sender::new(0), Mutex::new(0));
-        Self(Arc::new(Inner { written, unnamed, opened: Mutex::default() }))
+        Self(Arc::new(Inner {
+            written,
+            unnamed,
+            opened: Mutex::default(),
+        }))
     }
 
     fn write(&self, count: usize) {
@@ -55,7 +59,12 @@ fn batches(written: usize) -> Vec<(PartitionId, Position, Position, Option<usize
     let mut all = vec![(partition(0), Position::Start, position(0), None)];
     for change in 0..written {
         let (shard, place) = (change / EACH, change % EACH);
-        all.push((partition(shard), position(place), position(place + 1), Some(change)));
+        all.push((
+            partition(shard),
+            position(place),
+            position(place + 1),
+            Some(change),
+        ));
         if place + 1 == EACH {
             all.push((partition(shard + 1), Position::Start, position(0), None));
             all.push((partition(shard), position(EACH), Position::End, None));
@@ -87,11 +96,18 @@ impl Source for Chain {
             let unnamed = *self.0.unnamed.lock();
             let ended = *self.0.written.borrow() / EACH;
             if let Some(shard) = (unnamed..ended).find(|shard| !from.names(&partition(*shard))) {
-                return Err(Error::position_lost(format!("nothing is known of {shard}: {from}")));
+                return Err(Error::position_lost(format!(
+                    "nothing is known of {shard}: {from}"
+                )));
             }
             let over = (0..unnamed).map(partition).collect();
-            Ok(Box::new(Link { chain: self.clone(), from: from.clone(), over, at: 0, pool: pool.clone() })
-                as Box<dyn Tail>)
+            Ok(Box::new(Link {
+                chain: self.clone(),
+                from: from.clone(),
+                over,
+                at: 0,
+                pool: pool.clone(),
+            }) as Box<dyn Tail>)
         })
     }
 }
@@ -122,7 +138,14 @@ impl Tail for Link {
                 batch.begin(partition, base.clone(), Steps::Ordinal);
                 if let Some(change) = change {
                     let table = batch.table(&Arc::new(Table::default()));
-                    batch.push(Op::Put, false, table, b"key", change.to_string().as_bytes(), 1);
+                    batch.push(
+                        Op::Put,
+                        false,
+                        table,
+                        b"key",
+                        change.to_string().as_bytes(),
+                        1,
+                    );
                 }
                 batch.resume_at(upto.clone());
                 self.at += 1;
@@ -147,8 +170,10 @@ impl Sink {
     /// Takes batches from `tail` until the destination has the change `upto`. Checks that each change is the next one.
     async fn take(&mut self, tail: &mut dyn Tail, upto: usize) {
         while self.last != Some(upto) {
-            let batch =
-                tokio::time::timeout(LONG, tail.next()).await.expect("the tail returns the next batch").unwrap();
+            let batch = tokio::time::timeout(LONG, tail.next())
+                .await
+                .expect("the tail returns the next batch")
+                .unwrap();
             let passed = *batch.upto() <= *self.ledger.get(&batch.partition);
             for row in batch.rows().filter(|_| !passed) {
                 let change = std::str::from_utf8(row.body).unwrap().parse().unwrap();
@@ -161,18 +186,29 @@ impl Sink {
     }
 
     fn ends(&self) -> usize {
-        self.ledger.iter().filter(|(_, at)| **at == Position::End).count()
+        self.ledger
+            .iter()
+            .filter(|(_, at)| **at == Position::End)
+            .count()
     }
 }
 
 static NOW: AtomicI64 = AtomicI64::new(1);
 
 fn relay(source: &Chain, disk: &Faulty) -> Arc<Relay> {
-    let options = || Options { segment_bytes: 1500, segment_age: 500_000, ..Options::new("chain") };
+    let options = || Options {
+        segment_bytes: 1500,
+        segment_age: 500_000,
+        ..Options::new("chain")
+    };
     let now = || NOW.load(Ordering::Relaxed);
     Relay::new(
         Arc::new(source.clone()),
-        RelaySettings { options: Box::new(options), now, ..settings(disk, Ack::Sink, &["a"]) },
+        RelaySettings {
+            options: Box::new(options),
+            now,
+            ..settings(disk, Ack::Sink, &["a"])
+        },
     )
 }
 
@@ -199,9 +235,17 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     // The source no longer lists four partitions. The journal still has frames of them, so its own head lists them.
     source.unname(4);
     let hub = relayed.last_hub().clone().unwrap();
-    until("the journal knows which partitions the source no longer lists", || hub.unlisted().len() == 4).await;
+    until(
+        "the journal knows which partitions the source no longer lists",
+        || hub.unlisted().len() == 4,
+    )
+    .await;
     tokio::time::sleep(2 * super::tests::TIDY).await;
-    assert_eq!(hub.reached().len(), 7, "the journal still has frames of all partitions");
+    assert_eq!(
+        hub.reached().len(),
+        7,
+        "the journal still has frames of all partitions"
+    );
     assert_eq!(journaled.head().await.unwrap().len(), 7);
     let remembers = sink.clone();
     // Retention removes these frames, one segment after the other.
@@ -220,13 +264,21 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     relayed.stop().await.unwrap();
     // The destination continues where it was, whether it remembers these partitions or not. So does the journal.
     let mut more = sink.clone();
-    for (partition, at) in remembers.ledger.iter().filter(|(_, at)| **at == Position::End) {
+    for (partition, at) in remembers
+        .ledger
+        .iter()
+        .filter(|(_, at)| **at == Position::End)
+    {
         more.ledger.advance(partition, at);
     }
     assert_eq!((sink.ends(), more.ends()), (2, 6));
     for mut sink in [sink.clone(), more] {
         let relayed = relay(&source, &disk);
-        let mut tail = relayed.source("a").tail(&sink.ledger, &pool()).await.unwrap();
+        let mut tail = relayed
+            .source("a")
+            .tail(&sink.ledger, &pool())
+            .await
+            .unwrap();
         let next = sink.last.unwrap() + 1;
         let written = *source.0.written.borrow();
         source.write((next + 1).saturating_sub(written));
@@ -236,22 +288,39 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     }
     assert_eq!(source.0.opened.lock().len(), 3);
     let opened = source.0.opened.lock().clone();
-    assert!(opened[1..].iter().all(|from| from.len() <= 4), "the journal continued from its own end: {opened:?}");
+    assert!(
+        opened[1..].iter().all(|from| from.len() <= 4),
+        "the journal continued from its own end: {opened:?}"
+    );
     // A destination was restored from a backup and does not know these partitions. It cannot continue, but the journal
     // can.
     let (relayed, before) = (relay(&source, &disk), of_disk());
     let mut old = sink.ledger.clone();
     old.retain(|name| *name == partition(4));
     old.advance(&partition(3), &position(4));
-    let lost = relayed.source("a").tail(&old, &pool()).await.map(drop).unwrap_err();
+    let lost = relayed
+        .source("a")
+        .tail(&old, &pool())
+        .await
+        .map(drop)
+        .unwrap_err();
     assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
     assert_eq!(of_disk(), before, "the journal keeps its data");
     relayed.stop().await.unwrap();
     let relayed = relay(&source, &disk);
     let older: Checkpoint = [(partition(0), position(4))].into_iter().collect();
-    let lost = relayed.source("a").tail(&older, &pool()).await.map(drop).unwrap_err();
+    let lost = relayed
+        .source("a")
+        .tail(&older, &pool())
+        .await
+        .map(drop)
+        .unwrap_err();
     assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
-    assert_eq!(of_disk(), before, "the journal keeps its data, although it cannot serve this destination");
+    assert_eq!(
+        of_disk(),
+        before,
+        "the journal keeps its data, although it cannot serve this destination"
+    );
     relayed.stop().await.unwrap();
     assert!(snapshots(&lasting, &Keys::default()).unwrap().is_empty());
 }

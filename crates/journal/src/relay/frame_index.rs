@@ -41,7 +41,11 @@ impl FrameIndex {
     /// Returns the first frame that a destination needs if it has everything up to `upto`. Returns `None` if the
     /// destination has not reached any entry.
     pub(crate) fn needs(&self, upto: &Checkpoint) -> Option<u64> {
-        self.0.iter().rev().find(|(reached, _)| upto.covers(reached)).map(|(_, sequence)| sequence + 1)
+        self.0
+            .iter()
+            .rev()
+            .find(|(reached, _)| upto.covers(reached))
+            .map(|(_, sequence)| sequence + 1)
     }
 }
 
@@ -52,7 +56,9 @@ mod tests {
     use super::*;
 
     fn at(place: usize) -> Checkpoint {
-        [(PartitionId::new("p"), Position::at(format!("{place:08}")))].into_iter().collect()
+        [(PartitionId::new("p"), Position::at(format!("{place:08}")))]
+            .into_iter()
+            .collect()
     }
 
     #[test]
@@ -99,6 +105,10 @@ mod tests {
         for _ in 0..10_000 {
             index.note(&at(9999), 9999);
         }
-        assert_eq!(index.needs(&at(17)), before, "repeated positions displace no older ones");
+        assert_eq!(
+            index.needs(&at(17)),
+            before,
+            "repeated positions displace no older ones"
+        );
     }
 }

@@ -74,8 +74,16 @@ pub(super) struct HubState {
 impl HubState {
     /// Drops ended partitions that the journal has forgotten.
     fn forget(&mut self) {
-        let Self { reached, closed, index, unlisted, .. } = self;
-        let gone: Vec<PartitionId> = unlisted.extract_if(.., |partition| !reached.names(partition)).collect();
+        let Self {
+            reached,
+            closed,
+            index,
+            unlisted,
+            ..
+        } = self;
+        let gone: Vec<PartitionId> = unlisted
+            .extract_if(.., |partition| !reached.names(partition))
+            .collect();
         if !gone.is_empty() {
             closed.retain(|partition| !gone.contains(partition));
             index.forget(&gone);
@@ -86,16 +94,35 @@ impl HubState {
 impl Hub {
     /// Creates a hub for a journal that ends at frame `sequence`, with its partitions at `reached`. The ring keeps up
     /// to `keep` durable batches.
-    pub(super) fn new(keep: usize, sequence: u64, reached: &Checkpoint, releases: Releases) -> Arc<Self> {
+    pub(super) fn new(
+        keep: usize,
+        sequence: u64,
+        reached: &Checkpoint,
+        releases: Releases,
+    ) -> Arc<Self> {
         let release = watch::Sender::new(releases.upto(reached));
         let mut index = FrameIndex::default();
         index.note(reached, sequence);
         let (ring, reached) = (Ring::new(keep), reached.clone());
-        let closed =
-            reached.iter().filter(|(_, at)| at.ordinal() == 0).map(|(p, at)| (p.clone(), at.clone())).collect();
+        let closed = reached
+            .iter()
+            .filter(|(_, at)| at.ordinal() == 0)
+            .map(|(p, at)| (p.clone(), at.clone()))
+            .collect();
         let (unlisted, end, paused, stopped, snapshot) = (Vec::new(), None, None, false, None);
-        let state =
-            HubState { ring, sequence, reached, closed, releases, unlisted, index, end, paused, stopped, snapshot };
+        let state = HubState {
+            ring,
+            sequence,
+            reached,
+            closed,
+            releases,
+            unlisted,
+            index,
+            end,
+            paused,
+            stopped,
+            snapshot,
+        };
         Arc::new(Self {
             state: Mutex::new(state),
             news: watch::Sender::new(0),
@@ -123,7 +150,13 @@ impl Hub {
     /// Notes that the journal durably holds everything up to batch `number`. The journal ends at frame `sequence`, with
     /// its partitions at `reached`. `closed` holds the newest transaction boundary of each partition in which a
     /// transaction has just ended.
-    pub(super) fn settle(&self, number: u64, sequence: u64, reached: &Checkpoint, closed: &Checkpoint) {
+    pub(super) fn settle(
+        &self,
+        number: u64,
+        sequence: u64,
+        reached: &Checkpoint,
+        closed: &Checkpoint,
+    ) {
         {
             let mut state = self.lock();
             state.ring.settle(number);
@@ -140,9 +173,18 @@ impl Hub {
     /// tell. Also adds the journal's current end to the frame index, for later calls.
     pub(super) fn needs(&self) -> Vec<(String, u64)> {
         let mut state = self.lock();
-        let HubState { index, reached, sequence, releases, .. } = &mut *state;
+        let HubState {
+            index,
+            reached,
+            sequence,
+            releases,
+            ..
+        } = &mut *state;
         index.note(reached, *sequence);
-        releases.sinks().filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?))).collect()
+        releases
+            .sinks()
+            .filter_map(|(name, upto)| Some((name.to_owned(), index.needs(upto)?)))
+            .collect()
     }
 
     /// Adds an entry to the frame index: a destination at the checkpoint `reached` can start at the frame `needs`.
@@ -154,15 +196,24 @@ impl Hub {
     /// Returns the partitions that have ended in the journal, but that the source may still list.
     pub(super) fn listed_ends(&self) -> Vec<PartitionId> {
         let state = self.lock();
-        let ended = state.reached.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
-        ended.filter(|partition| !state.unlisted.contains(partition)).cloned().collect()
+        let ended = state
+            .reached
+            .iter()
+            .filter(|(_, at)| **at == Position::End)
+            .map(|(partition, _)| partition);
+        ended
+            .filter(|partition| !state.unlisted.contains(partition))
+            .cloned()
+            .collect()
     }
 
     /// Records which of the `ended` partitions are missing from `head`, the source's head. The caller must first see
     /// these partitions end in the journal, and only then request the head.
     pub(super) fn note_unlisted(&self, head: &Checkpoint, ended: Vec<PartitionId>) {
         if !head.is_empty() {
-            self.lock().unlisted.extend(ended.into_iter().filter(|partition| !head.names(partition)));
+            self.lock()
+                .unlisted
+                .extend(ended.into_iter().filter(|partition| !head.names(partition)));
         }
     }
 
@@ -181,8 +232,12 @@ impl Hub {
     /// is the destination's checkpoint.
     pub(super) fn prune(&self, delivered: &mut Checkpoint, upto: &Checkpoint) {
         let state = self.lock();
-        let ended = delivered.iter().filter(|(_, at)| **at == Position::End).map(|(partition, _)| partition);
-        let gone = ended.filter(|partition| !upto.names(partition) && !state.reached.names(partition));
+        let ended = delivered
+            .iter()
+            .filter(|(_, at)| **at == Position::End)
+            .map(|(partition, _)| partition);
+        let gone =
+            ended.filter(|partition| !upto.names(partition) && !state.reached.names(partition));
         let gone: Vec<PartitionId> = gone.cloned().collect();
         delivered.retain(|partition| !gone.contains(partition));
     }
@@ -227,7 +282,11 @@ impl Hub {
         let state = self.lock();
         // Return only what the journal holds, so that no destination is ahead of it. After a restart, the source sends
         // again what the journal lacks, perhaps in other transactions, with newer rows and other positions.
-        let slot = if number <= state.ring.durable() { state.ring.get(number) } else { Slot::Coming };
+        let slot = if number <= state.ring.durable() {
+            state.ring.get(number)
+        } else {
+            Slot::Coming
+        };
         match (slot, &state.end) {
             (Slot::Coming, Some(end)) => Err(copy_of(end)),
             (slot, _) => Ok(slot),
@@ -250,14 +309,16 @@ impl Hub {
             news.mark_unchanged();
             let found = {
                 let state = self.lock();
-                look(&state).map(Ok).or_else(|| state.end.as_ref().map(|end| Err(copy_of(end))))
+                look(&state)
+                    .map(Ok)
+                    .or_else(|| state.end.as_ref().map(|end| Err(copy_of(end))))
             };
             if let Some(found) = found {
                 return found;
             }
-            news.changed()
-                .await
-                .map_err(|_| Error::bug("cannot wait for the journal: its shared state was dropped"))?;
+            news.changed().await.map_err(|_| {
+                Error::bug("cannot wait for the journal: its shared state was dropped")
+            })?;
         }
     }
 
@@ -265,7 +326,10 @@ impl Hub {
     pub(super) async fn transaction_boundary(&self) -> Result<Checkpoint, Error> {
         let _waits = Waiting::on("the journal to reach the end of a source transaction");
         self.wait(|state| {
-            let is_closed = state.reached.iter().all(|(partition, _)| state.closed.names(partition));
+            let is_closed = state
+                .reached
+                .iter()
+                .all(|(partition, _)| state.closed.names(partition));
             is_closed.then(|| state.closed.clone())
         })
         .await
@@ -274,7 +338,8 @@ impl Hub {
     /// Waits until the journal durably holds everything up to `head`.
     pub(super) async fn reach(&self, head: &Checkpoint) -> Result<(), Error> {
         let _waits = Waiting::on("the journal to catch up with the source");
-        self.wait(|state| state.reached.covers_open_partitions(head).then_some(())).await
+        self.wait(|state| state.reached.covers_open_partitions(head).then_some(()))
+            .await
     }
 
     /// Returns the durable position of each partition in the journal.
@@ -285,7 +350,9 @@ impl Hub {
 
     /// Waits until the capture has ended, or was stopped.
     pub(super) async fn wait_for_end(&self) {
-        self.wait(|state| state.stopped.then_some(())).await.unwrap_or_default();
+        self.wait(|state| state.stopped.then_some(()))
+            .await
+            .unwrap_or_default();
     }
 
     /// Starts or stops tracking the changes that invalidate a snapshot: patches that change a row's key, and emptied
@@ -331,7 +398,9 @@ impl Hub {
                 state.paused = Some(error.to_string());
             }
             (None, true) => {
-                tracing::info!("the journal's disk has room again: driftless continues reading the source");
+                tracing::info!(
+                    "the journal's disk has room again: driftless continues reading the source"
+                );
                 state.paused = None;
             }
             _ => {}

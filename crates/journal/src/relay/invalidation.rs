@@ -33,8 +33,15 @@ impl ValidStarts {
 
     /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
     fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
-        let Some(reader) = reader.filter(|reader| reader.invalidated) else { return Ok(()) };
-        if self.0.lock().get(&reader.name).is_some_and(|start| *start == from.tail()) {
+        let Some(reader) = reader.filter(|reader| reader.invalidated) else {
+            return Ok(());
+        };
+        if self
+            .0
+            .lock()
+            .get(&reader.name)
+            .is_some_and(|start| *start == from.tail())
+        {
             return Ok(());
         }
         Err(Error::position_lost(format!(
@@ -53,13 +60,22 @@ impl Relay {
         if let Some((name, from)) = except {
             self.valid_starts.allow(name, from);
         }
-        let (disk, cursor_lock, except) =
-            (self.disk()?, Arc::clone(&self.cursor_lock), except.map(|(name, _)| name.to_owned()));
+        let (disk, cursor_lock, except) = (
+            self.disk()?,
+            Arc::clone(&self.cursor_lock),
+            except.map(|(name, _)| name.to_owned()),
+        );
         blocking("mark the journal's readers after a gap", move || {
             let _alone = cursor_lock.lock();
             let mut readers = Cursor::all(&*disk)?;
             readers.retain(|reader| Some(&reader.name) != except.as_ref());
-            readers.into_iter().try_for_each(|reader| Cursor { invalidated: true, ..reader }.write(&*disk))
+            readers.into_iter().try_for_each(|reader| {
+                Cursor {
+                    invalidated: true,
+                    ..reader
+                }
+                .write(&*disk)
+            })
         })
         .await
     }
@@ -69,7 +85,12 @@ impl Relay {
     /// # Errors
     /// PositionLost, when the checkpoint may belong to a history that was replaced.
     pub(super) async fn check_history(&self, (name, from): Destination<'_>) -> Result<()> {
-        let (valid_starts, disk, name, from) = (self.valid_starts.clone(), self.disk()?, name.to_owned(), from.clone());
+        let (valid_starts, disk, name, from) = (
+            self.valid_starts.clone(),
+            self.disk()?,
+            name.to_owned(),
+            from.clone(),
+        );
         let check = move || valid_starts.check(Cursor::of(&*disk, &name)?.as_ref(), &from);
         blocking("find a reader of the journal", check).await
     }
@@ -80,14 +101,20 @@ impl Relay {
     ///
     /// # Errors
     /// PositionLost, when the source's history was replaced during this call.
-    pub(super) async fn register(&self, (name, from): Destination<'_>, needs: Option<u64>) -> Result<()> {
-        let (disk, cursor_lock, name) = (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
+    pub(super) async fn register(
+        &self,
+        (name, from): Destination<'_>,
+        needs: Option<u64>,
+    ) -> Result<()> {
+        let (disk, cursor_lock, name) =
+            (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
         let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
         blocking("register with the journal", move || {
             let _alone = cursor_lock.lock();
             let reader = Cursor::of(&*disk, &name)?;
             valid_starts.check(reader.as_ref(), &from)?;
-            if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated) {
+            if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated)
+            {
                 return Ok(());
             }
             Cursor::new(name, needs.unwrap_or(0), 0).write(&*disk)

@@ -49,13 +49,22 @@ impl LeftOut {
     ///
     /// # Errors
     /// PositionLost, if a table would leave in the middle of a transaction: positions count its changes.
-    pub(super) async fn tail(&self, source: &dyn Source, from: &Checkpoint, pool: &Pool) -> Result<Box<dyn Tail>> {
+    pub(super) async fn tail(
+        &self,
+        source: &dyn Source,
+        from: &Checkpoint,
+        pool: &Pool,
+    ) -> Result<Box<dyn Tail>> {
         loop {
             let (mut without, next) = (from.clone(), self.next.lock().clone());
             if from.is_within_transaction() && !next.is_subset(&self.now.lock()) {
-                return Err(Error::position_lost("a table was altered in the middle of a large transaction"));
+                return Err(Error::position_lost(
+                    "a table was altered in the middle of a large transaction",
+                ));
             }
-            next.iter().for_each(|name| without.advance(&CheckpointEntry::Stale(name).id(), &Position::End));
+            next.iter().for_each(|name| {
+                without.advance(&CheckpointEntry::Stale(name).id(), &Position::End)
+            });
             match source.tail(&without, pool).await {
                 Err(error) if self.blame(&error) => {}
                 opened => return opened,
@@ -94,7 +103,10 @@ impl LeftOut {
                 Ok(()) => return due,
                 Err(error) if error == logged => {}
                 Err(error) => {
-                    tracing::warn!(error, "could not take tables back into the journal; retrying");
+                    tracing::warn!(
+                        error,
+                        "could not take tables back into the journal; retrying"
+                    );
                     logged = error;
                 }
             }

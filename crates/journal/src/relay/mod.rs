@@ -152,7 +152,10 @@ impl Relay {
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
             source,
-            left_out: Arc::new(LeftOut { is_allowed: settings.isolates_tables, ..LeftOut::default() }),
+            left_out: Arc::new(LeftOut {
+                is_allowed: settings.isolates_tables,
+                ..LeftOut::default()
+            }),
             settings,
             running: Mutex::new(None),
             stopping: Notify::new(),
@@ -167,7 +170,10 @@ impl Relay {
 
     /// Returns the source that the stream `name` reads through the journal.
     pub fn source(self: &Arc<Self>, name: &str) -> Arc<dyn Source> {
-        Arc::new(Journaled { relay: Arc::clone(self), name: name.to_owned() })
+        Arc::new(Journaled {
+            relay: Arc::clone(self),
+            name: name.to_owned(),
+        })
     }
 
     /// Reads the source into the journal until an error occurs, even if no stream follows the journal. Begins where the
@@ -186,12 +192,26 @@ impl Relay {
     /// If no capture runs, or the source fails or has only guessed its head.
     pub async fn caught_up(&self) -> Result<()> {
         let idle = || Error::transient("cannot catch up with the source: its stream is not open");
-        let hub = self.last_hub().clone().filter(|hub| !hub.has_ended()).ok_or_else(idle)?;
+        let hub = self
+            .last_hub()
+            .clone()
+            .filter(|hub| !hub.has_ended())
+            .ok_or_else(idle)?;
         let head = tokio::select! { head = self.source.head() => head?, () = hub.wait_for_end() => return Err(idle()) };
-        if self.source.feed().is_some_and(|feed| feed.evidence == Evidence::Unconfirmed) {
-            return Err(Error::transient("cannot catch up with the source: the end of its stream is not known yet"));
+        if self
+            .source
+            .feed()
+            .is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
+        {
+            return Err(Error::transient(
+                "cannot catch up with the source: the end of its stream is not known yet",
+            ));
         }
-        if head.is_empty() { Err(idle()) } else { hub.reach(&head).await }
+        if head.is_empty() {
+            Err(idle())
+        } else {
+            hub.reach(&head).await
+        }
     }
 
     /// Returns the journal and its keys, once this process writes it.
@@ -205,7 +225,9 @@ impl Relay {
     /// If the folder cannot be opened.
     pub fn open_folder(&self) -> Result<()> {
         // Whoever holds the lock is about to open it.
-        self.running.try_lock().map_or(Ok(()), |_running| self.disk().map(drop))
+        self.running
+            .try_lock()
+            .map_or(Ok(()), |_running| self.disk().map(drop))
     }
 
     /// Stops the capture, and waits until the journal is durable. If the disk is full, the journal may lack the last
@@ -220,7 +242,9 @@ impl Relay {
         let mut running = self.running.lock().await;
         self.last_hub().take();
         // Keep the lock, so that no caller opens the journal before it is closed.
-        let Some(ended) = running.take() else { return Ok(()) };
+        let Some(ended) = running.take() else {
+            return Ok(());
+        };
         match self.finish(ended).await {
             Err(error) if error.fault() == Fault::Transient => {
                 tracing::warn!(
@@ -261,11 +285,16 @@ impl Relay {
         if let Some((fault, why)) = self.broken.get() {
             return Err(Error::new(*fault, why.clone()));
         }
-        let (disk, options, keys) = (self.disk()?, (self.settings.options)(), self.settings.keys.clone());
+        let (disk, options, keys) = (
+            self.disk()?,
+            (self.settings.options)(),
+            self.settings.keys.clone(),
+        );
         let (writer, found, snapshot) = blocking("open the journal", move || {
             let (writer, found) = Writer::open(Arc::clone(&disk), options)?;
             let newest = found.snapshots.last().copied();
-            let snapshot = newest.filter(|newest| unbroken(&disk, &keys, newest.began, u64::MAX).unwrap_or(false));
+            let snapshot = newest
+                .filter(|newest| unbroken(&disk, &keys, newest.began, u64::MAX).unwrap_or(false));
             Ok((writer, found, snapshot))
         })
         .await?;
@@ -297,10 +326,20 @@ impl Relay {
     }
 
     /// Starts a capture of the source's stream `tail`, which begins where the journal ends.
-    fn begin(&self, writer: Writer, snapshot: Option<Snapshot>, tail: Box<dyn Tail>) -> Result<Running> {
+    fn begin(
+        &self,
+        writer: Writer,
+        snapshot: Option<Snapshot>,
+        tail: Box<dyn Tail>,
+    ) -> Result<Running> {
         let names = self.settings.names.iter().map(String::as_str);
         let releases = Releases::new(self.settings.ack, names);
-        let hub = Hub::new(self.pool().count() / 2, writer.durable(), &writer.reached(), releases);
+        let hub = Hub::new(
+            self.pool().count() / 2,
+            writer.durable(),
+            &writer.reached(),
+            releases,
+        );
         hub.set_snapshot(snapshot);
         self.last_hub().replace(Arc::clone(&hub));
         let (requests, to_write) = crossbeam_channel::unbounded();
@@ -327,11 +366,28 @@ impl Relay {
             under_way: None,
         };
         appender.start().map_err(failed)?;
-        let snapshots = self.snapshotter(&hub, &requests).map(|snapshotter| tokio::spawn(snapshotter.run()));
-        let (source, left_out, tick) =
-            (Arc::clone(&self.source), Arc::clone(&self.left_out), self.settings.periods.tick);
-        let capture = tokio::spawn(capture::run(source, tail, Arc::clone(&hub), requests, left_out, tick));
-        Ok(Running { hub, capture, snapshots, written })
+        let snapshots = self
+            .snapshotter(&hub, &requests)
+            .map(|snapshotter| tokio::spawn(snapshotter.run()));
+        let (source, left_out, tick) = (
+            Arc::clone(&self.source),
+            Arc::clone(&self.left_out),
+            self.settings.periods.tick,
+        );
+        let capture = tokio::spawn(capture::run(
+            source,
+            tail,
+            Arc::clone(&hub),
+            requests,
+            left_out,
+            tick,
+        ));
+        Ok(Running {
+            hub,
+            capture,
+            snapshots,
+            written,
+        })
     }
 
     /// Creates the snapshotter for a capture, or returns `None` if snapshots are turned off.
@@ -363,7 +419,12 @@ impl Relay {
         let begun = self.start_capture(requester).await?;
         let hub = Arc::clone(&running.insert(begun).hub);
         let (name, pause) = (self.settings.name.clone(), self.settings.periods.retry);
-        tokio::spawn(restart::watch(Arc::downgrade(self), name, Arc::clone(&hub), pause));
+        tokio::spawn(restart::watch(
+            Arc::downgrade(self),
+            name,
+            Arc::clone(&hub),
+            pause,
+        ));
         Ok(hub)
     }
 
@@ -372,7 +433,10 @@ impl Relay {
     async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
         let stopping = self.stopping.notified();
         let mut running = self.running.lock().await;
-        let is_last = self.last_hub().as_ref().is_some_and(|last| Arc::ptr_eq(last, after));
+        let is_last = self
+            .last_hub()
+            .as_ref()
+            .is_some_and(|last| Arc::ptr_eq(last, after));
         if !is_last || self.reap_capture(&mut running).await?.is_some() {
             return Ok(None);
         }
@@ -408,7 +472,12 @@ impl Relay {
         hub.ended().map_or(Ok(start), Err)
     }
 
-    async fn tail(self: &Arc<Self>, name: &str, from: &Checkpoint, pool: &Pool) -> Result<Box<dyn Tail>> {
+    async fn tail(
+        self: &Arc<Self>,
+        name: &str,
+        from: &Checkpoint,
+        pool: &Pool,
+    ) -> Result<Box<dyn Tail>> {
         let own = from.tail();
         let hub = self.ensure(Requester::Follower(name, &own)).await?;
         self.check_history((name, &own)).await?;
@@ -421,17 +490,24 @@ impl Relay {
         // This ends the capture. The appender then gets no more requests, and closes the journal.
         drop(running);
         let waited = tokio::task::spawn_blocking(move || written.recv()).await;
-        let Ok(Ok(ended)) = waited else { return Err(Error::bug("cannot close the journal: its thread panicked")) };
+        let Ok(Ok(ended)) = waited else {
+            return Err(Error::bug("cannot close the journal: its thread panicked"));
+        };
         if let Err(error) = &ended
             && matches!(error.fault(), Fault::Config | Fault::NeedsRestart)
         {
-            self.broken.get_or_init(|| (error.fault(), error.to_string()));
+            self.broken
+                .get_or_init(|| (error.fault(), error.to_string()));
         }
         ended.map(drop)
     }
 
     fn problem(&self) -> Option<String> {
-        let paused = self.running.try_lock().ok().and_then(|running| running.as_ref()?.hub.problem());
+        let paused = self
+            .running
+            .try_lock()
+            .ok()
+            .and_then(|running| running.as_ref()?.hub.problem());
         paused.or_else(|| self.source.problem())
     }
 }
@@ -449,10 +525,13 @@ impl Source for Journaled {
         Box::pin(async move {
             let mut head = self.relay.source.head().await?;
             if head.is_empty() {
-                return Err(Error::transient("cannot ask the source for its newest position: its stream is not open"));
+                return Err(Error::transient(
+                    "cannot ask the source for its newest position: its stream is not open",
+                ));
             }
             let hub = self.relay.last_hub().clone();
-            hub.iter().for_each(|hub| hub.add_ended_partitions(&mut head));
+            hub.iter()
+                .for_each(|hub| hub.add_ended_partitions(&mut head));
             Ok(head)
         })
     }
@@ -467,7 +546,10 @@ impl Source for Journaled {
 
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
         Box::pin(async move {
-            let hub = self.relay.ensure(Requester::Absent(&self.name, from)).await?;
+            let hub = self
+                .relay
+                .ensure(Requester::Absent(&self.name, from))
+                .await?;
             self.relay.check_history((&self.name, from)).await?;
             hub.set_checkpoint(&self.name, from);
             // The registration on disk keeps the changes even if the copy outlasts this process or `retain`.

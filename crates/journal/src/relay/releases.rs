@@ -31,8 +31,15 @@ pub(crate) struct Releases {
 impl Releases {
     /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
     pub(crate) fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
-        let sinks = sinks.into_iter().map(|name| (name.to_owned(), None)).collect();
-        Self { ack, sinks, is_near_limit: false }
+        let sinks = sinks
+            .into_iter()
+            .map(|name| (name.to_owned(), None))
+            .collect();
+        Self {
+            ack,
+            sinks,
+            is_near_limit: false,
+        }
     }
 
     /// Notes that the destination `name` has everything up to `upto`.
@@ -43,7 +50,9 @@ impl Releases {
 
     /// Returns the destinations that have reported, and their checkpoints.
     pub(crate) fn sinks(&self) -> impl Iterator<Item = (&str, &Checkpoint)> {
-        self.sinks.iter().filter_map(|(name, upto)| Some((name.as_str(), upto.as_ref()?)))
+        self.sinks
+            .iter()
+            .filter_map(|(name, upto)| Some((name.as_str(), upto.as_ref()?)))
     }
 
     /// Returns the positions up to which the source may forget its history. `durable` is the journal's durable end. If
@@ -52,7 +61,12 @@ impl Releases {
         if self.ack == Ack::Journal || self.is_near_limit {
             return durable.clone();
         }
-        let Some(sinks) = self.sinks.values().map(Option::as_ref).collect::<Option<Vec<_>>>() else {
+        let Some(sinks) = self
+            .sinks
+            .values()
+            .map(Option::as_ref)
+            .collect::<Option<Vec<_>>>()
+        else {
             return Checkpoint::default();
         };
         Checkpoint::meet(sinks.into_iter().chain([durable]))
@@ -66,18 +80,28 @@ mod tests {
     use super::*;
 
     fn at(place: &str) -> Checkpoint {
-        [(PartitionId::new("p"), Position::at(place))].into_iter().collect()
+        [(PartitionId::new("p"), Position::at(place))]
+            .into_iter()
+            .collect()
     }
 
     #[test]
     fn source_keeps_what_the_slowest_sink_or_the_journal_lacks() {
         let mut releases = Releases::new(Ack::Sink, ["a", "b"]);
         releases.set_checkpoint("a", &at("9"));
-        assert_eq!(releases.upto(&at("5")), Checkpoint::default(), "the source keeps everything until b has reported");
+        assert_eq!(
+            releases.upto(&at("5")),
+            Checkpoint::default(),
+            "the source keeps everything until b has reported"
+        );
         releases.set_checkpoint("b", &at("3"));
         assert_eq!(releases.upto(&at("5")), at("3"));
         releases.set_checkpoint("b", &at("9"));
-        assert_eq!(releases.upto(&at("5")), at("5"), "after a restart, the journal continues from its own end");
+        assert_eq!(
+            releases.upto(&at("5")),
+            at("5"),
+            "after a restart, the journal continues from its own end"
+        );
     }
 
     #[test]

@@ -27,7 +27,11 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>, p
         let Some(mut error) = hub.ended() else { return };
         hub = loop {
             let text = error.to_string();
-            if !is_retryable(&error) && !relay.upgrade().is_some_and(|relay| relay.left_out.isolates(&error)) {
+            if !is_retryable(&error)
+                && !relay
+                    .upgrade()
+                    .is_some_and(|relay| relay.left_out.isolates(&error))
+            {
                 tracing::error!(
                     journal = name,
                     error = text,
@@ -36,7 +40,11 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>, p
                 return;
             }
             if text != last_logged && error.fault() != Fault::StageLost {
-                tracing::warn!(journal = name, error = text, "reading the source into the journal failed; retrying");
+                tracing::warn!(
+                    journal = name,
+                    error = text,
+                    "reading the source into the journal failed; retrying"
+                );
                 last_logged = text;
             }
             tokio::time::sleep(pause).await;

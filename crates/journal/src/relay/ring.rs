@@ -36,7 +36,12 @@ impl Ring {
     /// Creates a ring that keeps up to `keep` durable batches, and all batches that the journal does not durably hold
     /// yet.
     pub(crate) fn new(keep: usize) -> Self {
-        Self { kept: VecDeque::new(), first: 1, durable: 0, keep }
+        Self {
+            kept: VecDeque::new(),
+            first: 1,
+            durable: 0,
+            keep,
+        }
     }
 
     /// Adds the next batch, and returns its number.
@@ -63,7 +68,8 @@ impl Ring {
             "the durable end must not move back, nor beyond the newest batch"
         );
         self.durable = upto;
-        let held = usize::try_from((self.durable + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let held =
+            usize::try_from((self.durable + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         for _ in self.keep..held {
             self.kept.pop_front();
             self.first += 1;
@@ -72,7 +78,9 @@ impl Ring {
 
     /// Looks up the batch `number`.
     pub(crate) fn get(&self, number: u64) -> Slot {
-        let Some(at) = number.checked_sub(self.first) else { return Slot::Gone };
+        let Some(at) = number.checked_sub(self.first) else {
+            return Slot::Gone;
+        };
         let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));
         found.map_or(Slot::Coming, |batch| Slot::Here(Arc::clone(batch)))
     }

@@ -26,18 +26,36 @@ fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<
         Ok(page != COUNT || !held.load(SeqCst))
     };
     let rows = |_, after: &Position| {
-        let key = (0..COUNT).map(|row| format!("{row:04}")).find(|key| Position::at(key) > *after)?;
+        let key = (0..COUNT)
+            .map(|row| format!("{row:04}"))
+            .find(|key| Position::at(key) > *after)?;
         Some((key, "x".repeat(PAGE)))
     };
     fixed(rows, Box::new(event))
 }
 
 /// Creates a relay that keeps everything forever if the disk has room. Each batch has a segment of its own.
-fn relay(source: &Numbers, disk: &Faulty, names: &[&str], store: Option<Arc<dyn Store>>) -> Arc<Relay> {
+fn relay(
+    source: &Numbers,
+    disk: &Faulty,
+    names: &[&str],
+    store: Option<Arc<dyn Store>>,
+) -> Arc<Relay> {
     let settings = RelaySettings {
-        retention: Retention { bytes: u64::MAX, age: Micros::MAX, outrun: Eviction::All },
-        options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
-        snapshots: store.map(|store| Snapshots { is_vital: None, store, every: Duration::from_secs(3600) }),
+        retention: Retention {
+            bytes: u64::MAX,
+            age: Micros::MAX,
+            outrun: Eviction::All,
+        },
+        options: Box::new(|| Options {
+            segment_bytes: 1,
+            ..Options::new("numbers")
+        }),
+        snapshots: store.map(|store| Snapshots {
+            is_vital: None,
+            store,
+            every: Duration::from_secs(3600),
+        }),
         ..settings(disk, Ack::Sink, names)
     };
     Relay::new(Arc::new(source.clone()), settings)
@@ -59,7 +77,10 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
     let mut b = stream(&relay, "b", 0).await;
     disk.room(Some(20_000));
     source.write(300);
-    until("the status says that there is no room", || relay.problem().is_some()).await;
+    until("the status says that there is no room", || {
+        relay.problem().is_some()
+    })
+    .await;
     for name in ["a", "b"] {
         assert!(
             !Cursor::of(&disk, name).unwrap().unwrap().outrun,
@@ -76,32 +97,54 @@ async fn too_large_snapshot_is_given_up_and_tried_again_later() {
     const FREE: usize = 24 << 20;
     let (source, disk, read) = (Numbers::new(), Faulty::default(), Arc::default());
     disk.room(Some(FREE));
-    let relay = relay(&source, &disk, &["a"], Some(heap::<60>(&read, &Arc::default())));
+    let relay = relay(
+        &source,
+        &disk,
+        &["a"],
+        Some(heap::<60>(&read, &Arc::default())),
+    );
     let mut a = stream(&relay, "a", 0).await;
-    until("the first snapshot is given up", || notes(&disk).contains(&"ended 1 false".to_owned())).await;
+    until("the first snapshot is given up", || {
+        notes(&disk).contains(&"ended 1 false".to_owned())
+    })
+    .await;
     let free = usize::try_from(disk.free().unwrap()).unwrap();
     // The snapshot checks the room only every few pages.
     assert!(free > FREE / 2 - 10 * PAGE, "{} KiB are left", free >> 10);
-    assert!(read.load(SeqCst) as usize * PAGE > FREE / 4, "the snapshot used its share of the disk");
+    assert!(
+        read.load(SeqCst) as usize * PAGE > FREE / 4,
+        "the snapshot used its share of the disk"
+    );
     source.write(100);
     follow(a.as_mut(), 0, 100).await;
     assert_eq!(relay.problem(), None);
     disk.room(Some(10 * FREE));
     until("a snapshot is complete", || !whole(&disk).is_empty()).await;
     relay.stop().await.unwrap();
-    assert_eq!(notes(&disk), ["began 1", "ended 1 false", "began 2", "ended 2 true"]);
+    assert_eq!(
+        notes(&disk),
+        ["began 1", "ended 1 false", "began 2", "ended 2 true"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_a_complete_snapshot() {
     let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, &["a"], Some(heap::<6>(&Arc::default(), &Arc::default())));
+    let relay = relay(
+        &source,
+        &disk,
+        &["a"],
+        Some(heap::<6>(&Arc::default(), &Arc::default())),
+    );
     let mut a = stream(&relay, "a", 0).await;
     until("a snapshot is complete", || whole(&disk).len() == 1).await;
     disk.room(Some(0));
     source.write(300);
     follow(a.as_mut(), 0, 300).await;
-    assert!(whole(&disk).iter().all(|snapshot| snapshot.id > 1), "the first snapshot was removed");
+    assert!(
+        whole(&disk).iter().all(|snapshot| snapshot.id > 1),
+        "the first snapshot was removed"
+    );
     relay.stop().await.unwrap();
 }
 
@@ -112,7 +155,10 @@ async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
     let mut a = stream(&relay, "a", 0).await;
     disk.room(Some(20_000));
     source.write(300);
-    until("the status says that there is no room", || relay.problem().is_some()).await;
+    until("the status says that there is no room", || {
+        relay.problem().is_some()
+    })
+    .await;
     let mut late = stream(&relay, "late", 0).await;
     tokio::join!(follow(a.as_mut(), 0, 300), follow(late.as_mut(), 0, 300));
     relay.stop().await.unwrap();
@@ -144,7 +190,10 @@ async fn full_disk_frees_an_unfinished_snapshot() {
     let (read, held) = (Arc::default(), Arc::new(AtomicBool::new(true)));
     let relay = relay(&source, &disk, &["a"], Some(heap::<6>(&read, &held)));
     let mut a = stream(&relay, "a", 0).await;
-    until("the snapshot has read all rows but the end", || read.load(SeqCst) == 6).await;
+    until("the snapshot has read all rows but the end", || {
+        read.load(SeqCst) == 6
+    })
+    .await;
     // Another program fills the disk.
     disk.room(Some(0));
     source.write(300);

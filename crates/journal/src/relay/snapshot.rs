@@ -111,8 +111,15 @@ impl Snapshotter {
     /// Takes a snapshot whenever the newest one is too old, or lacks a migration.
     async fn keep_fresh(&self) {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
-        let (mut failures, mut needs, mut look) =
-            (0, 0, if self.left_out.is_allowed { Look::First } else { Look::Never });
+        let (mut failures, mut needs, mut look) = (
+            0,
+            0,
+            if self.left_out.is_allowed {
+                Look::First
+            } else {
+                Look::Never
+            },
+        );
         loop {
             // The store shows tables whose changes the journal is about to get again.
             if !self.left_out.due(&*self.source).is_empty() {
@@ -120,7 +127,11 @@ impl Snapshotter {
                 continue;
             }
             let due = self.due();
-            if !due.is_zero() && !self.wait_for_migration(due.min(LOOK_EVERY), &mut look).await {
+            if !due.is_zero()
+                && !self
+                    .wait_for_migration(due.min(LOOK_EVERY), &mut look)
+                    .await
+            {
                 continue;
             }
             let mut taken = Taken::default();
@@ -150,24 +161,49 @@ impl Snapshotter {
         }
         tokio::time::sleep(limit.min(self.tables_every)).await;
         // The capture reports a source that does not answer.
-        let Ok(tables) = self.store.tables().await else { return false };
-        let has_stamps = tables.iter().all(|table| table.is_pseudo() || self.store.stamp(table).is_some());
-        let is_first = std::mem::replace(look, if has_stamps { Look::Later } else { Look::Never }) == Look::First;
-        let TableDifferences { altered, dropped, .. } = self.coverage(&tables).await.differences;
-        (!altered.is_empty() || is_first && !dropped.is_empty()) && self.left_out.due(&*self.source).is_empty()
+        let Ok(tables) = self.store.tables().await else {
+            return false;
+        };
+        let has_stamps = tables
+            .iter()
+            .all(|table| table.is_pseudo() || self.store.stamp(table).is_some());
+        let is_first = std::mem::replace(look, if has_stamps { Look::Later } else { Look::Never })
+            == Look::First;
+        let TableDifferences {
+            altered, dropped, ..
+        } = self.coverage(&tables).await.differences;
+        (!altered.is_empty() || is_first && !dropped.is_empty())
+            && self.left_out.due(&*self.source).is_empty()
     }
 
     /// Describes a snapshot of `tables`, which the store has just listed.
     async fn coverage(&self, tables: &[Arc<Table>]) -> Coverage {
-        let stamps = tables.iter().filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?))).collect();
-        let (disk, keys, known) = (Arc::clone(&self.disk), self.keys.clone(), self.hub.snapshot());
+        let stamps = tables
+            .iter()
+            .filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?)))
+            .collect();
+        let (disk, keys, known) = (
+            Arc::clone(&self.disk),
+            self.keys.clone(),
+            self.hub.snapshot(),
+        );
         let newest = super::blocking("read the newest snapshot", move || {
             // The hub knows none from before a gap.
-            let newest = if known.is_some() { known } else { snapshots(&disk, &keys)?.pop() };
-            newest.map(|newest| Coverage::read(&disk, &keys, &newest)).transpose()
+            let newest = if known.is_some() {
+                known
+            } else {
+                snapshots(&disk, &keys)?.pop()
+            };
+            newest
+                .map(|newest| Coverage::read(&disk, &keys, &newest))
+                .transpose()
         });
         // A snapshot that cannot be read covers nothing.
-        Coverage::new(stamps, self.source.unfollowed(), &newest.await.ok().flatten().unwrap_or_default())
+        Coverage::new(
+            stamps,
+            self.source.unfollowed(),
+            &newest.await.ok().flatten().unwrap_or_default(),
+        )
     }
 
     /// Warns once if two `snapshot_every` intervals pass without a new snapshot.
@@ -175,7 +211,10 @@ impl Snapshotter {
         let (begun, mut warned) = ((self.now)(), false);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let last = self.hub.snapshot().map_or(begun, |snapshot| snapshot.ended_at);
+            let last = self
+                .hub
+                .snapshot()
+                .map_or(begun, |snapshot| snapshot.ended_at);
             let stale = (self.now)().saturating_sub(last) > self.every.saturating_mul(2);
             if stale && !warned {
                 tracing::warn!(
@@ -192,8 +231,16 @@ impl Snapshotter {
     fn due(&self) -> Duration {
         let now = (self.now)();
         // The age of a snapshot from the future is unknown.
-        let newest = self.hub.snapshot().filter(|newest| !went_back(newest.ended_at, now));
-        let left = newest.map_or(0, |newest| newest.ended_at.saturating_add(self.every).saturating_sub(now));
+        let newest = self
+            .hub
+            .snapshot()
+            .filter(|newest| !went_back(newest.ended_at, now));
+        let left = newest.map_or(0, |newest| {
+            newest
+                .ended_at
+                .saturating_add(self.every)
+                .saturating_sub(now)
+        });
         Duration::from_micros(left.max(0).unsigned_abs())
     }
 
@@ -210,9 +257,15 @@ impl Snapshotter {
                 }
                 Outcome::Invalid(what) => why = what,
             }
-            tracing::info!(source = self.name, why, "restarting a snapshot for the journal");
+            tracing::info!(
+                source = self.name,
+                why,
+                "restarting a snapshot for the journal"
+            );
         }
-        Err(Error::transient(format!("cannot take a snapshot: {ATTEMPTS} attempts failed; last cause: {why}")))
+        Err(Error::transient(format!(
+            "cannot take a snapshot: {ATTEMPTS} attempts failed; last cause: {why}"
+        )))
     }
 
     async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Outcome> {
@@ -222,9 +275,15 @@ impl Snapshotter {
         let read = self.read(snapshot, taken).await;
         self.hub.set_tracking(false);
         match &read {
-            Ok(Outcome::Whole(head)) => self.write_step(Step::End(snapshot, head.clone(), true)).await?,
+            Ok(Outcome::Whole(head)) => {
+                self.write_step(Step::End(snapshot, head.clone(), true))
+                    .await?
+            }
             // If this step cannot be written, the unfinished snapshot does no harm.
-            _ => self.write_step(Step::End(snapshot, Checkpoint::default(), false)).await.unwrap_or(snapshot),
+            _ => self
+                .write_step(Step::End(snapshot, Checkpoint::default(), false))
+                .await
+                .unwrap_or(snapshot),
         };
         read
     }
@@ -254,7 +313,8 @@ impl Snapshotter {
             }
             moment = Some(head);
         }
-        self.pages(frozen.as_deref().unwrap_or(&*self.store), snapshot, taken).await?;
+        self.pages(frozen.as_deref().unwrap_or(&*self.store), snapshot, taken)
+            .await?;
         // End the view as soon as possible: until then, the server cannot clean up old rows.
         drop(frozen);
         if !taken.has_vital && self.newest_has_vital().await.unwrap_or(false) {
@@ -269,7 +329,9 @@ impl Snapshotter {
         let head = self.source.head().await?;
         self.hub.reach(&head).await?;
         Ok(match moment {
-            Some(_) if self.hub.cleared.get() => Outcome::Invalid("a table was emptied while driftless read it"),
+            Some(_) if self.hub.cleared.get() => {
+                Outcome::Invalid("a table was emptied while driftless read it")
+            }
             Some(moment) => Outcome::Whole(moment),
             None if self.hub.moved.get() => Outcome::Invalid(MOVED),
             None => Outcome::Whole(head),
@@ -277,16 +339,24 @@ impl Snapshotter {
     }
 
     async fn newest_has_vital(&self) -> Result<bool> {
-        let (disk, keys, Some(is_vital)) = (Arc::clone(&self.disk), self.keys.clone(), self.is_vital) else {
+        let (disk, keys, Some(is_vital)) =
+            (Arc::clone(&self.disk), self.keys.clone(), self.is_vital)
+        else {
             return Ok(false);
         };
         super::blocking("read the newest snapshot", move || {
-            let Some(newest) = snapshots(&disk, &keys)?.pop() else { return Ok(false) };
+            let Some(newest) = snapshots(&disk, &keys)?.pop() else {
+                return Ok(false);
+            };
             let mut found = false;
-            Reader::at_sequence(disk, keys, newest.began)?.skip_until(newest.ended, |fetched, page| {
-                found = *fetched == Fetched::Page(newest.id) && page.rows().any(|row| is_vital(row.key));
-                found
-            })?;
+            Reader::at_sequence(disk, keys, newest.began)?.skip_until(
+                newest.ended,
+                |fetched, page| {
+                    found = *fetched == Fetched::Page(newest.id)
+                        && page.rows().any(|row| is_vital(row.key));
+                    found
+                },
+            )?;
             Ok(found)
         })
         .await
@@ -302,7 +372,11 @@ impl Snapshotter {
                 batch.begin(&partition, after.clone(), Steps::Key);
                 let asked = Instant::now();
                 let mut batch = store.scan(&range, &after, batch, fill).await?;
-                fill = if asked.elapsed() >= FAR.0 { FAR.1 } else { PAGE_BYTES };
+                fill = if asked.elapsed() >= FAR.0 {
+                    FAR.1
+                } else {
+                    PAGE_BYTES
+                };
                 // Name a table even if it has no rows, so that a restore creates it.
                 batch.table(&range.table);
                 after = batch.upto().clone();
@@ -310,7 +384,9 @@ impl Snapshotter {
                     taken.rows += batch.len() as u64;
                     taken.bytes += batch.bytes() as u64;
                     taken.has_vital = taken.has_vital
-                        || self.is_vital.is_some_and(|is_vital| batch.rows().any(|row| is_vital(row.key)));
+                        || self
+                            .is_vital
+                            .is_some_and(|is_vital| batch.rows().any(|row| is_vital(row.key)));
                 }
                 self.write_step(Step::Page(snapshot, batch)).await?;
                 driftless_core::failpoint::reach("journal-snapshot-page");
@@ -322,7 +398,9 @@ impl Snapshotter {
     async fn write_step(&self, step: Step) -> Result<u64> {
         let gone = || Error::transient("cannot take a snapshot: the journal's writer has stopped");
         let (answer, answered) = oneshot::channel();
-        self.requests.send(Request::Step(step, answer)).map_err(|_| gone())?;
+        self.requests
+            .send(Request::Step(step, answer))
+            .map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
     }
 }

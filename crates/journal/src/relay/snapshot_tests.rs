@@ -38,17 +38,42 @@ struct Board {
 
 impl Shelf {
     /// Creates a store that shows the current state of `numbers`.
-    fn store(numbers: &Numbers, freezes: bool, before: fn(&Numbers), event: Event) -> Arc<dyn Store> {
-        let rows: Rows = |head, after| state(head).into_iter().find(|(key, _)| Position::at(key) > *after);
+    fn store(
+        numbers: &Numbers,
+        freezes: bool,
+        before: fn(&Numbers),
+        event: Event,
+    ) -> Arc<dyn Store> {
+        let rows: Rows = |head, after| {
+            state(head)
+                .into_iter()
+                .find(|(key, _)| Position::at(key) > *after)
+        };
         let (numbers, pages, event) = (numbers.clone(), AtomicU64::new(0), Arc::new(event));
-        Arc::new(Self(Arc::new(Board { numbers, rows, freezes, frozen: None, pages, before, event })))
+        Arc::new(Self(Arc::new(Board {
+            numbers,
+            rows,
+            freezes,
+            frozen: None,
+            pages,
+            before,
+            event,
+        })))
     }
 }
 
 /// Creates a store with the same `rows` at all times.
 pub(super) fn fixed(rows: Rows, event: Event) -> Arc<dyn Store> {
     let (numbers, pages, event) = (Numbers::new(), AtomicU64::new(0), Arc::new(event));
-    Arc::new(Shelf(Arc::new(Board { numbers, rows, freezes: false, frozen: None, pages, before: |_| {}, event })))
+    Arc::new(Shelf(Arc::new(Board {
+        numbers,
+        rows,
+        freezes: false,
+        frozen: None,
+        pages,
+        before: |_| {},
+        event,
+    })))
 }
 
 /// Returns an event that writes `count` changes, which may depend on the number of pages read so far.
@@ -62,7 +87,9 @@ fn writes(source: &Numbers, count: fn(u64) -> u64) -> Event {
 
 /// Returns the state after the change `head`: each key with its value.
 fn state(head: u64) -> BTreeMap<String, String> {
-    (1..=head).map(|number| (format!("{}", number % 7), format!("value-{number}"))).collect()
+    (1..=head)
+        .map(|number| (format!("{}", number % 7), format!("value-{number}")))
+        .collect()
 }
 
 impl Store for Shelf {
@@ -71,14 +98,30 @@ impl Store for Shelf {
     }
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
-        Box::pin(async { Ok(vec![Range { name: "all".into(), table: Arc::default() }]) })
+        Box::pin(async {
+            Ok(vec![Range {
+                name: "all".into(),
+                table: Arc::default(),
+            }])
+        })
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+        Box::pin(async {
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::default(),
+            })
+        })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, mut batch: Batch, _: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        mut batch: Batch,
+        _: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             let page = self.0.pages.fetch_add(1, SeqCst);
             while !(self.0.event)(page)? {
@@ -90,7 +133,14 @@ impl Store for Shelf {
             };
             let table = batch.table(&range.table);
             let upto = (self.0.rows)(head, after).map_or(Position::End, |(key, value)| {
-                batch.push(driftless_core::model::Op::Put, false, table, key.as_bytes(), value.as_bytes(), 0);
+                batch.push(
+                    driftless_core::model::Op::Put,
+                    false,
+                    table,
+                    key.as_bytes(),
+                    value.as_bytes(),
+                    0,
+                );
                 Position::at(key)
             });
             batch.resume_at(upto);
@@ -109,9 +159,24 @@ impl Store for Shelf {
             }
             (self.0.before)(&self.0.numbers);
             let frozen = Some(number(&self.0.numbers.head().await?));
-            let Board { numbers, rows, freezes, before, event, .. } = &*self.0;
+            let Board {
+                numbers,
+                rows,
+                freezes,
+                before,
+                event,
+                ..
+            } = &*self.0;
             let (numbers, pages, event) = (numbers.clone(), AtomicU64::new(0), Arc::clone(event));
-            let board = Board { numbers, rows: *rows, freezes: *freezes, frozen, pages, before: *before, event };
+            let board = Board {
+                numbers,
+                rows: *rows,
+                freezes: *freezes,
+                frozen,
+                pages,
+                before: *before,
+                event,
+            };
             Ok(Some(Box::new(Self(Arc::new(board))) as Box<dyn Store>))
         })
     }
@@ -119,9 +184,25 @@ impl Store for Shelf {
 
 const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
 
-fn relay(source: &Numbers, disk: &Faulty, store: Arc<dyn Store>, now: fn() -> Micros) -> Arc<Relay> {
-    let snapshots = Some(Snapshots { is_vital: None, store, every: HOUR });
-    Relay::new(Arc::new(source.clone()), RelaySettings { snapshots, now, ..settings(disk, Ack::Sink, &["a"]) })
+fn relay(
+    source: &Numbers,
+    disk: &Faulty,
+    store: Arc<dyn Store>,
+    now: fn() -> Micros,
+) -> Arc<Relay> {
+    let snapshots = Some(Snapshots {
+        is_vital: None,
+        store,
+        every: HOUR,
+    });
+    Relay::new(
+        Arc::new(source.clone()),
+        RelaySettings {
+            snapshots,
+            now,
+            ..settings(disk, Ack::Sink, &["a"])
+        },
+    )
 }
 
 pub(super) fn whole(disk: &Faulty) -> Vec<Snapshot> {
@@ -132,7 +213,8 @@ pub(super) fn whole(disk: &Faulty) -> Vec<Snapshot> {
 /// Restores each state since the end of the snapshot, from its pages and the changes since its beginning, and checks
 /// it. Returns the number of states.
 fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
-    let open = || Reader::at_sequence(Arc::new(disk.clone()), Keys::default(), snapshot.began).unwrap();
+    let open =
+        || Reader::at_sequence(Arc::new(disk.clone()), Keys::default(), snapshot.began).unwrap();
     let (mut reader, mut map, mut ended) = (open(), BTreeMap::new(), None);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     while ended.is_none() {
@@ -141,7 +223,12 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
             Fetched::Page(id) if id == snapshot.id => {
                 map.extend(batch.rows().map(|row| (text(row.key), text(row.body))));
             }
-            Fetched::Note(Note::Ended { snapshot: id, head, whole: true, .. }) if id == snapshot.id => {
+            Fetched::Note(Note::Ended {
+                snapshot: id,
+                head,
+                whole: true,
+                ..
+            }) if id == snapshot.id => {
                 ended = Some(number(&head));
             }
             Fetched::End => panic!("the snapshot must end"),
@@ -155,9 +242,17 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
             Fetched::Run => {
                 for row in batch.rows() {
                     map.insert(text(row.key), text(row.body));
-                    let at: u64 = text(row.body).strip_prefix("value-").unwrap().parse().unwrap();
+                    let at: u64 = text(row.body)
+                        .strip_prefix("value-")
+                        .unwrap()
+                        .parse()
+                        .unwrap();
                     if Some(at) >= ended {
-                        assert_eq!(map, state(at), "at {at}, from a snapshot that ended at {ended:?}");
+                        assert_eq!(
+                            map,
+                            state(at),
+                            "at {at}, from a snapshot that ended at {ended:?}"
+                        );
                         compared += 1;
                     }
                 }
@@ -176,7 +271,9 @@ pub(super) fn notes(disk: &Faulty) -> Vec<String> {
         let mut batch = Batch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
             Fetched::Note(Note::Began { snapshot, .. }) => words.push(format!("began {snapshot}")),
-            Fetched::Note(Note::Ended { snapshot, whole, .. }) => words.push(format!("ended {snapshot} {whole}")),
+            Fetched::Note(Note::Ended {
+                snapshot, whole, ..
+            }) => words.push(format!("ended {snapshot} {whole}")),
             Fetched::Note(Note::Gap { .. }) => words.push("gap".into()),
             Fetched::End => return words,
             _ => {}
@@ -223,7 +320,10 @@ async fn next_snapshot_is_taken_only_when_the_last_is_old() {
     drop(stream(&second, "a", 5).await);
     source.write(1);
     until("the capture has written something", || {
-        second.running.try_lock().is_ok_and(|r| r.as_ref().unwrap().hub.durable().0 > 0)
+        second
+            .running
+            .try_lock()
+            .is_ok_and(|r| r.as_ref().unwrap().hub.durable().0 > 0)
     })
     .await;
     second.stop().await.unwrap();
@@ -246,13 +346,21 @@ async fn unreadable_source_ends_only_the_snapshot() {
         true => Err(Error::config("the table is locked away")),
         false => Ok(true),
     });
-    let relay = relay(&source, &disk, Shelf::store(&source, false, |_| {}, event), || 1);
+    let relay = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, false, |_| {}, event),
+        || 1,
+    );
     let mut a = stream(&relay, "a", 5).await;
     until("the first snapshot has failed", || !broken.load(SeqCst)).await;
     source.write(50);
     take(a.as_mut(), 5, 55).await;
     until("the next snapshot is complete", || whole(&disk).len() == 1).await;
-    assert_eq!(notes(&disk), ["began 1", "ended 1 false", "began 2", "ended 2 true"]);
+    assert_eq!(
+        notes(&disk),
+        ["began 1", "ended 1 false", "began 2", "ended 2 true"]
+    );
     relay.stop().await.unwrap();
 }
 
@@ -264,10 +372,18 @@ async fn key_change_before_the_view_invalidates_the_snapshot() {
     source.with(|state| state.moves = [6, 9].into());
     let event = writes(&source, |page| if page == 3 { 2 } else { 0 });
     let before = |source: &Numbers| source.write(1);
-    let relay = relay(&source, &disk, Shelf::store(&source, true, before, event), || 1);
+    let relay = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, true, before, event),
+        || 1,
+    );
     let mut a = stream(&relay, "a", 5).await;
     until("a snapshot is complete", || whole(&disk).len() == 1).await;
-    assert_eq!(notes(&disk), ["began 1", "ended 1 false", "began 2", "ended 2 true"]);
+    assert_eq!(
+        notes(&disk),
+        ["began 1", "ended 1 false", "began 2", "ended 2 true"]
+    );
     take(a.as_mut(), 5, 9).await;
     relay.stop().await.unwrap();
 }
@@ -278,10 +394,18 @@ async fn truncate_during_the_read_invalidates_the_snapshot() {
     source.write(5);
     source.with(|state| state.clears = [6].into());
     let event = writes(&source, |page| u64::from(page == 2));
-    let relay = relay(&source, &disk, Shelf::store(&source, true, |_| {}, event), || 1);
+    let relay = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, true, |_| {}, event),
+        || 1,
+    );
     let a = stream(&relay, "a", 5).await;
     until("a snapshot is complete", || whole(&disk).len() == 1).await;
-    assert_eq!(notes(&disk)[..4], ["began 1", "ended 1 false", "began 2", "ended 2 true"]);
+    assert_eq!(
+        notes(&disk)[..4],
+        ["began 1", "ended 1 false", "began 2", "ended 2 true"]
+    );
     drop(a);
     relay.stop().await.unwrap();
 }
@@ -290,13 +414,21 @@ async fn truncate_during_the_read_invalidates_the_snapshot() {
 async fn snapshot_of_a_view_is_valid_from_its_start() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(5);
-    let relay = relay(&source, &disk, Shelf::store(&source, true, |_| {}, writes(&source, |_| 1)), || 1);
+    let relay = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, true, |_| {}, writes(&source, |_| 1)),
+        || 1,
+    );
     let a = stream(&relay, "a", 5).await;
     until("a snapshot is complete", || whole(&disk).len() == 1).await;
     let folder: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut reader = crate::Reader::at_beginning(folder, Keys::default()).unwrap();
     let ended = loop {
-        match reader.next(&mut Batch::unpooled(), usize::MAX, u64::MAX).unwrap() {
+        match reader
+            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .unwrap()
+        {
             Fetched::Note(Note::Ended { head, .. }) => break number(&head),
             Fetched::End => panic!("the journal must contain the end of the snapshot"),
             _ => {}
@@ -319,16 +451,27 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
         }
         Ok(true)
     });
-    let first = relay(&source, &disk, Shelf::store(&source, false, |_| {}, event), || 1);
+    let first = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, false, |_| {}, event),
+        || 1,
+    );
     let a = first.source("a");
     // The snapshot may have filled the disk before this reader's position could be saved.
     match a.tail(&at(20), &pool()).await {
         Ok(tail) => drop(tail),
-        Err(error) => assert!(error.fault() == Fault::Transient && reached.load(SeqCst), "{error}"),
+        Err(error) => assert!(
+            error.fault() == Fault::Transient && reached.load(SeqCst),
+            "{error}"
+        ),
     }
     until("the status reports a problem", || a.problem().is_some()).await;
     disk.room(None);
-    until("the problem is gone, and a snapshot is complete", || a.problem().is_none() && whole(&disk).len() == 1).await;
+    until("the problem is gone, and a snapshot is complete", || {
+        a.problem().is_none() && whole(&disk).len() == 1
+    })
+    .await;
     first.stop().await.unwrap();
     // The snapshot that was under way was given up.
     assert_eq!(notes(&disk), ["began 1", "began 2", "ended 2 true"]);
@@ -339,10 +482,18 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
         told.store(true, SeqCst);
         Ok(false)
     });
-    let second = relay(&source, &disk, Shelf::store(&source, false, |_| {}, event), || 9_000_000_000);
+    let second = relay(
+        &source,
+        &disk,
+        Shelf::store(&source, false, |_| {}, event),
+        || 9_000_000_000,
+    );
     drop(stream(&second, "a", 20).await);
     until("the first page is being read", || reading.load(SeqCst)).await;
-    tokio::time::timeout(LONG, second.stop()).await.expect("the relay stops").unwrap();
+    tokio::time::timeout(LONG, second.stop())
+        .await
+        .expect("the relay stops")
+        .unwrap();
     let unfinished = notes(&disk);
     assert_eq!(unfinished[3], "began 3", "{unfinished:?}");
 }
@@ -352,7 +503,13 @@ async fn gap_causes_a_new_snapshot_at_once() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     source.write(5);
     let store = |broken: bool| {
-        let event: Event = Box::new(move |_| if broken { Err(Error::transient("away")) } else { Ok(true) });
+        let event: Event = Box::new(move |_| {
+            if broken {
+                Err(Error::transient("away"))
+            } else {
+                Ok(true)
+            }
+        });
         Shelf::store(&source, false, |_| {}, event)
     };
     let first = relay(&source, &disk, store(false), || 1);
@@ -363,13 +520,27 @@ async fn gap_causes_a_new_snapshot_at_once() {
     source.with(|state| state.lost = 10);
     let second = relay(&source, &disk, store(true), || 2);
     drop(second.source("a").snapshot_position().await.unwrap());
-    until("the second snapshot has failed", || notes(&disk).contains(&"ended 2 false".to_owned())).await;
+    until("the second snapshot has failed", || {
+        notes(&disk).contains(&"ended 2 false".to_owned())
+    })
+    .await;
     second.stop().await.unwrap();
     let third = relay(&source, &disk, store(false), || 3);
     drop(third.source("a").snapshot_position().await.unwrap());
     until("another snapshot is complete", || whole(&disk).len() == 2).await;
     third.stop().await.unwrap();
-    assert_eq!(notes(&disk), ["began 1", "ended 1 true", "gap", "began 2", "ended 2 false", "began 3", "ended 3 true"]);
+    assert_eq!(
+        notes(&disk),
+        [
+            "began 1",
+            "ended 1 true",
+            "gap",
+            "began 2",
+            "ended 2 false",
+            "began 3",
+            "ended 3 true"
+        ]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -380,14 +551,31 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
         store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))),
         every: HOUR,
     });
-    let retention = Retention { bytes: 5000, age: 1_000_000, outrun: Eviction::All };
-    let settings = RelaySettings { snapshots, retention, ..settings(&disk, Ack::Sink, &["a"]) };
+    let retention = Retention {
+        bytes: 5000,
+        age: 1_000_000,
+        outrun: Eviction::All,
+    };
+    let settings = RelaySettings {
+        snapshots,
+        retention,
+        ..settings(&disk, Ack::Sink, &["a"])
+    };
     // An absent destination needs most of the room that the journal may use.
     crate::Cursor::new("a", 1, 1).write(&disk).unwrap();
-    let before = Writer::open(Arc::new(disk.clone()), Options::new("numbers")).unwrap().0;
+    let before = Writer::open(Arc::new(disk.clone()), Options::new("numbers"))
+        .unwrap()
+        .0;
     for number in 0..100 {
         let body = format!("{number:0>90}");
-        let batch = put(&partition(), place(number), number + 1, b"key", body.as_bytes(), 1);
+        let batch = put(
+            &partition(),
+            place(number),
+            number + 1,
+            b"key",
+            body.as_bytes(),
+            1,
+        );
         before.append(&batch, 1).unwrap();
         before.commit().unwrap();
     }
@@ -409,10 +597,21 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
     source.write(5);
     let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
     let settings = RelaySettings {
-        snapshots: Some(Snapshots { is_vital: None, store, every: HOUR }),
+        snapshots: Some(Snapshots {
+            is_vital: None,
+            store,
+            every: HOUR,
+        }),
         now: || NOW.load(SeqCst),
-        retention: Retention { bytes: u64::MAX, age: PERIOD + PERIOD / 2, outrun: Eviction::All },
-        options: Box::new(|| Options { segment_bytes: 1, ..Options::new("numbers") }),
+        retention: Retention {
+            bytes: u64::MAX,
+            age: PERIOD + PERIOD / 2,
+            outrun: Eviction::All,
+        },
+        options: Box::new(|| Options {
+            segment_bytes: 1,
+            ..Options::new("numbers")
+        }),
         ..settings(&disk, Ack::Sink, &["a"])
     };
     let relay = Relay::new(Arc::new(source.clone()), settings);
@@ -426,7 +625,9 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
         from += 3;
         a.release(&at(from)).await.unwrap();
         until("a snapshot has just ended", || {
-            whole(&disk).last().is_some_and(|last| last.ended_at == NOW.load(SeqCst))
+            whole(&disk)
+                .last()
+                .is_some_and(|last| last.ended_at == NOW.load(SeqCst))
         })
         .await;
         drop(a);
@@ -435,7 +636,10 @@ async fn retention_keeps_only_the_snapshots_it_needs() {
     let mut a = stream(&relay, "a", from).await;
     a.release(&at(from)).await.unwrap();
     // What remains: the newest two snapshots, and the one that restores the state of one and a half periods ago.
-    until("the oldest snapshots are removed", || whole(&disk).len() == 3).await;
+    until("the oldest snapshots are removed", || {
+        whole(&disk).len() == 3
+    })
+    .await;
     let oldest = whole(&disk)[0];
     assert!(oldest.ended_at <= NOW.load(SeqCst) - PERIOD - PERIOD / 2);
     states(&disk, oldest);

@@ -53,14 +53,21 @@ pub(super) fn at(number: u64) -> Checkpoint {
 
 pub(super) fn number(checkpoint: &Checkpoint) -> u64 {
     match checkpoint.get(&partition()) {
-        Position::At { at, .. } => std::str::from_utf8(at).unwrap().trim_end_matches('~').parse().unwrap(),
+        Position::At { at, .. } => std::str::from_utf8(at)
+            .unwrap()
+            .trim_end_matches('~')
+            .parse()
+            .unwrap(),
         _ => 0,
     }
 }
 
 impl Numbers {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Inner { state: Mutex::default(), head: watch::Sender::new(0) }))
+        Self(Arc::new(Inner {
+            state: Mutex::default(),
+            head: watch::Sender::new(0),
+        }))
     }
 
     pub(super) fn write(&self, count: u64) {
@@ -94,10 +101,16 @@ impl Source for Numbers {
             let (from, head) = (number(from), *self.0.head.borrow());
             let lost = self.with(|state| state.lost.max(state.released));
             if from < lost || from > head {
-                return Err(Error::position_lost(format!("start at {from}: it has {lost} to {head}")));
+                return Err(Error::position_lost(format!(
+                    "start at {from}: it has {lost} to {head}"
+                )));
             }
             self.with(|state| state.opened.push(from));
-            Ok(Box::new(Counting { numbers: self.clone(), at: from, pool: pool.clone() }) as Box<dyn Tail>)
+            Ok(Box::new(Counting {
+                numbers: self.clone(),
+                at: from,
+                pool: pool.clone(),
+            }) as Box<dyn Tail>)
         })
     }
 
@@ -131,11 +144,19 @@ impl Tail for Counting {
             self.at += 1;
             let (key, value) = (format!("{}", self.at % 7), format!("value-{}", self.at));
             let at = self.at;
-            let (moves, clears) = self.numbers.with(|state| (state.moves.contains(&at), state.clears.contains(&at)));
+            let (moves, clears) = self
+                .numbers
+                .with(|state| (state.moves.contains(&at), state.clears.contains(&at)));
             match (moves, clears) {
-                (true, _) => {
-                    batch.push_moved(Op::Patch, false, table, key.as_bytes(), value.as_bytes(), Some(b"old"), 1)
-                }
+                (true, _) => batch.push_moved(
+                    Op::Patch,
+                    false,
+                    table,
+                    key.as_bytes(),
+                    value.as_bytes(),
+                    Some(b"old"),
+                    1,
+                ),
                 (_, true) => batch.push(Op::Clear, false, table, b"", b"", 1),
                 _ => batch.push(Op::Put, false, table, key.as_bytes(), value.as_bytes(), 1),
             }
@@ -146,7 +167,8 @@ impl Tail for Counting {
 
     fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
         let upto = number(upto);
-        self.numbers.with(|state| state.released = state.released.max(upto));
+        self.numbers
+            .with(|state| state.released = state.released.max(upto));
         Box::pin(async { Ok(()) })
     }
 }
@@ -166,10 +188,19 @@ pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings
         disk: Box::new(move || Ok(Arc::clone(&disk))),
         options: Box::new(|| Options::new("numbers")),
         keys: Keys::default(),
-        retention: Retention { bytes: u64::MAX, age: 1_000_000, outrun: Eviction::All },
+        retention: Retention {
+            bytes: u64::MAX,
+            age: 1_000_000,
+            outrun: Eviction::All,
+        },
         snapshots: None,
         now: || 1,
-        periods: Periods { tidy: TIDY, tick: TIDY / 2, retry: TIDY / 2, ..Periods::default() },
+        periods: Periods {
+            tidy: TIDY,
+            tick: TIDY / 2,
+            retry: TIDY / 2,
+            ..Periods::default()
+        },
     }
 }
 
@@ -183,11 +214,20 @@ pub(super) fn pool() -> Pool {
 /// Takes batches until `tail` has returned the change `upto`. Checks that each change is the next one after `from`.
 pub(super) async fn take(tail: &mut dyn Tail, mut from: u64, upto: u64) {
     while from < upto {
-        let batch = tokio::time::timeout(LONG, tail.next()).await.expect("the tail returns the next batch").unwrap();
+        let batch = tokio::time::timeout(LONG, tail.next())
+            .await
+            .expect("the tail returns the next batch")
+            .unwrap();
         for row in batch.rows() {
             from += 1;
-            assert_eq!(std::str::from_utf8(row.body).unwrap(), format!("value-{from}"));
-            assert_eq!(std::str::from_utf8(row.key).unwrap(), format!("{}", from % 7));
+            assert_eq!(
+                std::str::from_utf8(row.body).unwrap(),
+                format!("value-{from}")
+            );
+            assert_eq!(
+                std::str::from_utf8(row.key).unwrap(),
+                format!("{}", from % 7)
+            );
         }
         assert_eq!(*batch.upto(), position(from));
     }
@@ -200,12 +240,16 @@ pub(super) async fn until(what: &str, mut is: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     });
-    waited.await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
+    waited
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
 pub(super) async fn fault(tail: &mut dyn Tail) -> Fault {
     loop {
-        if let Err(error) = tokio::time::timeout(LONG, tail.next()).await.expect("the tail returns a batch or an error")
+        if let Err(error) = tokio::time::timeout(LONG, tail.next())
+            .await
+            .expect("the tail returns a batch or an error")
         {
             return error.fault();
         }
@@ -232,16 +276,29 @@ async fn two_streams_share_one_reader_of_the_source() {
     assert_eq!(a.snapshot_position().await.unwrap(), at(3));
     source.write(2);
     let snapshot_position = b.snapshot_position().await.unwrap();
-    assert!((3..=5).contains(&number(&snapshot_position)), "the journal has this position: {snapshot_position}");
-    let (mut a, mut b) = (a.tail(&at(3), &pool()).await.unwrap(), b.tail(&snapshot_position, &pool()).await.unwrap());
+    assert!(
+        (3..=5).contains(&number(&snapshot_position)),
+        "the journal has this position: {snapshot_position}"
+    );
+    let (mut a, mut b) = (
+        a.tail(&at(3), &pool()).await.unwrap(),
+        b.tail(&snapshot_position, &pool()).await.unwrap(),
+    );
     source.write(5);
     take(a.as_mut(), 3, 10).await;
     take(b.as_mut(), number(&snapshot_position), 10).await;
     a.release(&at(10)).await.unwrap();
     b.release(&at(7)).await.unwrap();
-    until("the source is released up to the slower destination", || source.with(|state| state.released == 7)).await;
+    until(
+        "the source is released up to the slower destination",
+        || source.with(|state| state.released == 7),
+    )
+    .await;
     b.release(&at(10)).await.unwrap();
-    until("the source is released up to the end", || source.with(|state| state.released == 10)).await;
+    until("the source is released up to the end", || {
+        source.with(|state| state.released == 10)
+    })
+    .await;
     assert_eq!(source.with(|state| state.opened.clone()), [3]);
 }
 
@@ -256,7 +313,12 @@ async fn stalled_stream_delays_no_other_and_resumes_from_the_journal() {
     // This is far more than the ring keeps.
     for step in 0..20 {
         source.write(100);
-        take(a.as_mut(), if step == 0 { 0 } else { 10 + step * 100 }, 10 + (step + 1) * 100).await;
+        take(
+            a.as_mut(),
+            if step == 0 { 0 } else { 10 + step * 100 },
+            10 + (step + 1) * 100,
+        )
+        .await;
     }
     take(b.as_mut(), 10, 2010).await;
     source.write(5);
@@ -271,7 +333,10 @@ async fn capture_resumes_at_the_end_of_the_journal() {
     let mut a = stream(&first, "a", 0).await;
     source.write(50);
     take(a.as_mut(), 0, 50).await;
-    until("the journal has all changes", || source.with(|state| state.released == 50)).await;
+    until("the journal has all changes", || {
+        source.with(|state| state.released == 50)
+    })
+    .await;
     drop(a);
     first.stop().await.unwrap();
     source.write(10);
@@ -316,12 +381,20 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
     assert_eq!(refused(&second, "a", 10).await, Fault::PositionLost);
     let snapshot_position = second.source("a").snapshot_position().await.unwrap();
     assert_eq!(snapshot_position, at(20));
-    let mut a = second.source("a").tail(&snapshot_position, &pool()).await.unwrap();
+    let mut a = second
+        .source("a")
+        .tail(&snapshot_position, &pool())
+        .await
+        .unwrap();
     assert_eq!(refused(&second, "b", 5).await, Fault::PositionLost);
     source.write(5);
     take(a.as_mut(), 20, 25).await;
     let snapshot_position = second.source("b").snapshot_position().await.unwrap();
-    let mut b = second.source("b").tail(&snapshot_position, &pool()).await.unwrap();
+    let mut b = second
+        .source("b")
+        .tail(&snapshot_position, &pool())
+        .await
+        .unwrap();
     source.write(5);
     take(b.as_mut(), number(&snapshot_position), 30).await;
 }
@@ -352,13 +425,20 @@ async fn restored_source_is_a_gap_for_every_stream() {
     assert_eq!(refused(&third, "a", 20).await, Fault::PositionLost);
     assert_eq!(refused(&third, "b", 20).await, Fault::PositionLost);
     third.source("a").resync_position().await.unwrap();
-    until("the journal has all changes", || source.with(|state| state.released == 30)).await;
+    until("the journal has all changes", || {
+        source.with(|state| state.released == 30)
+    })
+    .await;
     for name in ["a", "b"] {
         let snapshot_position = third.source(name).resync_position().await.unwrap();
         // A stream may fail before its destination has stored the new pin. Then the destination still has its old
         // position.
         assert_eq!(refused(&third, name, 20).await, Fault::PositionLost);
-        let mut tail = third.source(name).tail(&snapshot_position, &pool()).await.unwrap();
+        let mut tail = third
+            .source(name)
+            .tail(&snapshot_position, &pool())
+            .await
+            .unwrap();
         take(tail.as_mut(), number(&snapshot_position), 30).await;
     }
     third.stop().await.unwrap();
@@ -399,7 +479,10 @@ async fn full_disk_pauses_reading_until_there_is_room() {
     source.write(1000);
     until("the status reports a problem", || a.problem().is_some()).await;
     let more = tokio::time::timeout(Duration::from_millis(300), take(tail.as_mut(), 1, 1001)).await;
-    assert!(more.is_err(), "a change must not be returned before it can be written");
+    assert!(
+        more.is_err(),
+        "a change must not be returned before it can be written"
+    );
     tail.release(&at(1)).await.unwrap();
     assert!(source.with(|state| state.released) <= 1);
     disk.room(None);
@@ -417,9 +500,16 @@ async fn strained_source_is_released_by_the_journal() {
     source.write(20);
     take(a.as_mut(), 0, 20).await;
     a.release(&at(20)).await.unwrap();
-    assert_eq!(source.with(|state| state.released), 0, "the source must wait for the second destination");
+    assert_eq!(
+        source.with(|state| state.released),
+        0,
+        "the source must wait for the second destination"
+    );
     source.with(|state| state.is_near_limit = true);
-    until("the journal has taken over", || source.with(|state| state.released == 20)).await;
+    until("the journal has taken over", || {
+        source.with(|state| state.released == 20)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -448,14 +538,25 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     let a = relay.source("a");
     let snapshot_position = a.snapshot_position().await.unwrap();
     a.keep(&snapshot_position).await.unwrap();
-    assert!(Cursor::of(&disk, "a").unwrap().is_some(), "from now on, the journal keeps data for it, even after a kill");
+    assert!(
+        Cursor::of(&disk, "a").unwrap().is_some(),
+        "from now on, the journal keeps data for it, even after a kill"
+    );
     source.with(|state| state.failing = true);
     let hub = relay.last_hub().clone().unwrap();
     until("the capture has ended", || hub.has_ended()).await;
     source.write(5);
     source.with(|state| state.failing = false);
-    until("the journal has the changes written meanwhile", || source.with(|state| state.released == 5)).await;
-    take(a.tail(&snapshot_position, &pool()).await.unwrap().as_mut(), 0, 5).await;
+    until("the journal has the changes written meanwhile", || {
+        source.with(|state| state.released == 5)
+    })
+    .await;
+    take(
+        a.tail(&snapshot_position, &pool()).await.unwrap().as_mut(),
+        0,
+        5,
+    )
+    .await;
     source.with(|state| state.failing = true);
     let hub = relay.last_hub().clone().unwrap();
     until("the capture has ended", || hub.has_ended()).await;
@@ -466,7 +567,10 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
     });
     let asked = Arc::downgrade(&hub);
     drop(hub);
-    until("no task uses the hub any more", || asked.strong_count() == 0).await;
+    until("no task uses the hub any more", || {
+        asked.strong_count() == 0
+    })
+    .await;
     assert_eq!(source.with(|state| state.opened.len()), opened);
 }
 
@@ -503,7 +607,10 @@ async fn followers_get_only_what_the_journal_holds() {
     disk.room(Some(0));
     source.write(1);
     let early = tokio::time::timeout(Duration::from_millis(300), a.next()).await;
-    assert!(early.is_err(), "a change must not be returned before the journal has it");
+    assert!(
+        early.is_err(),
+        "a change must not be returned before the journal has it"
+    );
     disk.room(None);
     take(a.as_mut(), 3, 4).await;
 }
@@ -512,8 +619,15 @@ async fn followers_get_only_what_the_journal_holds() {
 async fn changes_during_a_sync_are_delivered_once_and_in_order() {
     let (source, disk) = (Numbers::new(), Faulty::default());
     // The frames are small, and little memory is left for them, so that every code path runs.
-    let options = || Options { frame_bytes: 300, waiting_bytes: 4000, ..Options::new("numbers") };
-    let settings = RelaySettings { options: Box::new(options), ..settings(&disk, Ack::Sink, &["a", "b"]) };
+    let options = || Options {
+        frame_bytes: 300,
+        waiting_bytes: 4000,
+        ..Options::new("numbers")
+    };
+    let settings = RelaySettings {
+        options: Box::new(options),
+        ..settings(&disk, Ack::Sink, &["a", "b"])
+    };
     let relay = Relay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -524,7 +638,10 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
         tokio::task::block_in_place(|| disk.wait_for_sync());
         source.write(50 * round);
         let early = tokio::time::timeout(Duration::from_millis(20), a.next()).await;
-        assert!(early.is_err(), "a change must not be returned before it is durable");
+        assert!(
+            early.is_err(),
+            "a change must not be returned before it is durable"
+        );
         disk.hold(false);
         let head = a_has + 3 + 50 * round;
         take(a.as_mut(), a_has, head).await;
@@ -543,14 +660,22 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_reads_from_a_slow_disk_still_advance() {
     let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = Relay::new(Arc::new(source.clone()), settings(&disk, Ack::Sink, &["a", "b"]));
+    let relay = Relay::new(
+        Arc::new(source.clone()),
+        settings(&disk, Ack::Sink, &["a", "b"]),
+    );
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     source.write(3);
     take(a.as_mut(), 0, 3).await;
     take(b.as_mut(), 0, 3).await;
     // `b` waits in memory for a batch that the ring will drop before `b` reads it.
-    assert!(tokio::time::timeout(Duration::from_millis(20), b.next()).await.is_err(), "`b` must wait for a change");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(20), b.next())
+            .await
+            .is_err(),
+        "`b` must wait for a change"
+    );
     source.write(1000);
     take(a.as_mut(), 3, 1003).await;
     disk.slow(Duration::from_millis(5));
@@ -559,7 +684,10 @@ async fn interrupted_reads_from_a_slow_disk_still_advance() {
         if let Ok(batch) = tokio::time::timeout(Duration::from_millis(1), b.next()).await {
             break batch.unwrap();
         }
-        assert!(tokio::time::Instant::now() < until, "an interrupted read must continue, not start again");
+        assert!(
+            tokio::time::Instant::now() < until,
+            "an interrupted read must continue, not start again"
+        );
     };
     assert_eq!(std::str::from_utf8(batch.row(0).body).unwrap(), "value-4");
     disk.slow(Duration::ZERO);
@@ -574,15 +702,26 @@ async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
     source.with(|state| state.is_near_limit = true);
     let a = relay(&source, &disk, Ack::Sink, &["a"]);
     drop(a.source("a").tail(&at(2), &pool()).await.unwrap());
-    until("the source is released", || source.with(|state| state.released == 10)).await;
+    until("the source is released", || {
+        source.with(|state| state.released == 10)
+    })
+    .await;
     // Nothing was committed between 5 and this position, which the source reported only once.
-    for (quiet, ordinal) in [(Position::at("00000005~"), 0), (Position::at("00000005~").plus(1), 1)] {
+    for (quiet, ordinal) in [
+        (Position::at("00000005~"), 0),
+        (Position::at("00000005~").plus(1), 1),
+    ] {
         let from: Checkpoint = [(partition(), quiet.clone())].into_iter().collect();
         let mut tail = a.source("a").tail(&from, &pool()).await.unwrap();
         let mut positions = Vec::new();
         while positions.len() < 3 {
-            let batch = tokio::time::timeout(LONG, tail.next()).await.unwrap().unwrap();
-            let given = (0..batch.len()).map(|index| batch.position(index)).filter(|position| *position > quiet);
+            let batch = tokio::time::timeout(LONG, tail.next())
+                .await
+                .unwrap()
+                .unwrap();
+            let given = (0..batch.len())
+                .map(|index| batch.position(index))
+                .filter(|position| *position > quiet);
             positions.extend(given);
         }
         let sixth = Position::at("00000005~").plus(1);

@@ -29,30 +29,66 @@ use crate::topic::Topic;
 use crate::topic::group::Group;
 use crate::{admin, convert};
 
-pub(crate) fn source(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-    let slice = settings.slice.ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
+pub(crate) fn source(
+    settings: &KafkaSettings,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SourceEndpoint> {
+    let slice = settings
+        .slice
+        .ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
     let (place, topic) = open(settings, pipeline)?;
-    let index = Arc::new(Index::new(&topic, Some(slice.index), pipeline.state_dir.clone()));
+    let index = Arc::new(Index::new(
+        &topic,
+        Some(slice.index),
+        pipeline.state_dir.clone(),
+    ));
     let contents = sink::contents(topic.options.layout, destination(pipeline)?.backend());
-    let partition = Arc::new(Partition { topic: Arc::clone(&topic), index: slice.index, contents });
-    let source =
-        KafkaSource { partition: Arc::clone(&partition), index: Arc::clone(&index), prefetch: pipeline.memory / 8 };
+    let partition = Arc::new(Partition {
+        topic: Arc::clone(&topic),
+        index: slice.index,
+        contents,
+    });
+    let source = KafkaSource {
+        partition: Arc::clone(&partition),
+        index: Arc::clone(&index),
+        prefetch: pipeline.memory / 8,
+    };
     let role = Role::Applier(Arc::clone(&partition));
-    let store = KafkaStore { topic: Arc::clone(&topic), index, role: role.clone() };
+    let store = KafkaStore {
+        topic: Arc::clone(&topic),
+        index,
+        role: role.clone(),
+    };
     Ok(SourceEndpoint {
         inspector: Arc::new(TopicSide { topic, role }),
         topic: Some(partition),
-        ..SourceEndpoint::new(format!("{place}/{}", slice.index), Arc::new(source), Arc::new(store))
+        ..SourceEndpoint::new(
+            format!("{place}/{}", slice.index),
+            Arc::new(source),
+            Arc::new(store),
+        )
     })
 }
 
-pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
+pub(crate) fn sink(
+    settings: &KafkaSettings,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SinkEndpoint> {
     let (place, topic) = open(settings, pipeline)?;
     let index = Arc::new(Index::new(&topic, None, pipeline.state_dir.clone()));
     let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
     let role = Role::Capture(Arc::clone(&catalog));
-    let store = KafkaStore { topic: Arc::clone(&topic), index: Arc::clone(&index), role: role.clone() };
-    let sink = KafkaSink { topic: Arc::clone(&topic), index, catalog: Arc::clone(&catalog), memory: pipeline.memory };
+    let store = KafkaStore {
+        topic: Arc::clone(&topic),
+        index: Arc::clone(&index),
+        role: role.clone(),
+    };
+    let sink = KafkaSink {
+        topic: Arc::clone(&topic),
+        index,
+        catalog: Arc::clone(&catalog),
+        memory: pipeline.memory,
+    };
     Ok(SinkEndpoint {
         inspector: Arc::new(TopicSide { topic, role }),
         topic: Some(catalog),
@@ -61,7 +97,9 @@ pub(crate) fn sink(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> 
 }
 
 fn destination<'a>(pipeline: &PipelineOptions<'a>) -> Result<&'a dyn Settings> {
-    pipeline.sink.ok_or_else(|| Error::config("cannot read a topic without a destination; add `dst`"))
+    pipeline
+        .sink
+        .ok_or_else(|| Error::config("cannot read a topic without a destination; add `dst`"))
 }
 
 /// Returns the side's name in messages, and its topic.
@@ -71,9 +109,17 @@ fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(Str
     // partitions.
     let sink = destination(pipeline)?;
     let destination = serde_json::json!([sink.backend().0, sink.storage()]).to_string();
-    let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes()).as_fields().0;
-    topic.open(&format!("{}.{destination:08x}", Slice::pipeline(pipeline.name)))?;
-    Ok((format!("kafka {} {}", options.connection.brokers, options.topic), topic))
+    let destination = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, destination.as_bytes())
+        .as_fields()
+        .0;
+    topic.open(&format!(
+        "{}.{destination:08x}",
+        Slice::pipeline(pipeline.name)
+    ))?;
+    Ok((
+        format!("kafka {} {}", options.connection.brokers, options.topic),
+        topic,
+    ))
 }
 
 fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
@@ -105,14 +151,20 @@ impl Inspect for TopicSide {
     /// Returns the identity that the first capture gave the topic.
     fn identity(&self) -> Fut<'_, Option<String>> {
         let role = self.role.clone();
-        self.topic.run(move |topic| Ok(role.state(topic)?.map(|state| format!("kafka/{}", state.identity))))
+        self.topic.run(move |topic| {
+            Ok(role
+                .state(topic)?
+                .map(|state| format!("kafka/{}", state.identity)))
+        })
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             let mut found = Vec::from_iter(missing_key(topic));
-            let Role::Applier(partition) = role else { return topic.read().map(|_| found) };
+            let Role::Applier(partition) = role else {
+                return topic.read().map(|_| found);
+            };
             let state = partition.state()?;
             let delay = state.delay(driftless_core::timing::wall_clock());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
@@ -120,7 +172,10 @@ impl Inspect for TopicSide {
             let incomplete = partition.refuse_incomplete(&state).err();
             found.extend(incomplete.map(|error| Finding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
-                let what = format!("topic {} is more than ten seconds behind its source", topic.options.topic);
+                let what = format!(
+                    "topic {} is more than ten seconds behind its source",
+                    topic.options.topic
+                );
                 found.push(Finding::warning(
                     what,
                     "check that the topic's capture is running, and that both clocks are right",
@@ -134,13 +189,18 @@ impl Inspect for TopicSide {
 /// Returns a warning if the topic has no key.
 fn missing_key(topic: &Topic) -> Option<Finding> {
     let name = &topic.options.topic;
-    let mut what = format!("topic {name} has no `key`, so whoever may write to it can change its replicas");
+    let mut what =
+        format!("topic {name} has no `key`, so whoever may write to it can change its replicas");
     if topic.options.layout == Layout::Cluster {
         what += ", and whoever may read it gets the cluster's private keys";
     }
     let advice = "make a key with `openssl rand -hex 32`, and set it as `key` of a new topic, in the capture and in \
                   each applier";
-    topic.options.key.is_none().then(|| Finding::warning(what, advice))
+    topic
+        .options
+        .key
+        .is_none()
+        .then(|| Finding::warning(what, advice))
 }
 
 impl TopicWriter for Catalog {
@@ -151,7 +211,11 @@ impl TopicWriter for Catalog {
 
 impl TopicReader for Partition {
     fn delay(&self, now: Micros) -> Duration {
-        self.topic.cached().state.map(|state| state.delay(now)).unwrap_or_default()
+        self.topic
+            .cached()
+            .state
+            .map(|state| state.delay(now))
+            .unwrap_or_default()
     }
 
     fn complete(&self) -> Option<Micros> {

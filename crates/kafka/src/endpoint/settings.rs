@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
+    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
+    settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::key;
@@ -36,44 +37,70 @@ pub(crate) struct KafkaSettings {
 pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
     let topic = keys.required("topic", "the name of the topic, such as teleport.backend")?;
     if !is_name(&topic) || topic.len() > MAX_TOPIC || topic.ends_with(".driftless") {
-        let what = format!("must have 1 to {MAX_TOPIC} letters, digits, `_`, `-` or `.`, and not end in `.driftless`");
+        let what = format!(
+            "must have 1 to {MAX_TOPIC} letters, digits, `_`, `-` or `.`, and not end in `.driftless`"
+        );
         return Err(keys.wrong("topic", what));
     }
     let (misplaced, right_side): (&[_], _) = match side {
-        Side::Source => {
-            (&["format", "compression", "replication_factor"], "`dst` of the pipeline that fills the topic")
-        }
+        Side::Source => (
+            &["format", "compression", "replication_factor"],
+            "`dst` of the pipeline that fills the topic",
+        ),
         Side::Sink => (&["group"], "`src` of a pipeline that applies the topic"),
     };
     if let Some(key) = misplaced.iter().find(|key| keys.has(key)) {
         return Err(keys.wrong(key, format!("belongs in {right_side}")));
     }
     let compressions = ["lz4", "zstd", "gzip", "snappy", "none"].map(|name| (name, name));
-    let decode = |text: String| key::decode(&text).ok_or_else(|| keys.wrong("key", format!("must be {}", key::FORM)));
-    let key = keys.text("key")?.map(decode).transpose()?.map(|bytes| Arc::new(Key::new(&bytes)));
-    let format = match (keys.choice("format", &Format::NAMES)?, key.is_some() && dataset.layout() == Layout::Cluster) {
+    let decode = |text: String| {
+        key::decode(&text).ok_or_else(|| keys.wrong("key", format!("must be {}", key::FORM)))
+    };
+    let key = keys
+        .text("key")?
+        .map(decode)
+        .transpose()?
+        .map(|bytes| Arc::new(Key::new(&bytes)));
+    let format = match (
+        keys.choice("format", &Format::NAMES)?,
+        key.is_some() && dataset.layout() == Layout::Cluster,
+    ) {
         (format, false) => format.unwrap_or_default(),
         (None | Some(Format::Binary), true) => Format::Binary,
         (Some(_), true) => {
-            return Err(keys.wrong("format", "must be `binary`, because `key` encrypts a cluster's records"));
+            return Err(keys.wrong(
+                "format",
+                "must be `binary`, because `key` encrypts a cluster's records",
+            ));
         }
     };
     let options = Options {
         connection: connection(&keys)?,
         topic,
         layout: dataset.layout(),
-        partitions: keys.number("partitions", 1, MAX_PARTITIONS)?.map_or(8, |count| count as u16),
-        replication_factor: keys.number("replication_factor", 1, 32)?.map(|count| count as i32),
+        partitions: keys
+            .number("partitions", 1, MAX_PARTITIONS)?
+            .map_or(8, |count| count as u16),
+        replication_factor: keys
+            .number("replication_factor", 1, 32)?
+            .map(|count| count as i32),
         format,
         key,
         compression: keys.choice("compression", &compressions)?.unwrap_or("lz4"),
         group: keys.text("group")?,
     };
-    if options.group.as_deref().is_some_and(|group| !is_name(group)) {
+    if options
+        .group
+        .as_deref()
+        .is_some_and(|group| !is_name(group))
+    {
         return Err(keys.wrong("group", "must have only letters, digits, `_`, `-` or `.`"));
     }
     keys.finish()?;
-    Ok(Arc::new(KafkaSettings { topic: Arc::new(Topic::new(options)), slice: None }))
+    Ok(Arc::new(KafkaSettings {
+        topic: Arc::new(Topic::new(options)),
+        slice: None,
+    }))
 }
 
 fn is_name(name: &str) -> bool {
@@ -83,10 +110,13 @@ fn is_name(name: &str) -> bool {
 
 fn connection(keys: &Section<'_>) -> Result<Connection> {
     const BROKERS: &str = "a list of addresses such as [\"kafka-1:9093\"]";
-    let brokers = keys.texts("brokers")?.ok_or_else(|| keys.missing("brokers", BROKERS))?;
+    let brokers = keys
+        .texts("brokers")?
+        .ok_or_else(|| keys.missing("brokers", BROKERS))?;
     let is_address = |text: &String| {
         let is_host = |host: &str| !host.is_empty() && !host.contains([',', '/', '@', ' ']);
-        text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+        text.rsplit_once(':')
+            .is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
     };
     if brokers.is_empty() || !brokers.iter().all(is_address) {
         return Err(keys.wrong("brokers", format!("must be {BROKERS}")));
@@ -98,17 +128,31 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         ("tls_key_file", "ssl.key.location"),
     ];
     for (key, property) in files {
-        properties.extend(keys.text(key)?.map(|path| (property, Secret::new(path, None))));
+        properties.extend(
+            keys.text(key)?
+                .map(|path| (property, Secret::new(path, None))),
+        );
     }
     if keys.has_value("tls_cert_file") != keys.has_value("tls_key_file") {
-        let key = if keys.has_value("tls_cert_file") { "tls_cert_file" } else { "tls_key_file" };
-        return Err(keys.wrong(key, "works only as a pair: set both `tls_cert_file` and `tls_key_file`"));
+        let key = if keys.has_value("tls_cert_file") {
+            "tls_cert_file"
+        } else {
+            "tls_key_file"
+        };
+        return Err(keys.wrong(
+            key,
+            "works only as a pair: set both `tls_cert_file` and `tls_key_file`",
+        ));
     }
     let insecure = keys.boolean("insecure")?.unwrap_or(false);
     if insecure && !properties.is_empty() {
-        return Err(keys.wrong("insecure", "turns TLS off, so the `tls_` keys have no effect; remove it or those keys"));
+        return Err(keys.wrong(
+            "insecure",
+            "turns TLS off, so the `tls_` keys have no effect; remove it or those keys",
+        ));
     }
-    let has_tls = !properties.is_empty() || !(insecure || brokers.iter().all(|broker| is_loopback(broker)));
+    let has_tls =
+        !properties.is_empty() || !(insecure || brokers.iter().all(|broker| is_loopback(broker)));
     let login = login(keys)?;
     let protocol = match (login.is_empty(), has_tls) {
         (true, false) => "plaintext",
@@ -118,28 +162,54 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
     };
     properties.extend(login);
     properties.push(("security.protocol", Secret::new(protocol.into(), None)));
-    Ok(Connection { brokers: brokers.join(","), properties, timing: keys.context.timing })
+    Ok(Connection {
+        brokers: brokers.join(","),
+        properties,
+        timing: keys.context.timing,
+    })
 }
 
 /// Returns librdkafka's properties for a login with SASL. The list is empty if `sasl_mechanism` is not set.
 fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
     let names = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"].map(|name| (name, name));
     let Some(mechanism) = keys.choice("sasl_mechanism", &names)? else {
-        return match ["username", "password", "token_url", "scope"].into_iter().find(|key| keys.has(key)) {
+        return match ["username", "password", "token_url", "scope"]
+            .into_iter()
+            .find(|key| keys.has(key))
+        {
             Some(key) => Err(keys.wrong(key, "needs `sasl_mechanism` beside it")),
             None => Ok(Vec::new()),
         };
     };
     let plain = |text: &str| Secret::new(text.to_owned(), None);
-    let user = plain(&keys.required("username", "the name of the user, or the client id for OAUTHBEARER")?);
-    let password = keys.required_secret("password", "the user's password, or the client secret for OAUTHBEARER")?;
+    let user = plain(&keys.required(
+        "username",
+        "the name of the user, or the client id for OAUTHBEARER",
+    )?);
+    let password = keys.required_secret(
+        "password",
+        "the user's password, or the client secret for OAUTHBEARER",
+    )?;
     if mechanism != "OAUTHBEARER" {
-        return Ok(vec![("sasl.mechanism", plain(mechanism)), ("sasl.username", user), ("sasl.password", password)]);
+        return Ok(vec![
+            ("sasl.mechanism", plain(mechanism)),
+            ("sasl.username", user),
+            ("sasl.password", password),
+        ]);
     }
-    let url = keys.required("token_url", "the address at which the identity provider issues tokens")?;
-    let is_local = url.strip_prefix("http://").and_then(|rest| rest.split('/').next()).is_some_and(is_loopback);
+    let url = keys.required(
+        "token_url",
+        "the address at which the identity provider issues tokens",
+    )?;
+    let is_local = url
+        .strip_prefix("http://")
+        .and_then(|rest| rest.split('/').next())
+        .is_some_and(is_loopback);
     if !url.starts_with("https://") && !is_local {
-        return Err(keys.wrong("token_url", "must begin with `https://`, because the request contains the password"));
+        return Err(keys.wrong(
+            "token_url",
+            "must begin with `https://`, because the request contains the password",
+        ));
     }
     let mut properties = vec![
         ("sasl.mechanism", plain(mechanism)),
@@ -148,7 +218,10 @@ fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
         ("sasl.oauthbearer.client.id", user),
         ("sasl.oauthbearer.client.secret", password),
     ];
-    properties.extend(keys.text("scope")?.map(|scope| ("sasl.oauthbearer.scope", plain(&scope))));
+    properties.extend(
+        keys.text("scope")?
+            .map(|scope| ("sasl.oauthbearer.scope", plain(&scope))),
+    );
     Ok(properties)
 }
 
@@ -167,7 +240,12 @@ impl Settings for KafkaSettings {
 
     fn slices(&self) -> Vec<Arc<dyn Settings>> {
         let count = self.topic.options.partitions;
-        let one = |index| Arc::new(Self { topic: Arc::clone(&self.topic), slice: Some(Slice { index, count }) }) as _;
+        let one = |index| {
+            Arc::new(Self {
+                topic: Arc::clone(&self.topic),
+                slice: Some(Slice { index, count }),
+            }) as _
+        };
         (0..count).map(one).collect()
     }
 
@@ -183,12 +261,17 @@ impl Settings for KafkaSettings {
 
     fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
         // One cluster has many lists of brokers.
-        (self.topic.options.topic == settings_of::<Self>(other)?.topic.options.topic).then_some("topic")
+        (self.topic.options.topic == settings_of::<Self>(other)?.topic.options.topic)
+            .then_some("topic")
     }
 
     fn traits(&self) -> SourceTraits {
-        let one_lane = Some("must be 1 for a topic, because each partition is a lane; use more `partitions`");
-        SourceTraits { one_lane, ..SourceTraits::default() }
+        let one_lane =
+            Some("must be 1 for a topic, because each partition is a lane; use more `partitions`");
+        SourceTraits {
+            one_lane,
+            ..SourceTraits::default()
+        }
     }
 
     /// Returns the record format. It must not change, because compaction would keep the old format's records forever.

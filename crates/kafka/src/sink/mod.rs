@@ -16,7 +16,8 @@ use driftless_core::ledger::{
     Takeover, {self},
 };
 use driftless_core::model::{
-    Backend, CheckpointEntry, Claim, Finding, LaneRecord, Layout, Micros, PipelineId, PipelineRecord, Position, Table,
+    Backend, CheckpointEntry, Claim, Finding, LaneRecord, Layout, Micros, PipelineId,
+    PipelineRecord, Position, Table,
 };
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
@@ -61,14 +62,21 @@ impl Catalog {
     pub(crate) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
         match self.layout {
             Layout::Cluster => Ok(0),
-            Layout::Raw => Ok(state::table_id(&table.name, &self.columns.describe(table)?.signature)),
+            Layout::Raw => Ok(state::table_id(
+                &table.name,
+                &self.columns.describe(table)?.signature,
+            )),
         }
     }
 }
 
 /// Returns the value of [`CaptureState::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
 pub(crate) fn contents(layout: Layout, backend: Backend) -> String {
-    if layout == Layout::Raw { format!("{layout} {backend}") } else { layout.to_string() }
+    if layout == Layout::Raw {
+        format!("{layout} {backend}")
+    } else {
+        layout.to_string()
+    }
 }
 
 /// A topic that receives a pipeline.
@@ -110,8 +118,15 @@ impl KafkaSink {
         }
         let record = metadata.record(&claim.pipeline);
         // An earlier claim of this process may have lost its response, and become visible only now.
-        let own = record.iter().filter(|record| record.owner == claim.owner).flat_map(|record| &record.lanes).next();
-        let claim = Claim { seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch), ..claim.clone() };
+        let own = record
+            .iter()
+            .filter(|record| record.owner == claim.owner)
+            .flat_map(|record| &record.lanes)
+            .next();
+        let claim = Claim {
+            seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch),
+            ..claim.clone()
+        };
         Takeover::of(&claim, "", record.as_ref(), false)?;
         Ok(metadata)
     }
@@ -123,30 +138,64 @@ impl KafkaSink {
         let found = admin.create()?;
         // A survey takes long, so most of it comes before the fence, and the claim is checked again.
         let survey = self.index.survey(None)?;
-        let admitted = if survey.is_some() { self.admit(claim)? } else { admitted };
+        let admitted = if survey.is_some() {
+            self.admit(claim)?
+        } else {
+            admitted
+        };
         failpoint::reach("kafka-claim-admitted");
-        let (mut transactions, metadata) = Transactions::begin(&self.topic, found.max_record, self.memory)?;
+        let (mut transactions, metadata) =
+            Transactions::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = metadata.state.map(Arc::unwrap_or_clone).unwrap_or_default();
         let before = state.record(&claim.pipeline);
         let previous = admitted.record(&claim.pipeline).map(|record| record.owner);
-        if before.as_ref().is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref()) {
-            return Err(Error::fenced(format!("cannot {claim}: another process has claimed it")));
+        if before
+            .as_ref()
+            .is_some_and(|now| now.owner != claim.owner && Some(&now.owner) != previous.as_ref())
+        {
+            return Err(Error::fenced(format!(
+                "cannot {claim}: another process has claimed it"
+            )));
         }
         let seen_epoch = before.as_ref().map(|before| before.lanes[0].epoch);
-        let admitted = Claim { seen_epoch, seen_commit: None, ..claim.clone() };
-        let Takeover { record: manifest, mut lane, .. } = Takeover::of(&admitted, "", before.as_ref(), false)?;
+        let admitted = Claim {
+            seen_epoch,
+            seen_commit: None,
+            ..claim.clone()
+        };
+        let Takeover {
+            record: manifest,
+            mut lane,
+            ..
+        } = Takeover::of(&admitted, "", before.as_ref(), false)?;
         let survey = self.index.survey(survey)?;
         let rows = survey.as_ref().map(|survey| &survey.rows);
-        if self.renew_lineage(&mut state, transactions.epoch(), rows)? && !lane.checkpoint.is_empty() {
-            lane.checkpoint.advance(&CheckpointEntry::Replaced.id(), &Position::End);
+        if self.renew_lineage(&mut state, transactions.epoch(), rows)?
+            && !lane.checkpoint.is_empty()
+        {
+            lane.checkpoint
+                .advance(&CheckpointEntry::Replaced.id(), &Position::End);
         }
-        state.pipeline = Some(TopicOwner { name: claim.pipeline.to_string(), manifest, lane: lane.clone() });
+        state.pipeline = Some(TopicOwner {
+            name: claim.pipeline.to_string(),
+            manifest,
+            lane: lane.clone(),
+        });
         state.advance(lane.number, &lane.checkpoint);
         transactions.write_state(&state)?;
         self.index.note_committed(&state.ends);
         self.wait_until_visible(&claim.pipeline, lane.epoch)?;
-        Ok((lane.clone(), Box::new(KafkaWriter::new(self.clone(), transactions, state, lane, survey)?)))
+        Ok((
+            lane.clone(),
+            Box::new(KafkaWriter::new(
+                self.clone(),
+                transactions,
+                state,
+                lane,
+                survey,
+            )?),
+        ))
     }
 
     /// Waits until readers see the claim with this epoch. Otherwise the next session could conclude that another
@@ -160,18 +209,30 @@ impl KafkaSink {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        Err(Error::transient("Kafka does not show the new claim yet").during(self.topic.attempt("claim")))
+        Err(Error::transient("Kafka does not show the new claim yet")
+            .during(self.topic.attempt("claim")))
     }
 
     /// Chooses a new [`CaptureState::lineage`] if `state` is new or the topic has lost records. A new lineage makes all
     /// appliers resync. Returns whether the lineage changed. `rows` are those of the survey, if any.
-    fn renew_lineage(&self, state: &mut CaptureState, epoch: u64, rows: Option<&Rows>) -> Result<bool> {
+    fn renew_lineage(
+        &self,
+        state: &mut CaptureState,
+        epoch: u64,
+        rows: Option<&Rows>,
+    ) -> Result<bool> {
         let options = &self.topic.options;
-        let offsets =
-            (0..options.partitions).map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
+        let offsets = (0..options.partitions)
+            .map(|partition| self.topic.cluster.offsets(&options.topic, partition.into()));
         let offsets = offsets.collect::<Result<Vec<_>>>()?;
         let new_name = || uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
-        let end = |index: usize| state.ends.get(index).map(|end| end.serial).unwrap_or_default();
+        let end = |index: usize| {
+            state
+                .ends
+                .get(index)
+                .map(|end| end.serial)
+                .unwrap_or_default()
+        };
         let last = |index: usize| rows.map(|rows| rows.last[index].0).unwrap_or_default();
         // A record beyond the end is a replay from an aborted transaction, or the state itself is a replay.
         let has_lost = offsets.iter().enumerate().any(|(index, offsets)| {
@@ -180,22 +241,39 @@ impl KafkaSink {
                 || rows.is_some_and(|rows| !rows.is_whole(state, index))
         });
         // Skip a number, so that no applier follows from the old lineage into the new one.
-        let serial = |index| Serial { epoch, sequence: end(index).sequence.max(last(index).sequence) + 1 };
-        let ends =
-            offsets.iter().zip(0..).map(|(&(_, offset), at)| LogPosition { serial: serial(at), offset }).collect();
+        let serial = |index| Serial {
+            epoch,
+            sequence: end(index).sequence.max(last(index).sequence) + 1,
+        };
+        let ends = offsets
+            .iter()
+            .zip(0..)
+            .map(|(&(_, offset), at)| LogPosition {
+                serial: serial(at),
+                offset,
+            })
+            .collect();
         state.home = self.topic.home();
         if state.identity.is_empty() {
             state.identity = new_name();
             state.contents = contents(self.catalog.layout, self.catalog.backend);
         } else if has_lost {
             let topic = options.topic.as_str();
-            tracing::warn!(topic, "the topic has lost records; driftless writes the missing rows again");
+            tracing::warn!(
+                topic,
+                "the topic has lost records; driftless writes the missing rows again"
+            );
         } else {
             return Ok(false);
         }
         state.ends = ends;
-        state.digests = rows.and_then(|rows| Some(rows.census.as_ref()?.digests.clone())).unwrap_or_default();
-        (state.lineage, state.starts) = (new_name(), offsets.iter().map(|(first, _)| *first).collect());
+        state.digests = rows
+            .and_then(|rows| Some(rows.census.as_ref()?.digests.clone()))
+            .unwrap_or_default();
+        (state.lineage, state.starts) = (
+            new_name(),
+            offsets.iter().map(|(first, _)| *first).collect(),
+        );
         Ok(true)
     }
 
@@ -204,22 +282,34 @@ impl KafkaSink {
     fn release(&self, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
         let unclaimed = || {
             let metadata = self.topic.read()?;
-            let Some(now) = metadata.record(pipeline) else { return Ok(None) };
+            let Some(now) = metadata.record(pipeline) else {
+                return Ok(None);
+            };
             ledger::refuse_if_claimed(pipeline, seen, &now).map(|()| metadata.state)
         };
         if unclaimed()?.is_none() {
             return Ok(());
         }
         let (mut transactions, _) = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
-        let Some(state) = unclaimed()? else { return Ok(()) };
-        transactions.write_state(&CaptureState { pipeline: None, ..Arc::unwrap_or_clone(state) })
+        let Some(state) = unclaimed()? else {
+            return Ok(());
+        };
+        transactions.write_state(&CaptureState {
+            pipeline: None,
+            ..Arc::unwrap_or_clone(state)
+        })
     }
 }
 
 impl Sink for KafkaSink {
     fn limits(&self) -> Limits {
         let bytes = (self.memory / 8).clamp(64 << 10, MAX_BYTES);
-        Limits { changes: MAX_CHANGES, bytes, stage: false, in_flight: 1 }
+        Limits {
+            changes: MAX_CHANGES,
+            bytes,
+            stage: false,
+            in_flight: 1,
+        }
     }
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
@@ -248,26 +338,47 @@ impl Sink for KafkaSink {
         Box::pin(async { Ok(()) })
     }
 
-    fn preflight<'a>(&'a self, claim: &'a Claim, _: &'a [Arc<Table>], _: bool) -> Fut<'a, Vec<Finding>> {
+    fn preflight<'a>(
+        &'a self,
+        claim: &'a Claim,
+        _: &'a [Arc<Table>],
+        _: bool,
+    ) -> Fut<'a, Vec<Finding>> {
         let claim = claim.clone();
         self.run(move |sink, runtime| {
             let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
             if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
-                return Ok(admin::unused_partitions(topic, found.partitions).into_iter().collect());
+                return Ok(admin::unused_partitions(topic, found.partitions)
+                    .into_iter()
+                    .collect());
             }
-            let (name, count, state) = (&topic.options.topic, topic.options.partitions, topic.state_topic());
-            Ok(vec![Finding::note(format!("`run` creates topic {name} with {count} partitions, and topic {state}"))])
+            let (name, count, state) = (
+                &topic.options.topic,
+                topic.options.partitions,
+                topic.state_topic(),
+            );
+            Ok(vec![Finding::note(format!(
+                "`run` creates topic {name} with {count} partitions, and topic {state}"
+            ))])
         })
     }
 
     /// Returns the tables that were altered. They need a resync, because their rows in the topic have the old columns.
     fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
         Box::pin(async move {
-            let Some(state) = self.topic.run(|topic| topic.read()).await?.state else { return Ok(Vec::new()) };
+            let Some(state) = self.topic.run(|topic| topic.read()).await?.state else {
+                return Ok(Vec::new());
+            };
             let mut lost = Vec::new();
             for table in tables {
                 let id = self.catalog.id(table)?;
-                lost.extend(state.tables.get(&table.name).filter(|old| **old != id).map(|_| table.name.clone()));
+                lost.extend(
+                    state
+                        .tables
+                        .get(&table.name)
+                        .filter(|old| **old != id)
+                        .map(|_| table.name.clone()),
+                );
             }
             Ok(lost)
         })

@@ -56,14 +56,32 @@ pub(crate) struct Transactions {
 impl Transactions {
     /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
     /// Also returns what the previous producer has left in the state topic.
-    pub(crate) fn begin(topic: &Arc<Topic>, max_record: usize, memory: usize) -> Result<(Self, Metadata)> {
+    pub(crate) fn begin(
+        topic: &Arc<Topic>,
+        max_record: usize,
+        memory: usize,
+    ) -> Result<(Self, Metadata)> {
         let options = &topic.options;
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
-            ("transaction.timeout.ms", TRANSACTION_TIMEOUT.as_millis().to_string()),
-            ("message.timeout.ms", topic.timing().limits.request.as_millis().to_string()),
-            ("message.max.bytes", max_record.clamp(1_000, 1_000_000_000).to_string()),
-            ("queue.buffering.max.kbytes", ((memory / 8).max(2 * max_record) >> 10).min(1 << 20).to_string()),
+            (
+                "transaction.timeout.ms",
+                TRANSACTION_TIMEOUT.as_millis().to_string(),
+            ),
+            (
+                "message.timeout.ms",
+                topic.timing().limits.request.as_millis().to_string(),
+            ),
+            (
+                "message.max.bytes",
+                max_record.clamp(1_000, 1_000_000_000).to_string(),
+            ),
+            (
+                "queue.buffering.max.kbytes",
+                ((memory / 8).max(2 * max_record) >> 10)
+                    .min(1 << 20)
+                    .to_string(),
+            ),
             ("queue.buffering.max.messages", MAX_QUEUED.to_string()),
             ("compression.type", options.compression.into()),
             // Long enough to batch all records of a `GROUP` for one partition. Each transaction waits this long twice.
@@ -71,14 +89,29 @@ impl Transactions {
             // The coordinator asks for a retry while it still ends the previous transaction.
             ("retry.backoff.ms", "5".into()),
         ];
-        let properties: Vec<_> = properties.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let producer = options.connection.client(&properties, Context::new(Answers::default()))?;
-        let mut begun = Self { topic: Arc::clone(topic), producer, max_record, serial: Serial::default() };
-        begun.producer.init_transactions(topic.timing().limits.request).map_err(|error| begun.fault(&error))?;
+        let properties: Vec<_> = properties
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
+        let producer = options
+            .connection
+            .client(&properties, Context::new(Answers::default()))?;
+        let mut begun = Self {
+            topic: Arc::clone(topic),
+            producer,
+            max_record,
+            serial: Serial::default(),
+        };
+        begun
+            .producer
+            .init_transactions(topic.timing().limits.request)
+            .map_err(|error| begun.fault(&error))?;
         let metadata = topic.read()?;
         // The clock keeps the epoch rising even if the state topic has lost its newest records.
-        begun.serial.epoch =
-            jiff::Timestamp::now().as_microsecond().unsigned_abs().max(metadata.serial.epoch.saturating_add(1));
+        begun.serial.epoch = jiff::Timestamp::now()
+            .as_microsecond()
+            .unsigned_abs()
+            .max(metadata.serial.epoch.saturating_add(1));
         Ok((begun, metadata))
     }
 
@@ -89,7 +122,9 @@ impl Transactions {
 
     fn fault(&self, error: &KafkaError) -> Error {
         self.producer.poll(POLL_INTERVAL);
-        self.producer.context().fault(&self.topic.attempt("write to"), error)
+        self.producer
+            .context()
+            .fault(&self.topic.attempt("write to"), error)
     }
 
     /// Writes `state` in a transaction of its own.
@@ -100,13 +135,18 @@ impl Transactions {
 
     /// Opens a transaction.
     pub(crate) fn open(&self) -> Result<()> {
-        self.producer.begin_transaction().map_err(|error| self.fault(&error))
+        self.producer
+            .begin_transaction()
+            .map_err(|error| self.fault(&error))
     }
 
     /// Tries to abort the open transaction.
     pub(crate) fn abort(&self) {
         drop(self.flush());
-        drop(self.producer.abort_transaction(self.topic.timing().limits.request));
+        drop(
+            self.producer
+                .abort_transaction(self.topic.timing().limits.request),
+        );
     }
 
     pub(crate) fn send(&self, mut record: BaseRecord<'_, [u8], [u8]>) -> Result<()> {
@@ -139,9 +179,20 @@ impl Transactions {
     pub(crate) fn send_to_state_topic(&mut self, key: &str, value: String) -> Result<()> {
         let (key, mut value, mut header) = (key.as_bytes(), value.into_bytes(), Vec::new());
         self.serial.sequence += 1;
-        self.topic.state_seal().close(self.serial, (0, key), &mut header, &mut value)?;
-        let headers = OwnedHeaders::new_with_capacity(1).insert(Header { key: HEADER, value: Some(&header) });
-        self.send(BaseRecord::to(&self.topic.state_topic()).partition(0).key(key).payload(&value[..]).headers(headers))
+        self.topic
+            .state_seal()
+            .close(self.serial, (0, key), &mut header, &mut value)?;
+        let headers = OwnedHeaders::new_with_capacity(1).insert(Header {
+            key: HEADER,
+            value: Some(&header),
+        });
+        self.send(
+            BaseRecord::to(&self.topic.state_topic())
+                .partition(0)
+                .key(key)
+                .payload(&value[..])
+                .headers(headers),
+        )
     }
 
     /// Waits until Kafka has accepted all records. Returns the offset after the last one in each partition. The
@@ -158,6 +209,8 @@ impl Transactions {
     pub(crate) fn commit(&mut self, state: &CaptureState) -> Result<()> {
         self.send_to_state_topic(state::STATE, document::encode(state))?;
         self.flush()?;
-        self.producer.commit_transaction(self.topic.timing().limits.request).map_err(|error| self.fault(&error))
+        self.producer
+            .commit_transaction(self.topic.timing().limits.request)
+            .map_err(|error| self.fault(&error))
     }
 }

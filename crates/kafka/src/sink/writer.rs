@@ -15,7 +15,8 @@ use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table, shown,
+    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table,
+    shown,
 };
 use driftless_core::sink::Writer;
 use driftless_core::source::Fut;
@@ -69,7 +70,8 @@ struct TopicLane {
 
 impl TopicLane {
     fn commit(&mut self, commit: &Commit) -> Result<()> {
-        if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed {
+        if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed
+        {
             return Ok(());
         }
         if let Some(why) = &self.restart {
@@ -83,13 +85,19 @@ impl TopicLane {
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
             // process has claimed the stream.
-            if error.fault().is_transient() { Error::new(Fault::StageLost, error.to_string()) } else { error }
+            if error.fault().is_transient() {
+                Error::new(Fault::StageLost, error.to_string())
+            } else {
+                error
+            }
         })
     }
 
     fn write(&mut self, commit: &Commit) -> Result<()> {
         self.inspect()?;
-        self.record.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        self.record
+            .checkpoint
+            .retain(|partition| !commit.forget.contains(partition));
         self.record.checkpoint.merge(&commit.upto);
         self.note_tables(commit.upto.is_empty() && commit.changes.is_empty())?;
         self.write_changes(&commit.changes)?;
@@ -102,17 +110,38 @@ impl TopicLane {
     /// Continues the census of `survey`, and writes each covered row and table again before compaction removes it.
     fn uncover(&mut self, Survey { mut rows, ends }: Survey) -> Result<()> {
         (self.census, self.expected) = (rows.census.take(), ends.into_iter().collect());
-        let (now, mut metadata) = (driftless_core::timing::wall_clock(), self.sink.topic.read()?);
-        self.new_tables.extend(std::mem::take(&mut metadata.covered));
+        let (now, mut metadata) = (
+            driftless_core::timing::wall_clock(),
+            self.sink.topic.read()?,
+        );
+        self.new_tables
+            .extend(std::mem::take(&mut metadata.covered));
         self.transactions.open()?;
-        while let Some((id, key)) = self.census.as_ref().map_or(Ok(None), Census::take_covered)? {
+        while let Some((id, key)) = self
+            .census
+            .as_ref()
+            .map_or(Ok(None), Census::take_covered)?
+        {
             let table = self.sink.topic.table(&mut metadata, id)?;
             let (op, (id, table, body)) = match rows.get(&table.name, &key)? {
                 Some(row) => (Op::Put, row),
                 None => (Op::Delete, (id, table, Vec::new())),
             };
-            let row = Row { op, fresh: false, table: &table, key: &key, body: &body, from: None, at: 0 };
-            self.write_to(self.partition(row), &(id, self.new_encoder(&table)?), row, now)?;
+            let row = Row {
+                op,
+                fresh: false,
+                table: &table,
+                key: &key,
+                body: &body,
+                from: None,
+                at: 0,
+            };
+            self.write_to(
+                self.partition(row),
+                &(id, self.new_encoder(&table)?),
+                row,
+                now,
+            )?;
         }
         self.finish()
     }
@@ -128,12 +157,17 @@ impl TopicLane {
         }
         for (id, table) in std::mem::take(&mut self.new_tables) {
             let key = format!("{}{id}", state::TABLE);
-            self.transactions.send_to_state_topic(&key, state::encode_table(&table))?;
+            self.transactions
+                .send_to_state_topic(&key, state::encode_table(&table))?;
         }
         if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
             (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
         }
-        self.state.digests = self.census.as_ref().map(|census| census.digests.clone()).unwrap_or_default();
+        self.state.digests = self
+            .census
+            .as_ref()
+            .map(|census| census.digests.clone())
+            .unwrap_or_default();
         self.transactions.commit(&self.state)?;
         self.sink.index.note_committed(&self.state.ends);
         Ok(())
@@ -142,13 +176,21 @@ impl TopicLane {
     /// Fails if the topic has lost records, or has got some from another program; the next claim then repairs the
     /// topic. Warns if the topic has new partitions.
     fn inspect(&mut self) -> Result<()> {
-        if self.inspected.is_some_and(|(last, _)| last.elapsed() < self.sink.topic.timing().periods.topic) {
+        if self
+            .inspected
+            .is_some_and(|(last, _)| last.elapsed() < self.sink.topic.timing().periods.topic)
+        {
             return Ok(());
         }
         self.sink.index.drop_if_idle();
         let topic = &self.sink.topic;
-        let lost = || Error::transient("the topic has lost records").during(topic.attempt("write to"));
-        let partitions = topic.cluster.describe(&topic.options.topic)?.1.ok_or_else(lost)?;
+        let lost =
+            || Error::transient("the topic has lost records").during(topic.attempt("write to"));
+        let partitions = topic
+            .cluster
+            .describe(&topic.options.topic)?
+            .1
+            .ok_or_else(lost)?;
         for (index, start) in self.state.starts.iter().enumerate() {
             // An earlier end is no loss: the brokers may not show the last transaction yet.
             let (first, end) = topic.cluster.offsets(&topic.options.topic, index as i32)?;
@@ -156,8 +198,14 @@ impl TopicLane {
                 return Err(lost());
             }
             // Not in the first commit, or a program that writes all the time would prevent every commit.
-            if self.inspected.is_some() && self.expected.get(&(index as i32)).is_some_and(|expected| end > *expected) {
-                let what = "another program has written to it; driftless checks its rows, and continues";
+            if self.inspected.is_some()
+                && self
+                    .expected
+                    .get(&(index as i32))
+                    .is_some_and(|expected| end > *expected)
+            {
+                let what =
+                    "another program has written to it; driftless checks its rows, and continues";
                 return Err(Error::transient(what).during(topic.attempt("write to")));
             }
         }
@@ -177,10 +225,20 @@ impl TopicLane {
         if prepared.is_some() {
             self.unlisted = self.state.tables.keys().cloned().collect();
         }
-        let tables = [prepared.unwrap_or_default(), std::mem::take(&mut self.sink.catalog.refitted.lock())].concat();
-        self.unlisted.retain(|name| tables.iter().all(|table| table.name != *name));
+        let tables = [
+            prepared.unwrap_or_default(),
+            std::mem::take(&mut self.sink.catalog.refitted.lock()),
+        ]
+        .concat();
+        self.unlisted
+            .retain(|name| tables.iter().all(|table| table.name != *name));
         if !is_idle {
-            let is_stale = |name: &str| self.record.checkpoint.stale_tables().any(|stale| stale == name);
+            let is_stale = |name: &str| {
+                self.record
+                    .checkpoint
+                    .stale_tables()
+                    .any(|stale| stale == name)
+            };
             for name in self.unlisted.drain(..).filter(|name| !is_stale(name)) {
                 self.state.tables.remove(&name);
             }
@@ -192,15 +250,22 @@ impl TopicLane {
         for table in tables {
             let id = self.sink.catalog.id(&table)?;
             self.state.tables.insert(table.name.clone(), id);
-            self.new_tables.extend((recorded.get(&id) != Some(&table)).then_some((id, table)));
+            self.new_tables
+                .extend((recorded.get(&id) != Some(&table)).then_some((id, table)));
         }
         Ok(())
     }
 
     /// Opens a transaction, and sends `changes`.
     fn write_changes(&mut self, changes: &Changes) -> Result<()> {
-        let (now, index) = (driftless_core::timing::wall_clock(), Arc::clone(&self.sink.index));
-        if changes.iter().all(|row| matches!(row.op, Op::Put | Op::Delete)) {
+        let (now, index) = (
+            driftless_core::timing::wall_clock(),
+            Arc::clone(&self.sink.index),
+        );
+        if changes
+            .iter()
+            .all(|row| matches!(row.op, Op::Put | Op::Delete))
+        {
             self.transactions.open()?;
             return self.write_by_partition(changes, now);
         }
@@ -212,26 +277,54 @@ impl TopicLane {
                     Op::Put | Op::Delete => self.write_row(row, now)?,
                     Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
                         // An unnamed table cannot be altered, so the table of the clear describes all its rows.
-                        let table = if table.name.is_empty() { row.table } else { &table };
-                        self.write_row(Row { op: Op::Delete, table, key, ..row }, now).map(|()| true)
+                        let table = if table.name.is_empty() {
+                            row.table
+                        } else {
+                            &table
+                        };
+                        self.write_row(
+                            Row {
+                                op: Op::Delete,
+                                table,
+                                key,
+                                ..row
+                            },
+                            now,
+                        )
+                        .map(|()| true)
                     })?),
                     Op::Patch => {
                         rows.keep();
                         let (key, mut body) = (row.from.unwrap_or(row.key), Vec::new());
                         let is_whole = match rows.get(&row.table.name, key)? {
                             Some((_, table, older)) => {
-                                let older = Row { op: Op::Put, table: &table, key, body: &older, ..row };
+                                let older = Row {
+                                    op: Op::Put,
+                                    table: &table,
+                                    key,
+                                    body: &older,
+                                    ..row
+                                };
                                 self.sink.catalog.columns.fill(older, row, &mut body)?
                             }
                             None => false,
                         };
                         if is_whole {
-                            self.write_row(Row { op: Op::Put, body: &body, ..row }, now)?;
+                            self.write_row(
+                                Row {
+                                    op: Op::Put,
+                                    body: &body,
+                                    ..row
+                                },
+                                now,
+                            )?;
                         } else {
                             let key = shown(&row.table.name, key);
                             self.resync(
                                 &row.table.name,
-                                &format!("a change of {key} is partial, and the topic lacks the rest"),
+                                &format!(
+                                    "a change of {key} is partial, and the topic lacks the rest"
+                                ),
                             );
                         }
                     }
@@ -251,7 +344,9 @@ impl TopicLane {
             group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
             group.sort_by_cached_key(|(partition, _)| *partition);
             let encoder = self.encoder(table)?;
-            group.drain(..).try_for_each(|(partition, row)| self.write_to(partition, &encoder, row, now))?;
+            group
+                .drain(..)
+                .try_for_each(|(partition, row)| self.write_to(partition, &encoder, row, now))?;
         }
         Ok(())
     }
@@ -262,33 +357,60 @@ impl TopicLane {
 
     /// Has `table` resynced after this commit. `why` says what is wrong with the topic.
     fn resync(&mut self, table: &str, why: &str) {
-        let entry = if table.is_empty() { CheckpointEntry::Replaced } else { CheckpointEntry::Stale(table) };
+        let entry = if table.is_empty() {
+            CheckpointEntry::Replaced
+        } else {
+            CheckpointEntry::Stale(table)
+        };
         self.record.checkpoint.advance(&entry.id(), &Position::End);
         let attempt = self.sink.topic.attempt("write to");
-        self.restart = Some(format!("cannot {attempt}: {why}; a resync writes the rows again"));
+        self.restart = Some(format!(
+            "cannot {attempt}: {why}; a resync writes the rows again"
+        ));
     }
 
     fn encoder(&mut self, table: &Arc<Table>) -> Result<TableEncoder> {
-        if let Some((_, encoder)) = self.encoders.get(&table.name).filter(|(cached, _)| Arc::ptr_eq(cached, table)) {
+        if let Some((_, encoder)) = self
+            .encoders
+            .get(&table.name)
+            .filter(|(cached, _)| Arc::ptr_eq(cached, table))
+        {
             return Ok(encoder.clone());
         }
         let id = self.sink.catalog.id(table)?;
-        if self.sink.catalog.layout == Layout::Raw && self.state.tables.get(&table.name) != Some(&id) {
+        if self.sink.catalog.layout == Layout::Raw
+            && self.state.tables.get(&table.name) != Some(&id)
+        {
             self.new_tables.push((id, Arc::clone(table)));
             if self.state.tables.insert(table.name.clone(), id).is_some() {
-                self.resync(&table.name, &format!("its rows of table {} have outdated columns", table.name));
+                self.resync(
+                    &table.name,
+                    &format!("its rows of table {} have outdated columns", table.name),
+                );
             }
         }
         let encoder = self.new_encoder(table)?;
-        self.encoders.insert(table.name.clone(), (Arc::clone(table), (id, Arc::clone(&encoder))));
+        self.encoders.insert(
+            table.name.clone(),
+            (Arc::clone(table), (id, Arc::clone(&encoder))),
+        );
         Ok((id, encoder))
     }
 
     fn new_encoder(&self, table: &Arc<Table>) -> Result<Arc<Encoder>> {
         let (catalog, options) = (&self.sink.catalog, &self.sink.topic.options);
-        let (columns, names) = (Arc::clone(&catalog.columns), (catalog.backend.0, options.topic.as_str()));
+        let (columns, names) = (
+            Arc::clone(&catalog.columns),
+            (catalog.backend.0, options.topic.as_str()),
+        );
         let described = columns.describe(table)?;
-        Ok(Arc::new(Encoder::new(options.format, columns, &described, catalog.layout == Layout::Cluster, names)))
+        Ok(Arc::new(Encoder::new(
+            options.format,
+            columns,
+            &described,
+            catalog.layout == Layout::Cluster,
+            names,
+        )))
     }
 
     /// Sends the records for a put or a delete.
@@ -298,34 +420,78 @@ impl TopicLane {
     }
 
     /// Sends the records for a put or a delete to `partition`.
-    fn write_to(&mut self, partition: u16, (table, encoder): &TableEncoder, row: Row<'_>, now: Micros) -> Result<()> {
+    fn write_to(
+        &mut self,
+        partition: u16,
+        (table, encoder): &TableEncoder,
+        row: Row<'_>,
+        now: Micros,
+    ) -> Result<()> {
         let (table, [key, value, _]) = (*table, &mut self.buffers);
         let effect = encoder.encode(row, now, key, value)?;
         self.seal.hide(key);
-        let header = Header { digest: 0, table, at: row.at, fresh: row.fresh, key: row.key, effect };
+        let header = Header {
+            digest: 0,
+            table,
+            at: row.at,
+            fresh: row.fresh,
+            key: row.key,
+            effect,
+        };
         let is_binary = self.sink.topic.options.format == Format::Binary;
         self.send(partition, row, header, row.op == Op::Put || !is_binary)?;
         if row.op == Op::Delete && !is_binary {
-            self.send(partition, row, Header { effect: Effect::Tombstone, ..header }, false)?;
+            self.send(
+                partition,
+                row,
+                Header {
+                    effect: Effect::Tombstone,
+                    ..header
+                },
+                false,
+            )?;
         }
-        if table == 0 && row.op == Op::Put && row.key.starts_with(self.sink.catalog.heartbeat_prefix) {
+        if table == 0
+            && row.op == Op::Put
+            && row.key.starts_with(self.sink.catalog.heartbeat_prefix)
+        {
             self.note_heartbeat(row);
         }
         Ok(())
     }
 
     /// Sends the key and the value in the buffers as one record, with the next sequence number of its partition.
-    fn send(&mut self, partition: u16, row: Row<'_>, header: Header<'_>, has_value: bool) -> Result<()> {
+    fn send(
+        &mut self,
+        partition: u16,
+        row: Row<'_>,
+        header: Header<'_>,
+        has_value: bool,
+    ) -> Result<()> {
         let options = &self.sink.topic.options;
         let end = &mut self.state.ends[usize::from(partition)];
-        end.serial = Serial { epoch: self.transactions.epoch(), sequence: end.serial.sequence + 1 };
-        self.expected.entry(partition.into()).and_modify(|end| *end += 1);
+        end.serial = Serial {
+            epoch: self.transactions.epoch(),
+            sequence: end.serial.sequence + 1,
+        };
+        self.expected
+            .entry(partition.into())
+            .and_modify(|end| *end += 1);
         let [key, value, encoded] = &mut self.buffers;
-        let (at, value) = ((partition.into(), &key[..]), if has_value { &mut value[..] } else { &mut [] });
-        let digest = self.census.as_mut().map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
+        let (at, value) = (
+            (partition.into(), &key[..]),
+            if has_value { &mut value[..] } else { &mut [] },
+        );
+        let digest = self
+            .census
+            .as_mut()
+            .map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
         Header { digest, ..header }.encode(encoded)?;
         self.seal.close(end.serial, at, encoded, value)?;
-        let (size, limit) = (key.len() + value.len() + encoded.len() + OVERHEAD, self.transactions.max_record);
+        let (size, limit) = (
+            key.len() + value.len() + encoded.len() + OVERHEAD,
+            self.transactions.max_record,
+        );
         if size > limit {
             return Err(Error::rejected(format!(
                 "cannot write {0} to topic {1}: its record has {size} bytes, but the topic takes only {limit}; run \
@@ -337,24 +503,42 @@ impl TopicLane {
                 size.next_multiple_of(1 << 20)
             )));
         }
-        let mut headers =
-            OwnedHeaders::new_with_capacity(2).insert(message::Header { key: HEADER, value: Some(&encoded[..]) });
+        let mut headers = OwnedHeaders::new_with_capacity(2).insert(message::Header {
+            key: HEADER,
+            value: Some(&encoded[..]),
+        });
         if options.format != Format::Binary {
-            let name = message::Header { key: "__debezium.context.connectorLogicalName", value: Some(&options.topic) };
+            let name = message::Header {
+                key: "__debezium.context.connectorLogicalName",
+                value: Some(&options.topic),
+            };
             headers = headers.insert(name);
         }
-        let record = BaseRecord::to(&options.topic).partition(partition.into()).key(&key[..]).headers(headers);
-        self.transactions.send(if has_value { record.payload(&value[..]) } else { record })
+        let record = BaseRecord::to(&options.topic)
+            .partition(partition.into())
+            .key(&key[..])
+            .headers(headers);
+        self.transactions.send(if has_value {
+            record.payload(&value[..])
+        } else {
+            record
+        })
     }
 
     /// Adds an auth server's heartbeat to the state. The entry stays even after the source deletes the row, because a
     /// destination may still have that row.
     fn note_heartbeat(&mut self, row: Row<'_>) {
         let all = &mut self.state.heartbeats;
-        all.insert(String::from_utf8_lossy(row.key).into_owned(), STANDARD.encode(row.body));
+        all.insert(
+            String::from_utf8_lossy(row.key).into_owned(),
+            STANDARD.encode(row.body),
+        );
         if all.len() > MAX_HEARTBEATS {
             let expires = |body: &String| convert::item(&STANDARD.decode(body).ok()?).ok()?.expires;
-            let oldest = all.iter().min_by_key(|(_, body)| expires(body)).map(|(key, _)| key.clone());
+            let oldest = all
+                .iter()
+                .min_by_key(|(_, body)| expires(body))
+                .map(|(key, _)| key.clone());
             all.retain(|key, _| Some(key) != oldest.as_ref());
         }
     }
@@ -363,7 +547,13 @@ impl TopicLane {
 /// Returns the changes in order. If a row was read from a store, sets its commit time to 0. The encoder then marks the
 /// row's record as part of a snapshot.
 fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
-    changes.iter().enumerate().map(|(index, row)| if changes.is_from_store(index) { Row { at: 0, ..row } } else { row })
+    changes.iter().enumerate().map(|(index, row)| {
+        if changes.is_from_store(index) {
+            Row { at: 0, ..row }
+        } else {
+            row
+        }
+    })
 }
 
 /// Runs the commits of a [`TopicLane`] on threads of their own.
@@ -377,7 +567,8 @@ impl KafkaWriter {
         record: LaneRecord,
         survey: Option<Survey>,
     ) -> Result<Self> {
-        let (census, expected, encoders, new_tables, unlisted, buffers, inspected, restart) = Default::default();
+        let (census, expected, encoders, new_tables, unlisted, buffers, inspected, restart) =
+            Default::default();
         let seal = sink.topic.seal(&state);
         let mut lane = TopicLane {
             sink,
@@ -395,7 +586,8 @@ impl KafkaWriter {
             restart,
         };
         if let Some(survey) = survey {
-            lane.uncover(survey).inspect_err(|_| lane.transactions.abort())?;
+            lane.uncover(survey)
+                .inspect_err(|_| lane.transactions.abort())?;
         }
         Ok(Self(Arc::new(Mutex::new(lane))))
     }
@@ -403,7 +595,11 @@ impl KafkaWriter {
 
 impl Writer for KafkaWriter {
     fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
-        Box::pin(async { Err(Error::bug("cannot stage changes: a topic takes only whole commits")) })
+        Box::pin(async {
+            Err(Error::bug(
+                "cannot stage changes: a topic takes only whole commits",
+            ))
+        })
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {

@@ -48,35 +48,61 @@ struct Member {
 
 impl ConsumerContext for Context<Member> {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
-        let Rebalance::Revoke(revoked) = rebalance else { return };
+        let Rebalance::Revoke(revoked) = rebalance else {
+            return;
+        };
         if consumer.assignment_lost() {
-            let why = format!("cannot {}: its coordinator has not answered", self.data.attempt);
-            self.data.group.assign(|_, _| Some(Assignment::Unknown(why.clone())));
+            let why = format!(
+                "cannot {}: its coordinator has not answered",
+                self.data.attempt
+            );
+            self.data
+                .group
+                .assign(|_, _| Some(Assignment::Unknown(why.clone())));
         } else {
-            self.data.group.assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
+            self.data
+                .group
+                .assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
         }
     }
 
     fn post_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
-        let (Rebalance::Assign(_), Ok(ours)) = (rebalance, consumer.assignment()) else { return };
+        let (Rebalance::Assign(_), Ok(ours)) = (rebalance, consumer.assignment()) else {
+            return;
+        };
         // A failed pause is harmless: the member discards the records that it receives.
         drop(consumer.pause(&ours));
         let numbers: Vec<i32> = ours.elements().iter().map(|one| one.partition()).collect();
         tracing::info!(partitions = ?numbers, "the consumer group has assigned partitions to this process");
-        self.data.group.assign(|index, _| Some(if has(&ours, index) { Assignment::Ours } else { Assignment::Theirs }));
+        self.data.group.assign(|index, _| {
+            Some(if has(&ours, index) {
+                Assignment::Ours
+            } else {
+                Assignment::Theirs
+            })
+        });
     }
 }
 
 fn has(list: &TopicPartitionList, index: usize) -> bool {
-    list.elements().iter().any(|one| usize::try_from(one.partition()) == Ok(index))
+    list.elements()
+        .iter()
+        .any(|one| usize::try_from(one.partition()) == Ok(index))
 }
 
 impl Group {
     /// Joins the group of `topic`, on a thread that runs until [`Group::leave`].
     pub(crate) fn join(topic: &Topic) -> Result<Arc<Self>> {
         let (name, options) = (topic.cluster.group(), &topic.options);
-        let attempt = format!("join consumer group {name} at {}", options.connection.brokers);
-        let waits = || watch::Sender::new(Assignment::Unknown(format!("waiting for consumer group {name}")));
+        let attempt = format!(
+            "join consumer group {name} at {}",
+            options.connection.brokers
+        );
+        let waits = || {
+            watch::Sender::new(Assignment::Unknown(format!(
+                "waiting for consumer group {name}"
+            )))
+        };
         let assignments = (0..options.partitions).map(|_| waits()).collect();
         let group = Arc::new(Self {
             assignments,
@@ -84,9 +110,14 @@ impl Group {
             has_left: watch::Sender::new(false),
             timing: *topic.timing(),
         });
-        let context = Context::new(Member { group: Arc::clone(&group), attempt: attempt.clone() });
+        let context = Context::new(Member {
+            group: Arc::clone(&group),
+            attempt: attempt.clone(),
+        });
         let consumer = options.connection.consumer(&name, PROPERTIES, context)?;
-        consumer.subscribe(&[&options.topic]).map_err(|error| consumer.context().fault(&attempt, &error))?;
+        consumer
+            .subscribe(&[&options.topic])
+            .map_err(|error| consumer.context().fault(&attempt, &error))?;
         let (member, topic) = (Arc::clone(&group), options.topic.clone());
         drop(client::blocking(move || {
             member.serve(&consumer, &topic);
@@ -98,13 +129,20 @@ impl Group {
     }
 
     fn serve(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
-        let (context, mut committed, mut logged) = (consumer.context(), Instant::now(), String::new());
-        while self.assignments.iter().all(|one| *one.borrow() != Assignment::Left) {
+        let (context, mut committed, mut logged) =
+            (consumer.context(), Instant::now(), String::new());
+        while self
+            .assignments
+            .iter()
+            .all(|one| *one.borrow() != Assignment::Left)
+        {
             if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
                 && client::is_refusal(client::code(&error))
             {
                 let why = context.fault(&context.data.attempt, &error).to_string();
-                self.assign(|_, old| matches!(old, Assignment::Unknown(_)).then(|| Assignment::Unknown(why.clone())));
+                self.assign(|_, old| {
+                    matches!(old, Assignment::Unknown(_)).then(|| Assignment::Unknown(why.clone()))
+                });
                 if logged != why {
                     tracing::error!("{why}");
                     logged = why;
@@ -153,8 +191,11 @@ impl Group {
     pub(crate) async fn leave(&self) {
         self.assign(|_, _| Some(Assignment::Left));
         drop(
-            tokio::time::timeout(self.timing.limits.leave, self.has_left.subscribe().wait_for(|has_left| *has_left))
-                .await,
+            tokio::time::timeout(
+                self.timing.limits.leave,
+                self.has_left.subscribe().wait_for(|has_left| *has_left),
+            )
+            .await,
         );
     }
 }

@@ -61,7 +61,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Returns the name of the consumer group.
     pub(crate) fn group(&self) -> String {
-        self.probe.get().map(|(group, _)| group.clone()).unwrap_or_default()
+        self.probe
+            .get()
+            .map(|(group, _)| group.clone())
+            .unwrap_or_default()
     }
 
     /// Describes an operation for an error message: `<verb> topic <topic> at <brokers>`.
@@ -69,8 +72,15 @@ impl Cluster {
         format!("{verb} topic {topic} at {}", self.connection.brokers)
     }
 
-    fn ask<T>(&self, topic: &str, ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>) -> Result<T> {
-        let (_, probe) = self.probe.get().ok_or_else(|| Error::bug("cannot ask Kafka: the topic is not open"))?;
+    fn ask<T>(
+        &self,
+        topic: &str,
+        ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>,
+    ) -> Result<T> {
+        let (_, probe) = self
+            .probe
+            .get()
+            .ok_or_else(|| Error::bug("cannot ask Kafka: the topic is not open"))?;
         let answer = ask(probe);
         // Drain the client's events. They may say why the request failed.
         let wait = Duration::from_millis(if answer.is_ok() { 0 } else { 20 });
@@ -83,20 +93,32 @@ impl Cluster {
 
     /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
     pub(crate) fn describe(&self, topic: &str) -> Result<(usize, Option<usize>)> {
-        let metadata =
-            self.ask(topic, |probe| probe.fetch_metadata(Some(topic), self.connection.timing.limits.broker))?;
+        let metadata = self.ask(topic, |probe| {
+            probe.fetch_metadata(Some(topic), self.connection.timing.limits.broker)
+        })?;
         let found = metadata.topics().first();
         match found.and_then(|found| found.error()).map(Code::from) {
-            None => Ok((metadata.brokers().len(), found.map(|found| found.partitions().len()))),
-            Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => Ok((metadata.brokers().len(), None)),
-            Some(code) => Err(client::of_code(&self.attempt("reach", topic), code, &code.to_string())),
+            None => Ok((
+                metadata.brokers().len(),
+                found.map(|found| found.partitions().len()),
+            )),
+            Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => {
+                Ok((metadata.brokers().len(), None))
+            }
+            Some(code) => Err(client::of_code(
+                &self.attempt("reach", topic),
+                code,
+                &code.to_string(),
+            )),
         }
     }
 
     /// Returns the first offset of a partition, and the offset before which all transactions have ended.
     pub(crate) fn offsets(&self, topic: &str, partition: i32) -> Result<(i64, i64)> {
         let limit = self.connection.timing.limits.broker;
-        let (first, end) = self.ask(topic, |probe| probe.fetch_watermarks(topic, partition, limit))?;
+        let (first, end) = self.ask(topic, |probe| {
+            probe.fetch_watermarks(topic, partition, limit)
+        })?;
         if first < end {
             return Ok((first, end));
         }
@@ -107,7 +129,10 @@ impl Cluster {
                 let mut list = TopicPartitionList::new();
                 list.add_partition_offset(topic, partition, which)?;
                 let list = probe.offsets_for_times(list, limit)?;
-                match list.find_partition(topic, partition).map(|found| found.error().map(|()| found.offset())) {
+                match list
+                    .find_partition(topic, partition)
+                    .map(|found| found.error().map(|()| found.offset()))
+                {
                     Some(Ok(Offset::Offset(offset))) => Ok(offset),
                     Some(Err(error)) => Err(error),
                     Some(Ok(_)) | None => Err(KafkaError::MetadataFetch(Code::OffsetNotAvailable)),
@@ -173,9 +198,19 @@ impl Topic {
 
     /// Creates the handle of a topic. Connects to nothing.
     pub(crate) fn new(options: Options) -> Self {
-        let cluster = Arc::new(Cluster { connection: options.connection.clone(), probe: OnceLock::new() });
+        let cluster = Arc::new(Cluster {
+            connection: options.connection.clone(),
+            probe: OnceLock::new(),
+        });
         let (group, reading, cached, rejected) = Default::default();
-        Self { options, cluster, group, reading, cached, rejected }
+        Self {
+            options,
+            cluster,
+            group,
+            reading,
+            cached,
+            rejected,
+        }
     }
 
     /// Creates the metadata client without connecting. `pipeline` becomes part of the consumer group's default name.
@@ -184,10 +219,18 @@ impl Topic {
     /// Config, for example if a certificate cannot be read.
     pub(crate) fn open(&self, pipeline: &str) -> Result<()> {
         if self.cluster.probe.get().is_none() {
-            let Options { group, topic, connection, .. } = &self.options;
-            let group = group.clone().unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
+            let Options {
+                group,
+                topic,
+                connection,
+                ..
+            } = &self.options;
+            let group = group
+                .clone()
+                .unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
             // Do not set `group.id` for this client: it would look for the group's coordinator at once.
-            let probe = connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
+            let probe =
+                connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
             self.cluster.probe.get_or_init(|| (group, probe));
             self.count_rejected(0);
         }
@@ -201,14 +244,27 @@ impl Topic {
 
     /// Returns the topic's name and the id of its cluster, if the brokers have one. Blocks until they have answered once.
     pub(crate) fn home(&self) -> Option<String> {
-        let cluster = self.cluster.probe.get()?.1.client().fetch_cluster_id(self.timing().limits.broker)?;
+        let cluster = self
+            .cluster
+            .probe
+            .get()?
+            .1
+            .client()
+            .fetch_cluster_id(self.timing().limits.broker)?;
         Some(format!("topic {} of cluster {cluster}", self.options.topic))
     }
 
     /// Returns the seal of the changes.
     pub(crate) fn seal(&self, state: &CaptureState) -> Seal {
-        let Options { key, layout, topic, .. } = &self.options;
-        Seal::new(key.clone(), *layout == Layout::Cluster, topic, &state.identity)
+        let Options {
+            key, layout, topic, ..
+        } = &self.options;
+        Seal::new(
+            key.clone(),
+            *layout == Layout::Cluster,
+            topic,
+            &state.identity,
+        )
     }
 
     /// Returns the seal of the state topic's records.
@@ -259,7 +315,11 @@ impl Topic {
     pub(crate) fn read(&self) -> Result<Metadata> {
         let asked = Instant::now();
         let mut reading = self.reading.lock();
-        if reading.last.as_ref().is_none_or(|(until, _)| *until < asked) {
+        if reading
+            .last
+            .as_ref()
+            .is_none_or(|(until, _)| *until < asked)
+        {
             let begun = Instant::now();
             reading.last = Some(match self.catch_up(&mut reading) {
                 Ok(()) => {
@@ -268,7 +328,10 @@ impl Topic {
                 }
                 Err(error) => {
                     reading.reader = None;
-                    (Instant::now() + ERROR_TTL, Some((error.fault(), error.to_string())))
+                    (
+                        Instant::now() + ERROR_TTL,
+                        Some((error.fault(), error.to_string())),
+                    )
                 }
             });
         }
@@ -280,7 +343,11 @@ impl Topic {
 
     fn catch_up(&self, reading: &mut StateReader) -> Result<()> {
         let name = self.state_topic();
-        let StateReader { reader: open, metadata, .. } = reading;
+        let StateReader {
+            reader: open,
+            metadata,
+            ..
+        } = reading;
         if open.is_none() {
             *metadata = Metadata::default();
             if self.cluster.describe(&name)?.1.is_none() {
@@ -290,18 +357,27 @@ impl Topic {
         }
         let Some(reader) = open else { return Ok(()) };
         let (_, end) = self.cluster.offsets(&name, 0)?;
-        if reader.has_passed(&[(0, end + 1)]) && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)]) {
-            return Err(Error::transient("the topic has lost records").during(self.cluster.attempt("read", &name)));
+        if reader.has_passed(&[(0, end + 1)])
+            && reader.has_passed(&[(0, self.cluster.offsets(&name, 0)?.1 + 1)])
+        {
+            return Err(Error::transient("the topic has lost records")
+                .during(self.cluster.attempt("read", &name)));
         }
         // Decode only the last state: there may be thousands that compaction has not removed yet.
-        let (mut newest, mut seal, mut plain, mut has_rejected) = (Vec::new(), self.state_seal(), Vec::new(), false);
+        let (mut newest, mut seal, mut plain, mut has_rejected) =
+            (Vec::new(), self.state_seal(), Vec::new(), false);
         reader.read_to(&[(0, end)], |record| {
             let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
-            let table = key.strip_prefix(state::TABLE).and_then(|id| id.parse().ok());
-            let opened = reader::open(&mut seal, record, &mut plain).filter(|opened| opened.serial > metadata.serial);
+            let table = key
+                .strip_prefix(state::TABLE)
+                .and_then(|id| id.parse().ok());
+            let opened = reader::open(&mut seal, record, &mut plain)
+                .filter(|opened| opened.serial > metadata.serial);
             let Some(opened) = opened else {
                 has_rejected |= key == state::STATE;
-                metadata.covered.extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
+                metadata
+                    .covered
+                    .extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
                 // Until a record has opened, the likely cause is a wrong key, and not another program.
                 if metadata.serial != Serial::default() {
                     self.reject(record);
@@ -318,11 +394,16 @@ impl Topic {
             Ok(())
         })?;
         if !newest.is_empty() {
-            let state = CaptureState::decode(&newest).map_err(|error| error.during(self.attempt("open")))?;
+            let state = CaptureState::decode(&newest)
+                .map_err(|error| error.during(self.attempt("open")))?;
             metadata.state = Some(Arc::new(state));
         }
         if has_rejected && metadata.state.is_none() {
-            let how = if self.options.key.is_some() { "with this `key`" } else { "without a `key`" };
+            let how = if self.options.key.is_some() {
+                "with this `key`"
+            } else {
+                "without a `key`"
+            };
             return Err(Error::refused(format!(
                 "cannot {}: its capture's state cannot be read {how}; use the `key`, if any, and the version of \
                  driftless with which the capture began; if both are right, another program has overwritten the state: \
@@ -365,12 +446,23 @@ mod tests {
         broker.create_topic("topic", 1, 1).unwrap();
         let mut timing = Timing::default();
         timing.limits.broker = Duration::from_secs(60);
-        let connection = Connection { brokers: broker.bootstrap_servers(), properties: Vec::new(), timing };
-        let probe = OnceLock::from((String::new(), connection.client(&[], Context::new(())).unwrap()));
-        let producer: BaseProducer = connection.client(&[], rdkafka::producer::DefaultProducerContext).unwrap();
+        let connection = Connection {
+            brokers: broker.bootstrap_servers(),
+            properties: Vec::new(),
+            timing,
+        };
+        let probe = OnceLock::from((
+            String::new(),
+            connection.client(&[], Context::new(())).unwrap(),
+        ));
+        let producer: BaseProducer = connection
+            .client(&[], rdkafka::producer::DefaultProducerContext)
+            .unwrap();
         let cluster = Cluster { connection, probe };
         assert_eq!(cluster.offsets("topic", 0).unwrap(), (0, 0));
-        producer.send(BaseRecord::to("topic").key("key").payload("value")).unwrap();
+        producer
+            .send(BaseRecord::to("topic").key("key").payload("value"))
+            .unwrap();
         producer.flush(timing.limits.broker).unwrap();
         // The fault needs both answers to arrive before the caller wakes up.
         for _ in 0..50 {

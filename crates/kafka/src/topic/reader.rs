@@ -66,16 +66,31 @@ pub(crate) struct PartitionReader {
 impl PartitionReader {
     /// Opens the partitions of `topic` at the offsets `from`. If Kafka has deleted such an offset, the reader starts at
     /// the partition's oldest record. `prefetch` is the number of bytes to read ahead.
-    pub(crate) fn open(cluster: &Arc<Cluster>, topic: &str, from: &[Target], prefetch: usize) -> Result<Self> {
+    pub(crate) fn open(
+        cluster: &Arc<Cluster>,
+        topic: &str,
+        from: &[Target],
+        prefetch: usize,
+    ) -> Result<Self> {
         let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
         for &(partition, next) in from {
             let (first, end_at_open) = cluster.offsets(topic, partition)?;
             let next = next.max(first);
-            cursors.insert(partition, Cursor { next, end_at_open, is_at_end: false });
+            cursors.insert(
+                partition,
+                Cursor {
+                    next,
+                    end_at_open,
+                    is_at_end: false,
+                },
+            );
             let added = list.add_partition_offset(topic, partition, Offset::Offset(next));
             added.map_err(|_| Error::bug("cannot set the offset at which a consumer starts"))?;
         }
-        let (queued, fetched) = ((prefetch >> 10).max(1024).to_string(), (prefetch / 2).max(1 << 20).to_string());
+        let (queued, fetched) = (
+            (prefetch >> 10).max(1024).to_string(),
+            (prefetch / 2).max(1 << 20).to_string(),
+        );
         let properties = [
             ("auto.offset.reset", "earliest"),
             ("enable.partition.eof", "true"),
@@ -85,15 +100,33 @@ impl PartitionReader {
             ("fetch.max.bytes", &fetched),
             ("fetch.queue.backoff.ms", "2"),
         ];
-        let consumer = cluster.connection.consumer(&cluster.group(), &properties, Context::new(()))?;
-        consumer.assign(&list).map_err(|error| consumer.context().fault(&cluster.attempt("read", topic), &error))?;
+        let consumer =
+            cluster
+                .connection
+                .consumer(&cluster.group(), &properties, Context::new(()))?;
+        consumer.assign(&list).map_err(|error| {
+            consumer
+                .context()
+                .fault(&cluster.attempt("read", topic), &error)
+        })?;
         let (cluster, topic) = (Arc::clone(cluster), topic.to_owned());
-        Ok(Self { cluster, topic, prefetch, consumer, cursors, waiting_since: None })
+        Ok(Self {
+            cluster,
+            topic,
+            prefetch,
+            consumer,
+            cursors,
+            waiting_since: None,
+        })
     }
 
     /// Returns whether the reader has passed all offsets before the `targets`.
     pub(crate) fn has_passed(&self, targets: &[Target]) -> bool {
-        targets.iter().all(|(partition, offset)| self.cursors.get(partition).is_none_or(|at| at.next >= *offset))
+        targets.iter().all(|(partition, offset)| {
+            self.cursors
+                .get(partition)
+                .is_none_or(|at| at.next >= *offset)
+        })
     }
 
     /// Passes records to `each` until the reader has passed the `targets`.
@@ -122,7 +155,12 @@ impl PartitionReader {
         match self.consumer.poll(wait) {
             Some(Ok(record)) => {
                 let (partition, offset) = (record.partition(), record.offset());
-                let attempt = || format!("read offset {offset} in partition {partition} of topic {}", self.topic);
+                let attempt = || {
+                    format!(
+                        "read offset {offset} in partition {partition} of topic {}",
+                        self.topic
+                    )
+                };
                 each(&record).map_err(|error| error.during(attempt()))?;
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
                     (cursor.next, cursor.is_at_end) = (offset + 1, false);
@@ -139,7 +177,10 @@ impl PartitionReader {
                 if client::is_refusal(client::code(&error))
                     || matches!(error, KafkaError::MessageConsumptionFatal(_)) =>
             {
-                return Err(self.consumer.context().fault(&self.cluster.attempt("read", &self.topic), &error));
+                return Err(self
+                    .consumer
+                    .context()
+                    .fault(&self.cluster.attempt("read", &self.topic), &error));
             }
             // The client retries after all other errors.
             Some(Err(_)) | None => {}
@@ -165,15 +206,25 @@ impl PartitionReader {
         if since.elapsed() > self.cluster.connection.timing.limits.progress {
             self.waiting_since = None;
             let attempt = self.cluster.attempt("read", &self.topic);
-            return Err(Error::transient(format!("cannot {attempt}: timed out waiting for committed records")));
+            return Err(Error::transient(format!(
+                "cannot {attempt}: timed out waiting for committed records"
+            )));
         }
         let is_stuck = |(partition, offset): &Target| {
-            self.cursors.get(partition).is_some_and(|at| at.is_at_end && at.next < *offset)
+            self.cursors
+                .get(partition)
+                .is_some_and(|at| at.is_at_end && at.next < *offset)
         };
         if since.elapsed() > REOPEN_AFTER && targets.iter().any(is_stuck) {
-            let from: Vec<_> = self.cursors.iter().map(|(partition, at)| (*partition, at.next)).collect();
-            *self =
-                Self { waiting_since: Some(since), ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)? };
+            let from: Vec<_> = self
+                .cursors
+                .iter()
+                .map(|(partition, at)| (*partition, at.next))
+                .collect();
+            *self = Self {
+                waiting_since: Some(since),
+                ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)?
+            };
         }
         Ok(Step::Waiting)
     }
@@ -185,14 +236,24 @@ pub(crate) fn address<'r>(record: &'r BorrowedMessage<'_>) -> Address<'r> {
 
 /// Returns the contents of `record`; `None` unless it has a valid seal. Decrypts into `plain`.
 #[allow(unsafe_code)] // The safe functions of rdkafka panic if the name of a header is not UTF-8.
-pub(crate) fn open<'r>(seal: &mut Seal, record: &'r BorrowedMessage<'_>, plain: &'r mut Vec<u8>) -> Option<Opened<'r>> {
+pub(crate) fn open<'r>(
+    seal: &mut Seal,
+    record: &'r BorrowedMessage<'_>,
+    plain: &'r mut Vec<u8>,
+) -> Option<Opened<'r>> {
     let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
     // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
     let found = unsafe {
         (rd_kafka_message_headers(record.ptr(), &mut headers) == NO_ERROR
-            && rd_kafka_header_get_last(headers, C_HEADER.as_ptr(), &mut value, &mut size) == NO_ERROR
+            && rd_kafka_header_get_last(headers, C_HEADER.as_ptr(), &mut value, &mut size)
+                == NO_ERROR
             && !value.is_null())
         .then(|| std::slice::from_raw_parts(value.cast(), size))
     };
-    seal.open(address(record), found?, record.payload().unwrap_or_default(), plain)
+    seal.open(
+        address(record),
+        found?,
+        record.payload().unwrap_or_default(),
+        plain,
+    )
 }

@@ -43,8 +43,15 @@ struct Tag {
 
 /// Azure takes only identifiers as the names of metadata.
 fn identifier(name: &str) -> String {
-    let first = if name.starts_with(|c: char| c.is_ascii_digit()) { "_" } else { "" };
-    format!("{first}{}", name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"))
+    let first = if name.starts_with(|c: char| c.is_ascii_digit()) {
+        "_"
+    } else {
+        ""
+    };
+    format!(
+        "{first}{}",
+        name.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+    )
 }
 
 impl Requests {
@@ -57,25 +64,44 @@ impl Requests {
         headers: &HeaderMap,
     ) -> Result<Attributes> {
         let (prefix, tagging) = match self.cloud {
-            Cloud::S3 { .. } => ("x-amz-meta-", Some(("x-amz-tagging-count", ("tagging", Some(""))))),
-            Cloud::Azure { .. } => ("x-ms-meta-", Some(("x-ms-tag-count", ("comp", Some("tags"))))),
+            Cloud::S3 { .. } => (
+                "x-amz-meta-",
+                Some(("x-amz-tagging-count", ("tagging", Some("")))),
+            ),
+            Cloud::Azure { .. } => (
+                "x-ms-meta-",
+                Some(("x-ms-tag-count", ("comp", Some("tags")))),
+            ),
             Cloud::Gcs(_) => ("x-goog-meta-", None),
         };
         let mut found = Attributes::default();
         for (name, value) in headers {
             let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
             match name.as_str().strip_prefix(prefix) {
-                Some(TAGS) => found.tags.extend(url::form_urlencoded::parse(value.as_bytes()).into_owned()),
-                Some(name) if name == identifier(OVERWRITABLE) => found.metadata.extend([(OVERWRITABLE.into(), value)]),
+                Some(TAGS) => found
+                    .tags
+                    .extend(url::form_urlencoded::parse(value.as_bytes()).into_owned()),
+                Some(name) if name == identifier(OVERWRITABLE) => {
+                    found.metadata.extend([(OVERWRITABLE.into(), value)])
+                }
                 Some(name) => found.metadata.extend([(name.into(), value)]),
-                None => found
-                    .headers
-                    .extend(HEADERS.iter().any(|(known, _)| name == known).then(|| (name.to_string(), value))),
+                None => found.headers.extend(
+                    HEADERS
+                        .iter()
+                        .any(|(known, _)| name == known)
+                        .then(|| (name.to_string(), value)),
+                ),
             }
         }
-        if let Some((_, query)) = tagging.filter(|(count, _)| headers.get(*count).is_some_and(|count| count != "0")) {
-            let Tagging { tag_set } = self.xml(attempt, key, &[query, ("versionId", version)]).await?;
-            found.tags.extend(tag_set.tag.into_iter().map(|tag| (tag.key, tag.value)));
+        if let Some((_, query)) =
+            tagging.filter(|(count, _)| headers.get(*count).is_some_and(|count| count != "0"))
+        {
+            let Tagging { tag_set } = self
+                .xml(attempt, key, &[query, ("versionId", version)])
+                .await?;
+            found
+                .tags
+                .extend(tag_set.tag.into_iter().map(|tag| (tag.key, tag.value)));
         }
         Ok(found)
     }
@@ -88,21 +114,40 @@ impl Cloud {
             Self::S3 { .. } | Self::Gcs(_) if HeaderValue::try_from(text).is_ok() => text.clone(),
             _ => utf8_percent_encode(text, CONTROLS).to_string(),
         };
-        let named = pairs.iter().filter(|(name, _)| HeaderName::try_from(*name).is_ok());
-        named.map(|(name, text)| (name.clone(), value(text))).collect()
+        let named = pairs
+            .iter()
+            .filter(|(name, _)| HeaderName::try_from(*name).is_ok());
+        named
+            .map(|(name, text)| (name.clone(), value(text)))
+            .collect()
     }
 
     /// Returns `attributes` as `object_store` takes them.
     pub(super) fn encode(&self, attributes: &Attributes) -> (object_store::Attributes, TagSet) {
-        let ([mut headers, mut metadata], mut tags) =
-            ([&attributes.headers, &attributes.metadata].map(|pairs| self.sendable(pairs)), TagSet::default());
-        attributes.tags.iter().for_each(|(key, value)| tags.push(key, value));
+        let ([mut headers, mut metadata], mut tags) = (
+            [&attributes.headers, &attributes.metadata].map(|pairs| self.sendable(pairs)),
+            TagSet::default(),
+        );
+        attributes
+            .tags
+            .iter()
+            .for_each(|(key, value)| tags.push(key, value));
         if matches!(self, Self::Gcs(_)) && !tags.is_empty() {
             metadata.insert(TAGS.into(), std::mem::take(&mut tags).encoded().into());
         }
-        let named = |name: String| if matches!(self, Self::Azure { .. }) { identifier(&name) } else { name };
-        let headers = HEADERS.into_iter().filter_map(|(name, attribute)| Some((attribute, headers.remove(name)?)));
-        let metadata = metadata.into_iter().map(|(name, value)| (Attribute::Metadata(named(name).into()), value));
+        let named = |name: String| {
+            if matches!(self, Self::Azure { .. }) {
+                identifier(&name)
+            } else {
+                name
+            }
+        };
+        let headers = HEADERS
+            .into_iter()
+            .filter_map(|(name, attribute)| Some((attribute, headers.remove(name)?)));
+        let metadata = metadata
+            .into_iter()
+            .map(|(name, value)| (Attribute::Metadata(named(name).into()), value));
         (headers.chain(metadata).collect(), tags)
     }
 
@@ -111,7 +156,10 @@ impl Cloud {
         let (attributes, tags) = self.encode(attributes);
         let name = |attribute: &Attribute| match attribute {
             Attribute::Metadata(name) => Some(format!("x-ms-meta-{name}")),
-            _ => HEADERS.iter().find(|(_, known)| known == attribute).map(|(name, _)| format!("x-ms-blob-{name}")),
+            _ => HEADERS
+                .iter()
+                .find(|(_, known)| known == attribute)
+                .map(|(name, _)| format!("x-ms-blob-{name}")),
         };
         let tags = (!tags.is_empty()).then(|| ("x-ms-tags".into(), tags.encoded().into()));
         attributes

@@ -20,8 +20,13 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
     if let Some(ours) = find_cause::<Error>(error) {
         return Error::new(ours.fault(), format!("cannot {attempt}: {ours}"));
     }
-    let cause = chain(error).last().map(ToString::to_string).unwrap_or_default();
-    let status = cause.split_once(STATUS).and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    let cause = chain(error)
+        .last()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let status = cause
+        .split_once(STATUS)
+        .and_then(|(_, rest)| rest.get(..3)?.parse().ok());
     match status {
         None if !cause.contains('<') => Error::transient(format!("cannot {attempt}: {cause}")),
         status => from_response(attempt, status.unwrap_or(200), &cause),
@@ -30,38 +35,64 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
 
 /// Translates an HTTP error response.
 pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
-    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
-    let code = code.filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+    let code = body
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split_once('<'))
+        .map(|(code, _)| code);
+    let code = code
+        .filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     let code = code.unwrap_or_default();
     let (fault, what) = match (status, code) {
         (_, NO_BUCKET | "ContainerNotFound") => {
-            return Error::refused("the bucket does not exist; check `uri`").during(attempt).with_code(NO_BUCKET);
+            return Error::refused("the bucket does not exist; check `uri`")
+                .during(attempt)
+                .with_code(NO_BUCKET);
         }
         (_, ARCHIVED | "BlobArchived") => {
-            return Error::refused("the object is archived; restore it").during(attempt).with_code(ARCHIVED);
+            return Error::refused("the object is archived; restore it")
+                .during(attempt)
+                .with_code(ARCHIVED);
         }
         (501, _) => (
             Fault::Config,
             "the store lacks a part of S3, and driftless needs conditional PUT (`If-None-Match`), lists of versions, \
              and tags if the source has them; upgrade the store, or choose another one",
         ),
-        (_, "BucketAlreadyExists") => (Fault::Config, "another account has a bucket of this name; choose another one"),
-        (301, _) | (_, "AuthorizationHeaderMalformed") => {
-            (Fault::Config, "the bucket is in another region; correct `uri`")
-        }
+        (_, "BucketAlreadyExists") => (
+            Fault::Config,
+            "another account has a bucket of this name; choose another one",
+        ),
+        (301, _) | (_, "AuthorizationHeaderMalformed") => (
+            Fault::Config,
+            "the bucket is in another region; correct `uri`",
+        ),
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed") | (401, _) => {
-            (Fault::Refused, "the store refuses the credentials; check them")
+            (
+                Fault::Refused,
+                "the store refuses the credentials; check them",
+            )
         }
         (_, "RequestTimeTooSkewed") => (Fault::Transient, "this machine's clock is wrong; set it"),
-        (403, _) => {
-            (Fault::Refused, "a permission is missing; for AWS, `driftless check --print-iam` prints the policy")
-        }
-        (404 | 412, _) => (Fault::PositionLost, "the object has changed or is gone, or its upload is gone"),
-        (429 | 503, _) => (Fault::Transient, "the store is overloaded; if that lasts, lower `parallel`"),
+        (403, _) => (
+            Fault::Refused,
+            "a permission is missing; for AWS, `driftless check --print-iam` prints the policy",
+        ),
+        (404 | 412, _) => (
+            Fault::PositionLost,
+            "the object has changed or is gone, or its upload is gone",
+        ),
+        (429 | 503, _) => (
+            Fault::Transient,
+            "the store is overloaded; if that lasts, lower `parallel`",
+        ),
         _ => (Fault::Transient, "the store refuses the request"),
     };
     let response = format!("HTTP {status} {code}");
-    Error::new(fault, format!("cannot {attempt}: {what} ({})", response.trim_end())).with_code(code)
+    Error::new(
+        fault,
+        format!("cannot {attempt}: {what} ({})", response.trim_end()),
+    )
+    .with_code(code)
 }
 
 #[cfg(test)]
@@ -72,7 +103,13 @@ mod tests {
     fn answer_is_shown_without_the_request_that_it_quotes() {
         let said = "Server returned non-2xx status code: 403 Forbidden: <Error><Code>SignatureDoesNotMatch</Code>\
                     <CanonicalRequest>x-amz-security-token:planted-token</CanonicalRequest></Error>";
-        let error = translated("read a", &object_store::Error::Generic { store: "S3", source: said.into() });
+        let error = translated(
+            "read a",
+            &object_store::Error::Generic {
+                store: "S3",
+                source: said.into(),
+            },
+        );
         assert_eq!(error.fault(), Fault::Refused);
         let expected = "cannot read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
         assert_eq!(error.to_string(), expected);

@@ -22,12 +22,18 @@ pub enum User {
 }
 
 fn arn(bucket: &S3) -> String {
-    format!("arn:{}:s3:::{}", partition(bucket.region.as_deref().unwrap_or_default()), bucket.bucket)
+    format!(
+        "arn:{}:s3:::{}",
+        partition(bucket.region.as_deref().unwrap_or_default()),
+        bucket.bucket
+    )
 }
 
 /// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
 pub fn policy(side: &Settings, user: User) -> Option<Value> {
-    let Location::S3(bucket) = &side.location else { return None };
+    let Location::S3(bucket) = &side.location else {
+        return None;
+    };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
         User::Reader if side.layout == Layout::Backup => (&[], &[]),
         User::Reader => (&[], &["GetObjectTagging", "GetObjectVersionTagging"]),
@@ -37,26 +43,47 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
             &["PutObject", "PutObjectTagging", "AbortMultipartUpload"],
         ),
         User::AuthServer => (
-            &["ListBucket", "ListBucketMultipartUploads", "GetBucketVersioning", "GetEncryptionConfiguration"],
-            &["PutObject", "AbortMultipartUpload", "ListMultipartUploadParts", "GetObjectRetention"],
+            &[
+                "ListBucket",
+                "ListBucketMultipartUploads",
+                "GetBucketVersioning",
+                "GetEncryptionConfiguration",
+            ],
+            &[
+                "PutObject",
+                "AbortMultipartUpload",
+                "ListMultipartUploadParts",
+                "GetObjectRetention",
+            ],
         ),
     };
     let allow = |resource: String, actions: Vec<&str>| {
-        let actions: Vec<_> = actions.iter().map(|action| format!("s3:{action}")).collect();
+        let actions: Vec<_> = actions
+            .iter()
+            .map(|action| format!("s3:{action}"))
+            .collect();
         json!({"Effect": "Allow", "Action": actions, "Resource": resource})
     };
     let objects = format!("{}/{}*", arn(bucket), side.prefix);
     let mut statements = vec![
         allow(arn(bucket), [&["ListBucketVersions"], of_bucket].concat()),
-        allow(objects, [&["GetObject", "GetObjectVersion"], of_objects].concat()),
+        allow(
+            objects,
+            [&["GetObject", "GetObjectVersion"], of_objects].concat(),
+        ),
     ];
     if let Some(key) = &bucket.kms_key {
-        let actions = if user == User::Reader { &["kms:Decrypt"][..] } else { &["kms:Decrypt", "kms:GenerateDataKey"] };
+        let actions = if user == User::Reader {
+            &["kms:Decrypt"][..]
+        } else {
+            &["kms:Decrypt", "kms:GenerateDataKey"]
+        };
         let mut statement = json!({"Effect": "Allow", "Action": actions, "Resource": key});
         if let Some(at) = key.find("alias/") {
             // In `Resource`, an alias does not stand for its key.
             statement["Resource"] = "arn:*:kms:*:*:key/*".into();
-            statement["Condition"] = json!({"ForAnyValue:StringEquals": {"kms:ResourceAliases": key[at..]}});
+            statement["Condition"] =
+                json!({"ForAnyValue:StringEquals": {"kms:ResourceAliases": key[at..]}});
         } else if !key.starts_with("arn:") {
             statement["Resource"] = format!("arn:*:kms:*:*:key/{key}").into();
         }
@@ -66,13 +93,23 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
 }
 
 /// Returns the commands after which nobody can delete a new object of an S3 bucket for 30 days.
-pub(super) fn lock(S3 { bucket, endpoint, .. }: &S3) -> [String; 2] {
-    let bucket = endpoint.as_ref().map_or_else(|| bucket.clone(), |url| format!("{bucket} --endpoint-url {url}"));
-    let rule =
-        json!({"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 30}}});
+pub(super) fn lock(
+    S3 {
+        bucket, endpoint, ..
+    }: &S3,
+) -> [String; 2] {
+    let bucket = endpoint.as_ref().map_or_else(
+        || bucket.clone(),
+        |url| format!("{bucket} --endpoint-url {url}"),
+    );
+    let rule = json!({"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 30}}});
     [
-        format!("aws s3api put-bucket-versioning --bucket {bucket} --versioning-configuration Status=Enabled"),
-        format!("aws s3api put-object-lock-configuration --bucket {bucket} --object-lock-configuration '{rule}'"),
+        format!(
+            "aws s3api put-bucket-versioning --bucket {bucket} --versioning-configuration Status=Enabled"
+        ),
+        format!(
+            "aws s3api put-object-lock-configuration --bucket {bucket} --object-lock-configuration '{rule}'"
+        ),
     ]
 }
 
@@ -98,7 +135,9 @@ pub fn protection(side: &Settings) -> Option<(String, [String; 2])> {
 /// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns
 /// `None` unless `source` and `sink` are both AWS buckets and have the same prefix.
 pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
-    let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else { return None };
+    let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else {
+        return None;
+    };
     if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {
         return None;
     }
@@ -112,7 +151,12 @@ pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
     let what = "S3 can copy new objects without driftless; prefer that if minutes of lag are acceptable, and existing \
                 objects need no copy";
     let rule = rule.to_string().replace('\'', r"'\''");
-    let advice =
-        format!("aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'", from.bucket);
-    Some(Finding { advice, ..Finding::note(what) })
+    let advice = format!(
+        "aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'",
+        from.bucket
+    );
+    Some(Finding {
+        advice,
+        ..Finding::note(what)
+    })
 }

@@ -77,16 +77,34 @@ impl Page {
     /// Returns the page's entries, and the marker of the next page; `None` if this is no listing.
     fn read(self) -> Option<(Vec<Version>, Option<Marker>)> {
         if let Some(Blobs { blob }) = self.blobs {
-            let files = blob.into_iter().filter(|blob| blob.properties.resource_type != "directory");
+            let files = blob
+                .into_iter()
+                .filter(|blob| blob.properties.resource_type != "directory");
             let next = (!self.next_marker.is_empty()).then(|| (self.next_marker, String::new()));
-            return Some((files.map(|blob| Version { key: blob.name, ..blob.properties }).collect(), next));
+            return Some((
+                files
+                    .map(|blob| Version {
+                        key: blob.name,
+                        ..blob.properties
+                    })
+                    .collect(),
+                next,
+            ));
         }
         let decoded = |key: String| match &*self.encoding_type {
-            "url" => percent_decode_str(&key.replace('+', " ")).decode_utf8_lossy().into_owned(),
+            "url" => percent_decode_str(&key.replace('+', " "))
+                .decode_utf8_lossy()
+                .into_owned(),
             _ => key,
         };
-        let next = (decoded(self.next_key_marker) + &self.next_continuation_token, self.next_version_id_marker);
-        let versions = self.version.into_iter().map(|version| Version { key: decoded(version.key), ..version });
+        let next = (
+            decoded(self.next_key_marker) + &self.next_continuation_token,
+            self.next_version_id_marker,
+        );
+        let versions = self.version.into_iter().map(|version| Version {
+            key: decoded(version.key),
+            ..version
+        });
         Some((versions.collect(), self.is_truncated?.then_some(next)))
     }
 }
@@ -95,7 +113,17 @@ impl Page {
 /// key is held back in `held` until the next call. Pure.
 fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -> Vec<Object> {
     let mut objects = Vec::new();
-    for Version { key, version_id, is_latest, tag, size, last_modified, storage_class, restore_status, .. } in versions
+    for Version {
+        key,
+        version_id,
+        is_latest,
+        tag,
+        size,
+        last_modified,
+        storage_class,
+        restore_status,
+        ..
+    } in versions
     {
         let later = held.take_if(|later| later.name == key);
         if later.is_some() && layout.is_summary(&key) {
@@ -104,15 +132,22 @@ fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -
         }
         let is_archived = ["GLACIER", "DEEP_ARCHIVE", "Archive"].contains(&storage_class.as_str())
             && restore_status.is_none_or(|status| status.restore_expiry_date.is_empty());
-        objects.extend(held.replace(Object {
-            has_later_versions: later.is_some_and(|later| later.has_later_versions || later.tag != tag),
-            version: Some(version_id).filter(|id| !(id.is_empty() || (is_latest && id == UNVERSIONED))),
-            modified: last_modified.parse().or_else(|_| DateTimeParser::new().parse_timestamp(&last_modified)).ok(),
-            obstacle: is_archived.then_some(Obstacle::Archived),
-            name: key,
-            size,
-            tag,
-        }));
+        objects.extend(
+            held.replace(Object {
+                has_later_versions: later
+                    .is_some_and(|later| later.has_later_versions || later.tag != tag),
+                version: Some(version_id)
+                    .filter(|id| !(id.is_empty() || (is_latest && id == UNVERSIONED))),
+                modified: last_modified
+                    .parse()
+                    .or_else(|_| DateTimeParser::new().parse_timestamp(&last_modified))
+                    .ok(),
+                obstacle: is_archived.then_some(Obstacle::Archived),
+                name: key,
+                size,
+                tag,
+            }),
+        );
     }
     objects
 }
@@ -133,34 +168,75 @@ impl Listing {
     /// Returns the objects under their whole keys. A delete marker does not hide one.
     pub(super) fn of(self, requests: &Requests) -> BoxStream<'_, Result<Object>> {
         let next = move |(listing, marker, mut held): (Self, Option<Marker>, Option<Object>)| async move {
-            let Some(marker) = marker else { return Result::Ok(None) };
+            let Some(marker) = marker else {
+                return Result::Ok(None);
+            };
             let (versions, next) = listing.page(requests, &marker).await?;
             let mut objects = counting(listing.layout, versions, &mut held);
             objects.extend(held.take_if(|_| next.is_none()));
             Ok(Some((stream::iter(objects).map(Ok), (listing, next, held))))
         };
-        stream::try_unfold((self, Some(Marker::default()), None), next).try_flatten().boxed()
+        stream::try_unfold((self, Some(Marker::default()), None), next)
+            .try_flatten()
+            .boxed()
     }
 
-    async fn page(&self, requests: &Requests, marker: &Marker) -> Result<(Vec<Version>, Option<Marker>)> {
+    async fn page(
+        &self,
+        requests: &Requests,
+        marker: &Marker,
+    ) -> Result<(Vec<Version>, Option<Marker>)> {
         let (from, after, mut headers) = (given(&marker.0), given(&self.after), Vec::new());
         let mut query = match requests.cloud {
             Cloud::S3 { .. } => {
-                headers.push(("x-amz-optional-object-attributes".into(), "RestoreStatus".into()));
-                let from = [("key-marker", from.or(after)), ("version-id-marker", given(&marker.1))];
-                [from, [("versions", Some("")), ("encoding-type", Some("url"))]].concat()
+                headers.push((
+                    "x-amz-optional-object-attributes".into(),
+                    "RestoreStatus".into(),
+                ));
+                let from = [
+                    ("key-marker", from.or(after)),
+                    ("version-id-marker", given(&marker.1)),
+                ];
+                [
+                    from,
+                    [("versions", Some("")), ("encoding-type", Some("url"))],
+                ]
+                .concat()
             }
-            Cloud::Gcs(_) => vec![("list-type", Some("2")), ("continuation-token", from), ("start-after", after)],
-            Cloud::Azure { .. } => vec![("restype", Some("container")), ("comp", Some("list")), ("marker", from)],
+            Cloud::Gcs(_) => vec![
+                ("list-type", Some("2")),
+                ("continuation-token", from),
+                ("start-after", after),
+            ],
+            Cloud::Azure { .. } => vec![
+                ("restype", Some("container")),
+                ("comp", Some("list")),
+                ("marker", from),
+            ],
         };
         query.extend([
             ("prefix", given(&self.prefix)),
-            ("delimiter", (self.layout == Layout::Recordings).then_some("/")),
+            (
+                "delimiter",
+                (self.layout == Layout::Recordings).then_some("/"),
+            ),
         ]);
-        let (_, body) = requests.send(&self.attempt, Request { query: &query, headers, ..Request::default() }).await?;
-        let page = quick_xml::de::from_str(&String::from_utf8_lossy(&body)).ok().and_then(Page::read);
+        let (_, body) = requests
+            .send(
+                &self.attempt,
+                Request {
+                    query: &query,
+                    headers,
+                    ..Request::default()
+                },
+            )
+            .await?;
+        let page = quick_xml::de::from_str(&String::from_utf8_lossy(&body))
+            .ok()
+            .and_then(Page::read);
         let goes_on = |next: &Marker| !next.0.is_empty() && next != marker;
-        page.filter(|(_, next)| next.as_ref().is_none_or(goes_on)).ok_or_else(|| unexpected(&self.attempt))
+        page.filter(|(_, next)| next.as_ref().is_none_or(goes_on))
+            .ok_or_else(|| unexpected(&self.attempt))
     }
 }
 
@@ -171,29 +247,57 @@ mod tests {
     #[test]
     fn oldest_version_is_found_across_pages_and_behind_a_delete_marker() {
         let version = |key: &str, id: &str| {
-            format!("<Version><Key>{key}</Key><VersionId>{id}</VersionId><ETag>&quot;{id}&quot;</ETag></Version>")
+            format!(
+                "<Version><Key>{key}</Key><VersionId>{id}</VersionId><ETag>&quot;{id}&quot;</ETag></Version>"
+            )
         };
         let marker = "<DeleteMarker><Key>b</Key></DeleteMarker>".to_owned();
-        let pages = [[version("a", "1"), marker, version("b", "3")].concat(), version("b", "2") + &version("c", "4")];
+        let pages = [
+            [version("a", "1"), marker, version("b", "3")].concat(),
+            version("b", "2") + &version("c", "4"),
+        ];
         let (mut pending, mut objects) = (None, Vec::new());
         for page in pages {
-            let page: Page =
-                quick_xml::de::from_str(&format!("<ListVersionsResult>{page}</ListVersionsResult>")).unwrap();
+            let page: Page = quick_xml::de::from_str(&format!(
+                "<ListVersionsResult>{page}</ListVersionsResult>"
+            ))
+            .unwrap();
             objects.extend(counting(Layout::Recordings, page.version, &mut pending));
         }
         objects.extend(pending);
-        let found: Vec<_> = objects.iter().map(|one| (&*one.name, &*one.tag, one.has_later_versions)).collect();
-        assert_eq!(found, [("a", "\"1\"", false), ("b", "\"2\"", true), ("c", "\"4\"", false)]);
+        let found: Vec<_> = objects
+            .iter()
+            .map(|one| (&*one.name, &*one.tag, one.has_later_versions))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                ("a", "\"1\"", false),
+                ("b", "\"2\"", true),
+                ("c", "\"4\"", false)
+            ]
+        );
     }
 
     #[test]
     fn odd_keys_are_listed_as_they_are() {
-        for (listed, encoding, key) in [("+a%2B%01//", "url", " a+\x01//"), (" a+&#1;%41 ", "", " a+\x01%41 ")] {
+        for (listed, encoding, key) in [
+            ("+a%2B%01//", "url", " a+\x01//"),
+            (" a+&#1;%41 ", "", " a+\x01%41 "),
+        ] {
             let page = format!(
                 "<R><IsTruncated>false</IsTruncated><Contents><Key>{listed}</Key></Contents>\
                  <EncodingType>{encoding}</EncodingType></R>"
             );
-            assert_eq!(quick_xml::de::from_str::<Page>(&page).unwrap().read().unwrap().0[0].key, key);
+            assert_eq!(
+                quick_xml::de::from_str::<Page>(&page)
+                    .unwrap()
+                    .read()
+                    .unwrap()
+                    .0[0]
+                    .key,
+                key
+            );
         }
     }
 }

@@ -27,8 +27,8 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, HeaderMap, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, RetryConfig,
-    UpdateVersion,
+    ClientOptions, HeaderMap, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions,
+    PutOptions, RetryConfig, UpdateVersion,
 };
 use tokio::sync::OnceCell;
 
@@ -56,10 +56,25 @@ struct Clients {
 }
 
 impl Clients {
-    async fn put(&self, path: Path, bytes: Bytes, attributes: &Attributes, mode: PutMode) -> object_store::Result<()> {
+    async fn put(
+        &self,
+        path: Path,
+        bytes: Bytes,
+        attributes: &Attributes,
+        mode: PutMode,
+    ) -> object_store::Result<()> {
         let (attributes, tags) = self.requests.cloud.encode(attributes);
         self.client
-            .put_opts(&path, bytes.into(), PutOptions { mode, tags, attributes, ..PutOptions::default() })
+            .put_opts(
+                &path,
+                bytes.into(),
+                PutOptions {
+                    mode,
+                    tags,
+                    attributes,
+                    ..PutOptions::default()
+                },
+            )
             .await
             .map(drop)
     }
@@ -73,58 +88,107 @@ pub struct Bucket {
 
 fn options() -> ClientOptions {
     // Allow plain HTTP: the settings accept it only for loopback addresses, or with `insecure=true`.
-    ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(true)
+    ClientOptions::new()
+        .with_timeout(REQUEST_TIMEOUT)
+        .with_allow_http(true)
 }
 
 /// LIMIT: how often a request is retried. All retries together take some seconds. After the last one, the pass fails
 /// and the status shows the error.
 fn retries() -> RetryConfig {
-    RetryConfig { max_retries: 4, retry_timeout: Duration::from_secs(20), ..RetryConfig::default() }
+    RetryConfig {
+        max_retries: 4,
+        retry_timeout: Duration::from_secs(20),
+        ..RetryConfig::default()
+    }
 }
 
 impl Bucket {
     /// Returns the bucket that `settings` name. Connects to nothing yet.
     pub fn new(settings: &Settings) -> Self {
-        Self { settings: settings.clone(), clients: OnceCell::new() }
+        Self {
+            settings: settings.clone(),
+            clients: OnceCell::new(),
+        }
     }
 
     async fn clients(&self) -> Result<&Clients> {
         // Boxed, because the future that finds credentials is large.
-        self.clients.get_or_try_init(|| Box::pin(self.connect())).await
+        self.clients
+            .get_or_try_init(|| Box::pin(self.connect()))
+            .await
     }
 
     async fn connect(&self) -> Result<Clients> {
         // Drop the library's error, because it may quote a file with a private key.
-        let unusable =
-            |_| Error::config(format!("cannot open {}: its credentials are unreadable; check them", self.settings));
+        let unusable = |_| {
+            Error::config(format!(
+                "cannot open {}: its credentials are unreadable; check them",
+                self.settings
+            ))
+        };
         let (client, cloud, url): (Arc<dyn Client>, _, _) = match &self.settings.location {
             Location::S3(bucket) => return s3::connect(bucket).await,
-            Location::Gcs { bucket, credentials, endpoint } => {
+            Location::Gcs {
+                bucket,
+                credentials,
+                endpoint,
+            } => {
                 let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
                 if let Some(file) = credentials {
                     builder = builder.with_service_account_path(file);
                 }
                 if let Some(endpoint) = endpoint {
-                    builder = builder.with_base_url(endpoint).with_skip_signature(true).with_bearer_token("");
+                    builder = builder
+                        .with_base_url(endpoint)
+                        .with_skip_signature(true)
+                        .with_bearer_token("");
                 }
-                let client = builder.with_client_options(options()).with_retry(retries()).build().map_err(unusable)?;
-                let cloud = Cloud::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
+                let client = builder
+                    .with_client_options(options())
+                    .with_retry(retries())
+                    .build()
+                    .map_err(unusable)?;
+                let cloud =
+                    Cloud::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
                 (
                     Arc::new(client),
                     cloud,
-                    format!("{}/{bucket}", endpoint.as_deref().unwrap_or("https://storage.googleapis.com")),
+                    format!(
+                        "{}/{bucket}",
+                        endpoint
+                            .as_deref()
+                            .unwrap_or("https://storage.googleapis.com")
+                    ),
                 )
             }
-            Location::Azure { account, endpoint, container } => {
-                let builder = MicrosoftAzureBuilder::from_env().with_account(account).with_endpoint(endpoint.clone());
-                let builder = builder.with_container_name(container).with_client_options(options());
+            Location::Azure {
+                account,
+                endpoint,
+                container,
+            } => {
+                let builder = MicrosoftAzureBuilder::from_env()
+                    .with_account(account)
+                    .with_endpoint(endpoint.clone());
+                let builder = builder
+                    .with_container_name(container)
+                    .with_client_options(options());
                 let client = builder.with_retry(retries()).build().map_err(unusable)?;
-                let cloud = Cloud::Azure { credentials: Arc::clone(client.credentials()), account: account.clone() };
+                let cloud = Cloud::Azure {
+                    credentials: Arc::clone(client.credentials()),
+                    account: account.clone(),
+                };
                 (Arc::new(client), cloud, format!("{endpoint}/{container}"))
             }
-            Location::Folder(_) => return Err(Error::bug("cannot open a bucket: the location is a folder")),
+            Location::Folder(_) => {
+                return Err(Error::bug("cannot open a bucket: the location is a folder"));
+            }
         };
-        Ok(Clients { client, requests: Arc::new(Requests::new(cloud, url).map_err(unusable)?), s3: None })
+        Ok(Clients {
+            client,
+            requests: Arc::new(Requests::new(cloud, url).map_err(unusable)?),
+            s3: None,
+        })
     }
 
     fn has_azure_names(&self) -> bool {
@@ -137,34 +201,76 @@ impl Bucket {
 
     /// Returns the key that an object has in the bucket.
     fn key(&self, name: &str) -> String {
-        format!("{}{}", self.settings.prefix, if self.has_azure_names() { in_azure(name) } else { name })
+        format!(
+            "{}{}",
+            self.settings.prefix,
+            if self.has_azure_names() {
+                in_azure(name)
+            } else {
+                name
+            }
+        )
     }
 
     /// Sends a request about the object `name`. `verb` names the action in error messages.
-    async fn send<'a, T, F>(&'a self, verb: &str, name: &str, request: impl FnOnce(&'a Clients, Path) -> F) -> Result<T>
+    async fn send<'a, T, F>(
+        &'a self,
+        verb: &str,
+        name: &str,
+        request: impl FnOnce(&'a Clients, Path) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = object_store::Result<T>>,
     {
         let attempt = || format!("{verb} {}/{name}", self.settings);
-        let path = Path::parse(self.key(name)).map_err(|error| translated(&attempt(), &error.into()))?;
-        request(self.clients().await?, path).await.map_err(|error| translated(&attempt(), &error))
+        let path =
+            Path::parse(self.key(name)).map_err(|error| translated(&attempt(), &error.into()))?;
+        request(self.clients().await?, path)
+            .await
+            .map_err(|error| translated(&attempt(), &error))
     }
 
     /// Reads a range of an object. Only that of an empty object may be empty.
     async fn get(&self, object: &Object, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
-        let (attempt, key) = (format!("read {}/{}", self.settings, object.name), self.key(&object.name));
+        let (attempt, key) = (
+            format!("read {}/{}", self.settings, object.name),
+            self.key(&object.name),
+        );
         let headers = [
-            ("if-match", Some(object.tag.clone()).filter(|tag| !tag.is_empty())),
-            ("range", (!range.is_empty()).then(|| format!("bytes={}-{}", range.start, range.end - 1))),
+            (
+                "if-match",
+                Some(object.tag.clone()).filter(|tag| !tag.is_empty()),
+            ),
+            (
+                "range",
+                (!range.is_empty()).then(|| format!("bytes={}-{}", range.start, range.end - 1)),
+            ),
             // Otherwise GCS unpacks an object that was stored with this encoding.
-            ("accept-encoding", matches!(self.settings.location, Location::Gcs { .. }).then(|| "gzip".into())),
+            (
+                "accept-encoding",
+                matches!(self.settings.location, Location::Gcs { .. }).then(|| "gzip".into()),
+            ),
         ];
-        let headers = headers.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
-        let request =
-            Request { key: &key, query: &[("versionId", object.version.as_deref())], headers, ..Request::default() };
-        let (headers, bytes) = self.clients().await?.requests.send(&attempt, request).await?;
+        let headers = headers
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+            .collect();
+        let request = Request {
+            key: &key,
+            query: &[("versionId", object.version.as_deref())],
+            headers,
+            ..Request::default()
+        };
+        let (headers, bytes) = self
+            .clients()
+            .await?
+            .requests
+            .send(&attempt, request)
+            .await?;
         if bytes.len() as u64 != range.end - range.start {
-            return Err(Error::transient(format!("cannot {attempt}: the response has the wrong length")));
+            return Err(Error::transient(format!(
+                "cannot {attempt}: the response has the wrong length"
+            )));
         }
         Ok((headers, bytes))
     }
@@ -172,14 +278,32 @@ impl Bucket {
     /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
     async fn put_block_list(&self, upload: &Upload, blocks: Vec<String>) -> Result<bool> {
         let (requests, key) = (&self.clients().await?.requests, &self.key(&upload.name));
-        let blocks = blocks.iter().map(|id| format!("<Latest>{}</Latest>", BASE64_STANDARD.encode(id)));
-        let body =
-            &format!(r#"<?xml version="1.0" encoding="utf-8"?><BlockList>{}</BlockList>"#, String::from_iter(blocks));
+        let blocks = blocks
+            .iter()
+            .map(|id| format!("<Latest>{}</Latest>", BASE64_STANDARD.encode(id)));
+        let body = &format!(
+            r#"<?xml version="1.0" encoding="utf-8"?><BlockList>{}</BlockList>"#,
+            String::from_iter(blocks)
+        );
         let mut headers = requests.cloud.blob_headers(&upload.attributes);
         headers.push(("if-none-match".into(), "*".into()));
-        let request = Request { method: Method::PUT, key, query: &[("comp", Some("blocklist"))], headers, body };
-        match requests.send(&format!("create {}/{}", self.settings, upload.name), request).await {
-            Err(error) if matches!(error.code(), Some("BlobAlreadyExists" | "ConditionNotMet")) => Ok(false),
+        let request = Request {
+            method: Method::PUT,
+            key,
+            query: &[("comp", Some("blocklist"))],
+            headers,
+            body,
+        };
+        match requests
+            .send(
+                &format!("create {}/{}", self.settings, upload.name),
+                request,
+            )
+            .await
+        {
+            Err(error) if matches!(error.code(), Some("BlobAlreadyExists" | "ConditionNotMet")) => {
+                Ok(false)
+            }
             answer => answer.map(|_| true),
         }
     }
@@ -188,7 +312,9 @@ impl Bucket {
 /// Returns true if the request created the object, and false if the object already existed.
 fn is_created<T>(answer: object_store::Result<T>) -> object_store::Result<bool> {
     match answer {
-        Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => Ok(false),
+        Err(
+            object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. },
+        ) => Ok(false),
         answer => answer.map(|_| true),
     }
 }
@@ -197,7 +323,10 @@ impl Objects for Bucket {
     fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>> {
         // List the whole group of `after` again: the other side may order the objects of that group differently.
         let after = self.settings.layout.group(after).trim_end_matches('.');
-        let from = after.char_indices().last().map(|(last, _)| self.key(&after[..last]));
+        let from = after
+            .char_indices()
+            .last()
+            .map(|(last, _)| self.key(&after[..last]));
         let named = move |object: Object| {
             // Consoles show such an object as an empty folder.
             let is_marker = object.size == 0 && object.name.ends_with('/');
@@ -205,29 +334,66 @@ impl Objects for Bucket {
                 .name
                 .strip_prefix(&self.settings.prefix)
                 .filter(|name| !is_marker && self.settings.layout.has(name));
-            let name = name.map(|name| if self.has_azure_names() { from_azure(name) } else { name.to_owned() });
-            std::future::ready(Ok(name.filter(|name| **name >= *after).map(|name| Object { name, ..object })))
+            let name = name.map(|name| {
+                if self.has_azure_names() {
+                    from_azure(name)
+                } else {
+                    name.to_owned()
+                }
+            });
+            std::future::ready(Ok(name
+                .filter(|name| **name >= *after)
+                .map(|name| Object { name, ..object })))
         };
         let (attempt, layout) = (format!("list {}", self.settings), self.settings.layout);
-        let listing = Listing { attempt, layout, prefix: self.key(prefix), after: from.unwrap_or_default() };
+        let listing = Listing {
+            attempt,
+            layout,
+            prefix: self.key(prefix),
+            after: from.unwrap_or_default(),
+        };
         let keys = async { Result::Ok(listing.of(&self.clients().await?.requests)) };
-        stream::once(keys).try_flatten().try_filter_map(named).boxed()
+        stream::once(keys)
+            .try_flatten()
+            .try_filter_map(named)
+            .boxed()
     }
 
     fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
-        Box::pin(async { Ok(if range.is_empty() { Bytes::new() } else { self.get(object, range).await?.1 }) })
+        Box::pin(async {
+            Ok(if range.is_empty() {
+                Bytes::new()
+            } else {
+                self.get(object, range).await?.1
+            })
+        })
     }
 
     fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)> {
         Box::pin(async move {
-            let ((headers, bytes), requests) = (self.get(object, 0..length).await?, &self.clients().await?.requests);
-            let (attempt, key) =
-                (format!("read the tags of {}/{}", self.settings, object.name), self.key(&object.name));
-            Ok((bytes, requests.attributes(&attempt, &key, object.version.as_deref(), &headers).await?))
+            let ((headers, bytes), requests) = (
+                self.get(object, 0..length).await?,
+                &self.clients().await?.requests,
+            );
+            let (attempt, key) = (
+                format!("read the tags of {}/{}", self.settings, object.name),
+                self.key(&object.name),
+            );
+            Ok((
+                bytes,
+                requests
+                    .attributes(&attempt, &key, object.version.as_deref(), &headers)
+                    .await?,
+            ))
         })
     }
 
-    fn create<'a>(&'a self, name: &'a str, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, bool> {
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, bool> {
         Box::pin(self.send("create", name, move |clients, path| async move {
             is_created(clients.put(path, bytes, attributes, PutMode::Create).await)
         }))
@@ -237,52 +403,102 @@ impl Objects for Bucket {
         self.settings.layout.is_summary(name)
     }
 
-    fn replace<'a>(&'a self, old: &'a Object, bytes: Bytes, attributes: &'a Attributes) -> Fut<'a, ()> {
+    fn replace<'a>(
+        &'a self,
+        old: &'a Object,
+        bytes: Bytes,
+        attributes: &'a Attributes,
+    ) -> Fut<'a, ()> {
         let mode = match self.settings.location {
             // GCS compares no ETag in a write.
             Location::Gcs { .. } => PutMode::Overwrite,
-            _ => PutMode::Update(UpdateVersion { e_tag: Some(old.tag.clone()), version: None }),
+            _ => PutMode::Update(UpdateVersion {
+                e_tag: Some(old.tag.clone()),
+                version: None,
+            }),
         };
-        Box::pin(self.send("replace", &old.name, move |clients, path| clients.put(path, bytes, attributes, mode)))
+        Box::pin(self.send("replace", &old.name, move |clients, path| {
+            clients.put(path, bytes, attributes, mode)
+        }))
     }
 
     fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
         Box::pin(self.send("create", name, move |clients, path| async move {
-            let (attributes, tags) =
-                if self.is_azure() { Default::default() } else { clients.requests.cloud.encode(attributes) };
-            let options = PutMultipartOptions { tags, attributes, ..PutMultipartOptions::default() };
+            let (attributes, tags) = if self.is_azure() {
+                Default::default()
+            } else {
+                clients.requests.cloud.encode(attributes)
+            };
+            let options = PutMultipartOptions {
+                tags,
+                attributes,
+                ..PutMultipartOptions::default()
+            };
             clients.client.create_multipart_opts(&path, options).await
         }))
     }
 
-    fn put_part<'a>(&'a self, upload: &'a Upload, index: usize, _: u64, bytes: Bytes) -> Fut<'a, String> {
-        Box::pin(self.send("write a part of", &upload.name, move |clients, path| async move {
-            Ok(clients.client.put_part(&path, &upload.id, index, bytes.into()).await?.content_id)
-        }))
+    fn put_part<'a>(
+        &'a self,
+        upload: &'a Upload,
+        index: usize,
+        _: u64,
+        bytes: Bytes,
+    ) -> Fut<'a, String> {
+        Box::pin(self.send(
+            "write a part of",
+            &upload.name,
+            move |clients, path| async move {
+                Ok(clients
+                    .client
+                    .put_part(&path, &upload.id, index, bytes.into())
+                    .await?
+                    .content_id)
+            },
+        ))
     }
 
     fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool> {
         if self.is_azure() {
             return Box::pin(self.put_block_list(upload, parts));
         }
-        let parts = parts.into_iter().map(|content_id| PartId { content_id }).collect();
-        Box::pin(self.send("create", &upload.name, move |clients, path| async move {
-            if let Some(s3) = &clients.s3 {
-                return is_created(s3.create_only.complete_multipart(&path, &upload.id, parts).await);
-            }
-            // For GCS this request cannot be conditional, so first check that the object is absent.
-            match clients.client.head(&path).await {
-                Err(object_store::Error::NotFound { .. }) => {}
-                found => return found.map(|_| false),
-            }
-            clients.client.complete_multipart(&path, &upload.id, parts).await.map(|_| true)
-        }))
+        let parts = parts
+            .into_iter()
+            .map(|content_id| PartId { content_id })
+            .collect();
+        Box::pin(
+            self.send("create", &upload.name, move |clients, path| async move {
+                if let Some(s3) = &clients.s3 {
+                    return is_created(
+                        s3.create_only
+                            .complete_multipart(&path, &upload.id, parts)
+                            .await,
+                    );
+                }
+                // For GCS this request cannot be conditional, so first check that the object is absent.
+                match clients.client.head(&path).await {
+                    Err(object_store::Error::NotFound { .. }) => {}
+                    found => return found.map(|_| false),
+                }
+                clients
+                    .client
+                    .complete_multipart(&path, &upload.id, parts)
+                    .await
+                    .map(|_| true)
+            }),
+        )
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
-        Box::pin(self.send("remove the parts of", &upload.name, move |clients, path| async move {
-            clients.client.abort_multipart(&path, &upload.id).await
-        }))
+        Box::pin(
+            self.send(
+                "remove the parts of",
+                &upload.name,
+                move |clients, path| async move {
+                    clients.client.abort_multipart(&path, &upload.id).await
+                },
+            ),
+        )
     }
 
     /// True only for S3, which compares each request's bytes with the SHA-256 in the request's signature.
@@ -291,7 +507,9 @@ impl Objects for Bucket {
     }
 
     fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        Box::pin(self.send("remove", name, |clients, path| async move { clients.client.delete(&path).await }))
+        Box::pin(self.send("remove", name, |clients, path| async move {
+            clients.client.delete(&path).await
+        }))
     }
 
     fn exists(&self) -> Fut<'_, bool> {
@@ -310,7 +528,9 @@ impl Objects for Bucket {
             match (self.exists().await?, &self.clients().await?.s3) {
                 (true, _) => Ok(()),
                 (false, Some(s3)) => s3.create_bucket(&name).await,
-                (false, None) => Err(Error::refused(format!("cannot open {name}: it does not exist; create it"))),
+                (false, None) => Err(Error::refused(format!(
+                    "cannot open {name}: it does not exist; create it"
+                ))),
             }
         })
     }
@@ -325,8 +545,13 @@ impl Objects for Bucket {
                 return Ok(vec![error]);
             }
             Ok(match (exists, s3) {
-                (false, Some(_)) => vec![Finding::note(format!("`run` creates the bucket of {name}, with versioning"))],
-                (false, None) => vec![Finding::error(format!("{name} does not exist"), "create it")],
+                (false, Some(_)) => vec![Finding::note(format!(
+                    "`run` creates the bucket of {name}, with versioning"
+                ))],
+                (false, None) => vec![Finding::error(
+                    format!("{name} does not exist"),
+                    "create it",
+                )],
                 (true, Some(s3)) if self.settings.layout == Layout::Recordings => {
                     Vec::from_iter(s3.unversioned().await)
                 }

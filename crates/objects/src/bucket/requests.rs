@@ -18,7 +18,11 @@ use super::fault::{from_response, translated};
 use super::{options, retries};
 
 /// The characters that a signed query must escape, and those of a path.
-const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const QUERY: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// A cloud, and what signs its requests.
@@ -56,16 +60,30 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(cloud: Cloud, url: String) -> object_store::Result<Self> {
-        Ok(Self { cloud, url, http: ReqwestConnector::default().connect(&options())? })
+        Ok(Self {
+            cloud,
+            url,
+            http: ReqwestConnector::default().connect(&options())?,
+        })
     }
 
     /// Returns the headers and the body of the answer. Retries like `object_store`.
-    pub(super) async fn send(&self, attempt: &str, request: Request<'_>) -> Result<(HeaderMap, Bytes)> {
+    pub(super) async fn send(
+        &self,
+        attempt: &str,
+        request: Request<'_>,
+    ) -> Result<(HeaderMap, Bytes)> {
         let backoff = Backoff::new(Duration::from_millis(100), retries().retry_timeout)
             .tries(retries().max_retries as u32 + 1)
             .within(retries().retry_timeout);
         let send = || self.send_once(attempt, &request);
-        backoff.retry(send, |answer| answer.as_ref().is_err_and(|error| error.fault().is_transient())).await
+        backoff
+            .retry(send, |answer| {
+                answer
+                    .as_ref()
+                    .is_err_and(|error| error.fault().is_transient())
+            })
+            .await
     }
 
     /// Gets and decodes a document about the object `key`, or about the bucket.
@@ -75,52 +93,109 @@ impl Requests {
         key: &str,
         query: &[(&str, Option<&str>)],
     ) -> Result<T> {
-        let (_, body) = self.send(attempt, Request { key, query, ..Request::default() }).await?;
+        let (_, body) = self
+            .send(
+                attempt,
+                Request {
+                    key,
+                    query,
+                    ..Request::default()
+                },
+            )
+            .await?;
         quick_xml::de::from_str(&String::from_utf8_lossy(&body)).map_err(|_| unexpected(attempt))
     }
 
-    pub(super) async fn send_once(&self, attempt: &str, request: &Request<'_>) -> Result<(HeaderMap, Bytes)> {
-        let (Request { method, key, query, headers, body }, failed) = (request, |error| translated(attempt, &error));
-        let query =
-            query.iter().filter_map(|(name, value)| Some(format!("{name}={}", utf8_percent_encode((*value)?, QUERY))));
+    pub(super) async fn send_once(
+        &self,
+        attempt: &str,
+        request: &Request<'_>,
+    ) -> Result<(HeaderMap, Bytes)> {
+        let (
+            Request {
+                method,
+                key,
+                query,
+                headers,
+                body,
+            },
+            failed,
+        ) = (request, |error| translated(attempt, &error));
+        let query = query.iter().filter_map(|(name, value)| {
+            Some(format!("{name}={}", utf8_percent_encode((*value)?, QUERY)))
+        });
         let uri = format!("{}/{}", self.url, utf8_percent_encode(key, PATH));
-        let uri = format!("{}?{}", uri.trim_end_matches('/'), query.collect::<Vec<_>>().join("&"));
-        let request = hyper::Request::builder().method(method).uri(uri.trim_end_matches('?'));
-        let mut request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        let uri = format!(
+            "{}?{}",
+            uri.trim_end_matches('/'),
+            query.collect::<Vec<_>>().join("&")
+        );
+        let request = hyper::Request::builder()
+            .method(method)
+            .uri(uri.trim_end_matches('?'));
+        let mut request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(name, value)
+        });
         if method == Method::PUT {
             request = request.header("content-length", body.len());
         }
         if let Cloud::Gcs(Some(credentials)) = &self.cloud {
             request = request.header(
                 "authorization",
-                format!("Bearer {}", credentials.get_credential().await.map_err(failed)?.bearer),
+                format!(
+                    "Bearer {}",
+                    credentials.get_credential().await.map_err(failed)?.bearer
+                ),
             );
         }
         let request = request.body((*body).to_owned().into());
-        let mut request =
-            request.map_err(|_| Error::rejected(format!("cannot {attempt}: HTTP cannot carry the request")))?;
+        let mut request = request.map_err(|_| {
+            Error::rejected(format!("cannot {attempt}: HTTP cannot carry the request"))
+        })?;
         let signed = match &self.cloud {
-            Cloud::S3 { credentials, region } => credentials
-                .get_credential()
-                .await
-                .and_then(|key| AwsAuthorizer::new(&key, "s3", region).try_authorize(&mut request, None)),
-            Cloud::Azure { credentials, account } => credentials
+            Cloud::S3 {
+                credentials,
+                region,
+            } => credentials.get_credential().await.and_then(|key| {
+                AwsAuthorizer::new(&key, "s3", region).try_authorize(&mut request, None)
+            }),
+            Cloud::Azure {
+                credentials,
+                account,
+            } => credentials
                 .get_credential()
                 .await
                 .and_then(|key| AzureAuthorizer::new(&key, account).try_authorize(&mut request)),
             Cloud::Gcs(_) => Ok(()),
         };
         signed.map_err(failed)?;
-        let no_answer = |error| Error::transient(format!("cannot {attempt} at {}: {}", self.url, root_cause(&error)));
-        let (head, body) = self.http.execute(request).await.map_err(no_answer)?.into_parts();
+        let no_answer = |error| {
+            Error::transient(format!(
+                "cannot {attempt} at {}: {}",
+                self.url,
+                root_cause(&error)
+            ))
+        };
+        let (head, body) = self
+            .http
+            .execute(request)
+            .await
+            .map_err(no_answer)?
+            .into_parts();
         let body = body.bytes().await.map_err(no_answer)?;
         match head.status.is_success() {
             true => Ok((head.headers, body)),
-            false => Err(from_response(attempt, head.status.as_u16(), &String::from_utf8_lossy(&body))),
+            false => Err(from_response(
+                attempt,
+                head.status.as_u16(),
+                &String::from_utf8_lossy(&body),
+            )),
         }
     }
 }
 
 pub(super) fn unexpected(attempt: &str) -> Error {
-    Error::transient(format!("cannot {attempt}: the response is not what a bucket would send; check `uri`"))
+    Error::transient(format!(
+        "cannot {attempt}: the response is not what a bucket would send; check `uri`"
+    ))
 }

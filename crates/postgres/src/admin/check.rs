@@ -22,7 +22,11 @@ pub async fn source(options: &Options) -> Vec<Finding> {
 
 /// Appends the error that ended the check, if any. In the suggested fixes, replaces `<role>` by the name of driftless'
 /// role, because the operator runs the fixes under another role.
-fn finish_findings(mut findings: Vec<Finding>, ended: Result<()>, endpoint: Result<Endpoint>) -> Vec<Finding> {
+fn finish_findings(
+    mut findings: Vec<Finding>,
+    ended: Result<()>,
+    endpoint: Result<Endpoint>,
+) -> Vec<Finding> {
     findings.extend(ended.err().map(|error| Finding::of_error(&error)));
     if let Ok(endpoint) = endpoint {
         let role = quoted(&endpoint.info().user);
@@ -41,7 +45,10 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     let facts = check_settings::Facts::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
     findings.extend(check_settings::logical(&facts));
-    findings.extend(check_settings::synchronous(&facts, endpoint.application_name()));
+    findings.extend(check_settings::synchronous(
+        &facts,
+        endpoint.application_name(),
+    ));
     findings.extend(check_settings::retention(&facts, options.max_retained));
     findings.push(check_source::replication_right(&endpoint, &facts).await);
     findings.extend(pooler);
@@ -53,7 +60,9 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
         let reading = Endpoint::new(options)?;
         findings.extend(transport(&reading));
         reading.session(&Session::READ).await?;
-        findings.push(Finding::note("driftless can connect with conn_string, and with change_feed_conn_string"));
+        findings.push(Finding::note(
+            "driftless can connect with conn_string, and with change_feed_conn_string",
+        ));
     }
     Ok(())
 }
@@ -69,17 +78,28 @@ pub async fn destination(options: &Options) -> Vec<Finding> {
 async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
     let endpoint = Endpoint::new(options)?;
     findings.extend(transport(&endpoint));
-    let (missing, pooler) = tokio::join!(database::missing(&endpoint, options.database_layout()), pooler(&endpoint));
+    let (missing, pooler) = tokio::join!(
+        database::missing(&endpoint, options.database_layout()),
+        pooler(&endpoint)
+    );
     if let Some(missing) = missing? {
         findings.push(missing);
         return Ok(());
     }
     let (client, slot) = (endpoint.borrow().await?, options.slot());
-    let (facts, writable) =
-        tokio::try_join!(check_settings::Facts::read(&client, &slot), check_sink::writable(&client))?;
-    findings.extend([check_settings::version(&facts), writable].into_iter().chain(pooler));
-    let (schema, rights) =
-        tokio::join!(check_sink::checkpoint_schema(&client, &facts), check_sink::rights(&client, options, &facts));
+    let (facts, writable) = tokio::try_join!(
+        check_settings::Facts::read(&client, &slot),
+        check_sink::writable(&client)
+    )?;
+    findings.extend(
+        [check_settings::version(&facts), writable]
+            .into_iter()
+            .chain(pooler),
+    );
+    let (schema, rights) = tokio::join!(
+        check_sink::checkpoint_schema(&client, &facts),
+        check_sink::rights(&client, options, &facts)
+    );
     findings.push(schema?);
     findings.extend(check_sink::replica_role(&client, &facts).await?);
     if options.has_secrets() {
@@ -101,20 +121,23 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     let with_roots = format!("{verify}, and sslrootcert=<file> or sslrootcert=system");
     let connection = format!("the connection to {target}");
     Some(match info.tls.mode {
-        SslMode::VerifyFull => {
-            Finding::note(format!("{connection} is set to require encryption, and to verify the server"))
-        }
+        SslMode::VerifyFull => Finding::note(format!(
+            "{connection} is set to require encryption, and to verify the server"
+        )),
         SslMode::VerifyCa => Finding::warning(
-            format!("{connection} is set to require encryption, but the server's name is not verified"),
+            format!(
+                "{connection} is set to require encryption, but the server's name is not verified"
+            ),
             verify,
         ),
         SslMode::Require => Finding::warning(
             format!("{connection} is set to require encryption, but the server is not verified"),
             with_roots,
         ),
-        SslMode::Disable | SslMode::Allow | SslMode::Prefer => {
-            Finding::warning(format!("{connection} may cross the network unencrypted"), with_roots)
-        }
+        SslMode::Disable | SslMode::Allow | SslMode::Prefer => Finding::warning(
+            format!("{connection} may cross the network unencrypted"),
+            with_roots,
+        ),
     })
 }
 
@@ -137,10 +160,15 @@ async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
             format!("{itself}, or through a pool in session mode"),
         )
     } else {
-        Finding::warning("a connection pooler in session mode is between driftless and the server", itself)
+        Finding::warning(
+            "a connection pooler in session mode is between driftless and the server",
+            itself,
+        )
     })
 }
 
 async fn query_pid(conn: &mut ReplicationConn, sql: &str) -> Option<i32> {
-    head::column(&conn.simple_query(sql).await.ok()?, 0)?.parse().ok()
+    head::column(&conn.simple_query(sql).await.ok()?, 0)?
+        .parse()
+        .ok()
 }

@@ -52,9 +52,17 @@ impl Facts {
                  (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery()";
             let row = client.row(sql, &[&slot]).await?;
             let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
-            Ok(Self { settings, slots, senders, role: row.try_get(2)?, standby: row.try_get(3)? })
+            Ok(Self {
+                settings,
+                slots,
+                senders,
+                role: row.try_get(2)?,
+                standby: row.try_get(3)?,
+            })
         };
-        read.await.map_err(|error: tokio_postgres::Error| translate(&error, "read a PostgreSQL server's settings"))
+        read.await.map_err(|error: tokio_postgres::Error| {
+            translate(&error, "read a PostgreSQL server's settings")
+        })
     }
 
     fn text(&self, name: &str) -> &str {
@@ -82,21 +90,36 @@ impl Facts {
     /// change needs a restart of the server.
     pub(crate) fn how_to_set(&self, name: &str, value: &str, restart: bool) -> String {
         // `psql -c` runs several statements in one transaction, which `alter system` refuses.
-        let then = if restart { "restart the server" } else { "run: select pg_reload_conf();" };
+        let then = if restart {
+            "restart the server"
+        } else {
+            "run: select pg_reload_conf();"
+        };
         match self.provider() {
             Provider::SelfHosted => format!("alter system set {name} = {value}; -- then {then}"),
-            Provider::Rds => format!("set {name} = {value} in the DB parameter group, then reboot the instance"),
-            Provider::Azure => format!("set the server parameter {name} = {value}, then restart the server"),
-            Provider::Google => format!("set the database flag {name} = {value}, then restart the instance"),
+            Provider::Rds => {
+                format!("set {name} = {value} in the DB parameter group, then reboot the instance")
+            }
+            Provider::Azure => {
+                format!("set the server parameter {name} = {value}, then restart the server")
+            }
+            Provider::Google => {
+                format!("set the database flag {name} = {value}, then restart the instance")
+            }
         }
     }
 
     /// Returns instructions for letting driftless change `settings`, which only superusers may change by default.
     pub(crate) fn how_to_allow(&self, settings: &str) -> String {
         if self.number("server_version_num") < 150_000 {
-            return format!("connect as a superuser: before PostgreSQL 15 no other role may change {settings}");
+            return format!(
+                "connect as a superuser: before PostgreSQL 15 no other role may change {settings}"
+            );
         }
-        format!("grant set on parameter {settings} to {};", quoted(&self.role))
+        format!(
+            "grant set on parameter {settings} to {};",
+            quoted(&self.role)
+        )
     }
 }
 
@@ -107,7 +130,10 @@ pub(crate) fn version(facts: &Facts) -> Finding {
     if major >= 13 {
         Finding::note(format!("the server is PostgreSQL {major}.{minor}"))
     } else {
-        Finding::error(format!("PostgreSQL {major}.{minor} is too old"), "use PostgreSQL 13 or later")
+        Finding::error(
+            format!("PostgreSQL {major}.{minor} is too old"),
+            "use PostgreSQL 13 or later",
+        )
     }
 }
 
@@ -116,7 +142,9 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let level = facts.text("wal_level");
     let fix = match facts.provider() {
-        Provider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance",
+        Provider::Rds => {
+            "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance"
+        }
         Provider::Google => {
             "set the database flag cloudsql.logical_decoding = on (AlloyDB: alloydb.logical_decoding), then restart \
              the instance"
@@ -125,7 +153,10 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     };
     findings.push(match level {
         "logical" => Finding::note("wal_level is logical"),
-        _ => Finding::error(format!("wal_level is {level}: driftless cannot follow changes"), fix),
+        _ => Finding::error(
+            format!("wal_level is {level}: driftless cannot follow changes"),
+            fix,
+        ),
     });
     if facts.standby && facts.number("server_version_num") < 160_000 {
         findings.push(Finding::error(
@@ -134,9 +165,10 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
         ));
     }
     // The stream's own slot does not count as used. So if all slots are in use, the stream's slot cannot be created.
-    for (name, used, level) in
-        [("max_replication_slots", facts.slots, Level::Error), ("max_wal_senders", facts.senders, Level::Warning)]
-    {
+    for (name, used, level) in [
+        ("max_replication_slots", facts.slots, Level::Error),
+        ("max_wal_senders", facts.senders, Level::Warning),
+    ] {
         let most = facts.number(name);
         findings.push(if used < most {
             Finding::note(format!("{name} is {most}, and {used} are in use"))
@@ -146,7 +178,9 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
         });
     }
     if let Some(plugins) = facts.settings.get("output_plugin_libraries")
-        && !plugins.split(',').any(|name| matches!(name.trim().trim_matches(['"', '\'']), "pgoutput" | "*"))
+        && !plugins
+            .split(',')
+            .any(|name| matches!(name.trim().trim_matches(['"', '\'']), "pgoutput" | "*"))
     {
         findings.push(Finding::error(
             "output_plugin_libraries lacks pgoutput, the only output plugin that driftless can read",
@@ -156,10 +190,16 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     let timeout = facts.number("wal_sender_timeout");
     if timeout < 5_000 {
         let what = match timeout {
-            0 => "wal_sender_timeout is off: a dead reader keeps its slot busy until TCP times out".to_owned(),
-            _ => format!("wal_sender_timeout is {timeout} ms: a short interruption of the network ends the stream"),
+            0 => "wal_sender_timeout is off: a dead reader keeps its slot busy until TCP times out"
+                .to_owned(),
+            _ => format!(
+                "wal_sender_timeout is {timeout} ms: a short interruption of the network ends the stream"
+            ),
         };
-        findings.push(Finding::warning(what, facts.how_to_set("wal_sender_timeout", "'60s'", false)));
+        findings.push(Finding::warning(
+            what,
+            facts.how_to_set("wal_sender_timeout", "'60s'", false),
+        ));
     }
     findings
 }
@@ -168,10 +208,15 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
 /// `synchronous_standby_names`. Syntax: <https://www.postgresql.org/docs/current/runtime-config-replication.html>.
 pub(crate) fn waits_for(standbys: &str, application_name: &str) -> bool {
     let is_ours = |name: &str| name == "*" || name.eq_ignore_ascii_case(application_name);
-    standbys.split('"').enumerate().any(|(index, piece)| match index % 2 {
-        0 => piece.split(|c: char| c.is_whitespace() || matches!(c, '(' | ')' | ',')).any(is_ours),
-        _ => is_ours(piece),
-    })
+    standbys
+        .split('"')
+        .enumerate()
+        .any(|(index, piece)| match index % 2 {
+            0 => piece
+                .split(|c: char| c.is_whitespace() || matches!(c, '(' | ')' | ','))
+                .any(is_ours),
+            _ => is_ours(piece),
+        })
 }
 
 /// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
@@ -205,7 +250,9 @@ pub(crate) fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
             facts.how_to_set("max_slot_wal_keep_size", &format!("'{needed}MB'"), false),
         ));
     } else {
-        findings.push(Finding::note(format!("the server keeps at most {limit} MB of WAL for a slot")));
+        findings.push(Finding::note(format!(
+            "the server keeps at most {limit} MB of WAL for a slot"
+        )));
     }
     let idle = facts.number("idle_replication_slot_timeout");
     if idle > 0 {
@@ -233,8 +280,15 @@ mod tests {
             ("max_slot_wal_keep_size", "40960"),
             ("wal_sender_timeout", "60000"),
         ];
-        let settings = fine.iter().chain(settings).map(|&(n, v)| (n.to_owned(), v.to_owned())).collect();
-        Facts { settings, ..Facts::default() }
+        let settings = fine
+            .iter()
+            .chain(settings)
+            .map(|&(n, v)| (n.to_owned(), v.to_owned()))
+            .collect();
+        Facts {
+            settings,
+            ..Facts::default()
+        }
     }
 
     fn worst(findings: &[Finding]) -> (Level, String) {
@@ -243,33 +297,89 @@ mod tests {
     }
 
     fn all(facts: &Facts) -> Vec<Finding> {
-        [vec![version(facts)], logical(facts), retention(facts, 20 << 30)].concat()
+        [
+            vec![version(facts)],
+            logical(facts),
+            retention(facts, 20 << 30),
+        ]
+        .concat()
     }
 
     #[test]
     fn bad_setting_is_reported_with_the_providers_fix() {
         assert_eq!(worst(&all(&facts(&[]))), (Level::Note, String::new()));
         for (settings, level, fix) in [
-            (&[("server_version_num", "120004")][..], Level::Error, "PostgreSQL 13"),
-            (&[("wal_level", "replica")], Level::Error, "alter system set wal_level = logical"),
+            (
+                &[("server_version_num", "120004")][..],
+                Level::Error,
+                "PostgreSQL 13",
+            ),
+            (
+                &[("wal_level", "replica")],
+                Level::Error,
+                "alter system set wal_level = logical",
+            ),
             (
                 &[("wal_level", "replica"), ("rds.logical_replication", "off")],
                 Level::Error,
                 "rds.logical_replication = 1",
             ),
-            (&[("wal_level", "replica"), ("cloudsql.x", "")], Level::Error, "cloudsql.logical_decoding = on"),
-            (&[("wal_level", "replica"), ("azure.extensions", "")], Level::Error, "server parameter wal_level"),
-            (&[("max_replication_slots", "0")], Level::Error, "max_replication_slots = 10"),
-            (&[("max_wal_senders", "0")], Level::Warning, "max_wal_senders = 10"),
-            (&[("output_plugin_libraries", "test_decoding, wal2json")], Level::Error, "pgoutput, test_decoding"),
-            (&[("max_slot_wal_keep_size", "-1")], Level::Warning, "max_slot_wal_keep_size = '40960MB'"),
-            (&[("max_slot_wal_keep_size", "1024")], Level::Warning, "max_slot_wal_keep_size = '20480MB'"),
-            (&[("wal_sender_timeout", "0")], Level::Warning, "wal_sender_timeout"),
-            (&[("wal_sender_timeout", "1000")], Level::Warning, "wal_sender_timeout"),
-            (&[("idle_replication_slot_timeout", "600")], Level::Warning, "idle_replication_slot_timeout"),
+            (
+                &[("wal_level", "replica"), ("cloudsql.x", "")],
+                Level::Error,
+                "cloudsql.logical_decoding = on",
+            ),
+            (
+                &[("wal_level", "replica"), ("azure.extensions", "")],
+                Level::Error,
+                "server parameter wal_level",
+            ),
+            (
+                &[("max_replication_slots", "0")],
+                Level::Error,
+                "max_replication_slots = 10",
+            ),
+            (
+                &[("max_wal_senders", "0")],
+                Level::Warning,
+                "max_wal_senders = 10",
+            ),
+            (
+                &[("output_plugin_libraries", "test_decoding, wal2json")],
+                Level::Error,
+                "pgoutput, test_decoding",
+            ),
+            (
+                &[("max_slot_wal_keep_size", "-1")],
+                Level::Warning,
+                "max_slot_wal_keep_size = '40960MB'",
+            ),
+            (
+                &[("max_slot_wal_keep_size", "1024")],
+                Level::Warning,
+                "max_slot_wal_keep_size = '20480MB'",
+            ),
+            (
+                &[("wal_sender_timeout", "0")],
+                Level::Warning,
+                "wal_sender_timeout",
+            ),
+            (
+                &[("wal_sender_timeout", "1000")],
+                Level::Warning,
+                "wal_sender_timeout",
+            ),
+            (
+                &[("idle_replication_slot_timeout", "600")],
+                Level::Warning,
+                "idle_replication_slot_timeout",
+            ),
         ] {
             let (found, said) = worst(&all(&facts(settings)));
-            assert!(found == level && said.contains(fix), "{settings:?}: {found:?} {said}");
+            assert!(
+                found == level && said.contains(fix),
+                "{settings:?}: {found:?} {said}"
+            );
         }
         for (standbys, waits) in [
             ("", false),
@@ -280,11 +390,22 @@ mod tests {
             ("one, driftless", false),
             ("FIRST 1 (one, \"driftless t\")", false),
         ] {
-            let finding = synchronous(&facts(&[("synchronous_standby_names", standbys)]), "driftless s");
-            assert_eq!(finding.is_some_and(|finding| finding.level == Level::Error), waits, "{standbys}");
+            let finding = synchronous(
+                &facts(&[("synchronous_standby_names", standbys)]),
+                "driftless s",
+            );
+            assert_eq!(
+                finding.is_some_and(|finding| finding.level == Level::Error),
+                waits,
+                "{standbys}"
+            );
         }
         for fine in ["pgoutput", "test_decoding, pgoutput", "*"] {
-            assert_eq!(worst(&all(&facts(&[("output_plugin_libraries", fine)]))).0, Level::Note, "{fine}");
+            assert_eq!(
+                worst(&all(&facts(&[("output_plugin_libraries", fine)]))).0,
+                Level::Note,
+                "{fine}"
+            );
         }
     }
 }

@@ -23,10 +23,15 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
 
 /// Checks whether the server accepts writes.
 pub(crate) async fn writable(client: &Client) -> Result<Finding> {
-    Ok(match query_bool(client, "select pg_catalog.pg_is_in_recovery()").await? {
-        true => Finding::error("the server is a standby and takes no writes", "name the primary in `dst`"),
-        false => Finding::note("the server takes writes"),
-    })
+    Ok(
+        match query_bool(client, "select pg_catalog.pg_is_in_recovery()").await? {
+            true => Finding::error(
+                "the server is a standby and takes no writes",
+                "name the primary in `dst`",
+            ),
+            false => Finding::note("the server takes writes"),
+        },
+    )
 }
 
 /// Checks whether schema `driftless` exists or can be created, and whether the role may use its tables. Another role
@@ -34,8 +39,14 @@ pub(crate) async fn writable(client: &Client) -> Result<Finding> {
 pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
     let role = quoted(&facts.role);
     let use_it = format!("grant usage, create on schema driftless to {role};");
-    if query_bool(client, "select pg_catalog.to_regnamespace('driftless') is null").await? {
-        let may = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create')";
+    if query_bool(
+        client,
+        "select pg_catalog.to_regnamespace('driftless') is null",
+    )
+    .await?
+    {
+        let may =
+            "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create')";
         return Ok(match query_bool(client, may).await? {
             true => Finding::note("schema driftless will be created for the checkpoints"),
             false => Finding::error(
@@ -54,7 +65,9 @@ pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<
         true => Finding::note("schema driftless exists, and the role may use it"),
         false => Finding::error(
             format!("role {role} may not use schema driftless, which holds the checkpoints"),
-            format!("{use_it}; grant select, insert, update, delete on all tables in schema driftless to {role}"),
+            format!(
+                "{use_it}; grant select, insert, update, delete on all tables in schema driftless to {role}"
+            ),
         ),
     })
 }
@@ -79,7 +92,9 @@ pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Findi
     let tried = client.batch_execute(tried).await;
     client.send("rollback");
     Ok(match tried {
-        Ok(()) => Finding::note("the role may change the log settings: the server's log will show no replicated rows"),
+        Ok(()) => Finding::note(
+            "the role may change the log settings: the server's log will show no replicated rows",
+        ),
         Err(_) => Finding::warning(
             "the role may not change the log settings: a row that the destination refuses can appear in its server's \
              log",
@@ -94,22 +109,37 @@ pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -
     let logs_parameters = guard(client, true).await;
     client.send("rollback");
     if !logs_parameters.map_err(failed)? {
-        return Ok(Finding::note("the server's log shows no parameters of driftless's statements"));
+        return Ok(Finding::note(
+            "the server's log shows no parameters of driftless's statements",
+        ));
     }
     let fix = match facts.provider() {
-        Provider::SelfHosted => format!("alter role {} set log_parameter_max_length = 0;", quoted(&facts.role)),
-        Provider::Rds | Provider::Azure | Provider::Google => facts.how_to_set("log_parameter_max_length", "0", false),
+        Provider::SelfHosted => format!(
+            "alter role {} set log_parameter_max_length = 0;",
+            quoted(&facts.role)
+        ),
+        Provider::Rds | Provider::Azure | Provider::Google => {
+            facts.how_to_set("log_parameter_max_length", "0", false)
+        }
     };
     let why = "the server logs the parameters of statements (log_statement, log_min_duration_statement or sampling)";
-    let hidden = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
-    Ok(if layout == Layout::Cluster && query_bool(client, hidden).await? {
-        Finding::warning(
-            format!("{why}: driftless writes items by COPY, which is slower, but keeps the items out of the log"),
-            fix,
-        )
-    } else {
-        Finding::error(format!("{why}: the server's log will contain all replicated rows"), fix)
-    })
+    let hidden =
+        "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
+    Ok(
+        if layout == Layout::Cluster && query_bool(client, hidden).await? {
+            Finding::warning(
+                format!(
+                    "{why}: driftless writes items by COPY, which is slower, but keeps the items out of the log"
+                ),
+                fix,
+            )
+        } else {
+            Finding::error(
+                format!("{why}: the server's log will contain all replicated rows"),
+                fix,
+            )
+        },
+    )
 }
 
 /// Finds triggers and rules that fire even in replica mode. Returns for each an SQL statement that stops it from firing
@@ -130,28 +160,38 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
     let finding = |row: &tokio_postgres::Row| {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
         Ok(Finding::warning(
-            format!("{what} acts on the rows that driftless writes: it may change them, or refuse them"),
+            format!(
+                "{what} acts on the rows that driftless writes: it may change them, or refuse them"
+            ),
             format!("{fix}; -- then it acts only on rows that other sessions write"),
         ))
     };
-    rows.iter().map(|row| finding(row).map_err(failed)).collect()
+    rows.iter()
+        .map(|row| finding(row).map_err(failed))
+        .collect()
 }
 
 /// Checks whether driftless can turn off triggers and foreign keys for the rows that it writes. If not, lists the
 /// tables that have triggers or foreign keys.
 pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
-    let tried = client.batch_execute("begin; set local session_replication_role = replica").await;
+    let tried = client
+        .batch_execute("begin; set local session_replication_role = replica")
+        .await;
     client.send("rollback");
     if tried.is_ok() {
         let mut findings = replica_triggers(client).await?;
         if findings.is_empty() {
-            findings.push(Finding::note("driftless keeps triggers and foreign keys from acting on replicated rows"));
+            findings.push(Finding::note(
+                "driftless keeps triggers and foreign keys from acting on replicated rows",
+            ));
         }
         return Ok(findings);
     }
     let fix = match facts.provider() {
         Provider::Rds => format!("grant rds_superuser to {};", quoted(&facts.role)),
-        Provider::SelfHosted | Provider::Azure | Provider::Google => facts.how_to_allow("session_replication_role"),
+        Provider::SelfHosted | Provider::Azure | Provider::Google => {
+            facts.how_to_allow("session_replication_role")
+        }
     };
     let sql = "select c.oid::regclass::text, t.tgname::text, t.tgisinternal from pg_catalog.pg_trigger t \
            join pg_catalog.pg_class c on c.oid = t.tgrelid join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
@@ -162,14 +202,23 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
     tables.dedup();
     let denied = "the role may not set session_replication_role";
     if tables.is_empty() {
-        return Ok(vec![Finding::note(format!("{denied}, but there are no triggers and no foreign keys"))]);
+        return Ok(vec![Finding::note(format!(
+            "{denied}, but there are no triggers and no foreign keys"
+        ))]);
     }
-    let what = format!("{denied}, so triggers and foreign keys will act on replicated rows: {}", tables.join(", "));
+    let what = format!(
+        "{denied}, so triggers and foreign keys will act on replicated rows: {}",
+        tables.join(", ")
+    );
     Ok(vec![Finding::warning(what, fix)])
 }
 
 /// Checks whether the role may write the existing tables and, in the Teleport layout, create a missing `kv`.
-pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) -> Result<Vec<Finding>> {
+pub(crate) async fn rights(
+    client: &Client,
+    options: &Options,
+    facts: &Facts,
+) -> Result<Vec<Finding>> {
     let role = quoted(&facts.role);
     let scope = Scope::of(options)?;
     // Teleport finds its table through the search path.
@@ -186,11 +235,16 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
     for row in client.rows(sql, &[]).await.map_err(failed)? {
         let get = |column: usize| row.try_get::<_, bool>(column).map_err(failed);
         let (may, teleport, usage) = (get(2)?, get(3)?, get(4)?);
-        let table = TableName { schema: row.try_get(0).map_err(failed)?, name: row.try_get(1).map_err(failed)? };
+        let table = TableName {
+            schema: row.try_get(0).map_err(failed)?,
+            name: row.try_get(1).map_err(failed)?,
+        };
         let owner: Option<String> = row.try_get(5).map_err(failed)?;
         let is_replicated = match &scope {
             Scope::Teleport => teleport,
-            Scope::Raw(patterns) => patterns.is_empty() || covers(patterns, &table.schema, &table.name),
+            Scope::Raw(patterns) => {
+                patterns.is_empty() || covers(patterns, &table.schema, &table.name)
+            }
         };
         if is_replicated && !(may && usage) {
             findings.push(Finding::error(
@@ -208,7 +262,10 @@ pub(crate) async fn rights(client: &Client, options: &Options, facts: &Facts) ->
     }
     let schema = "select coalesce(pg_catalog.has_schema_privilege(pg_catalog.current_schema(), 'create'), false)";
     let kv = "select pg_catalog.to_regclass('kv') is not null";
-    if options.layout == Layout::Cluster && !query_bool(client, kv).await? && !query_bool(client, schema).await? {
+    if options.layout == Layout::Cluster
+        && !query_bool(client, kv).await?
+        && !query_bool(client, schema).await?
+    {
         findings.push(Finding::error(
             "the role may not create table kv in the first schema of the search path",
             format!("grant create on schema public to {role};"),

@@ -19,18 +19,25 @@ pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Fin
     let role = quoted(&facts.role);
     let fix = match facts.provider() {
         Provider::Rds => format!("grant rds_replication to {role};"),
-        Provider::SelfHosted | Provider::Azure | Provider::Google => format!("alter role {role} replication;"),
+        Provider::SelfHosted | Provider::Azure | Provider::Google => {
+            format!("alter role {role} replication;")
+        }
     };
     let pooled = |error: &Error| error.to_string().contains("08P01");
     match endpoint.replication().await {
         Ok(_) => Finding::note(format!("role {role} may replicate")),
-        Err(error) if pooled(&error) => {
-            Finding::error(error.to_string(), "connect directly to the server, not through a connection pooler")
-        }
-        Err(error) if error.fault() == Fault::Refused => {
-            Finding::error(format!("role {role} cannot open a replication connection: {error}"), fix)
-        }
-        Err(error) => Finding::error(format!("cannot connect in replication mode: {error}"), "check max_wal_senders"),
+        Err(error) if pooled(&error) => Finding::error(
+            error.to_string(),
+            "connect directly to the server, not through a connection pooler",
+        ),
+        Err(error) if error.fault() == Fault::Refused => Finding::error(
+            format!("role {role} cannot open a replication connection: {error}"),
+            fix,
+        ),
+        Err(error) => Finding::error(
+            format!("cannot connect in replication mode: {error}"),
+            "check max_wal_senders",
+        ),
     }
 }
 
@@ -44,7 +51,9 @@ pub(crate) async fn slot(
     let name = options.slot();
     let Some(state) = slot::inspect(client, &name).await? else {
         return Ok(vec![match options.manage_slot {
-            true => Finding::note(format!("replication slot {name} does not exist yet and will be created")),
+            true => Finding::note(format!(
+                "replication slot {name} does not exist yet and will be created"
+            )),
             false => Finding::error(
                 format!("replication slot {name} does not exist, and manage.slot is off"),
                 slot::statement(&name) + ";",
@@ -52,15 +61,24 @@ pub(crate) async fn slot(
         }]);
     };
     let drop = format!("select pg_drop_replication_slot('{name}');");
-    let refusal = snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
+    let refusal =
+        snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
     let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
-        (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => Finding::of_error(&error),
-        (_, Some(why)) => Finding::warning(format!("replication slot {name}: {why}, which causes a gap"), drop),
+        (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
+            Finding::of_error(&error)
+        }
+        (_, Some(why)) => Finding::warning(
+            format!("replication slot {name}: {why}, which causes a gap"),
+            drop,
+        ),
         _ => Finding::note(format!("replication slot {name} is usable")),
     }];
     if let Some(retained) = state.retained {
-        let size = format!("the server keeps {} MiB of WAL for slot {name}", retained >> 20);
+        let size = format!(
+            "the server keeps {} MiB of WAL for slot {name}",
+            retained >> 20
+        );
         findings.push(match Retention::of(retained, options.max_retained) {
             Retention::Fine => Finding::note(size),
             Retention::Alarm | Retention::Full => Finding::warning(
@@ -80,8 +98,12 @@ pub(crate) async fn slot(
 }
 
 async fn has_standbys(client: &Client) -> Result<bool> {
-    let sql = "select exists(select from pg_catalog.pg_replication_slots where slot_type = 'physical')";
-    client.value(sql, &[]).await.map_err(|error| translate(&error, "look up the server's standbys"))
+    let sql =
+        "select exists(select from pg_catalog.pg_replication_slots where slot_type = 'physical')";
+    client
+        .value(sql, &[])
+        .await
+        .map_err(|error| translate(&error, "look up the server's standbys"))
 }
 
 /// Checks the replicated tables: keys, replica identities, the right to read, and the publication.
@@ -90,32 +112,61 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
     let mut findings = keyless_tables(client, options).await?;
     let found = catalog::find(client, &scope, Need::Tail).await?;
     findings.extend(found.refused.iter().map(|refusal| {
-        let leave_out = format!("change the table, or leave it out: add \"!{}\" to `tables`", refusal.table);
-        Finding::error(format!("table {}: {}", refusal.table, refusal.why), leave_out)
+        let leave_out = format!(
+            "change the table, or leave it out: add \"!{}\" to `tables`",
+            refusal.table
+        );
+        Finding::error(
+            format!("table {}: {}", refusal.table, refusal.why),
+            leave_out,
+        )
     }));
     let wanted: BTreeSet<_> = found.tables.iter().map(Shape::table_name).collect();
     if wanted.is_empty() {
         return Ok(findings);
     }
-    findings.push(Finding::note(format!("tables with a usable key and replica identity: {}", wanted.len())));
-    findings.extend(found.tables.iter().filter(|shape| !shape.invalid.is_empty()).map(|shape| {
-        Finding::warning(
-            format!("table {}: invalid indexes are not copied: {}", shape.full_name(), shape.invalid.join(", ")),
-            "drop them, or build them again with `reindex`",
-        )
-    }));
+    findings.push(Finding::note(format!(
+        "tables with a usable key and replica identity: {}",
+        wanted.len()
+    )));
+    findings.extend(
+        found
+            .tables
+            .iter()
+            .filter(|shape| !shape.invalid.is_empty())
+            .map(|shape| {
+                Finding::warning(
+                    format!(
+                        "table {}: invalid indexes are not copied: {}",
+                        shape.full_name(),
+                        shape.invalid.join(", ")
+                    ),
+                    "drop them, or build them again with `reindex`",
+                )
+            }),
+    );
     if options.records_schema {
         findings.extend(crate::schema::script::finding(client).await?);
     }
     let rights = rights(client, &wanted).await?;
-    findings.extend(rights.iter().filter(|r| !r.select).map(|Rights { table, .. }| {
-        let schema = quoted(&table.schema);
-        let fix = format!("grant usage on schema {schema} to <role>; grant select on {table} to <role>;");
-        Finding::error(format!("table {table}: the role may not read it"), fix)
-    }));
+    findings.extend(
+        rights
+            .iter()
+            .filter(|r| !r.select)
+            .map(|Rights { table, .. }| {
+                let schema = quoted(&table.schema);
+                let fix = format!(
+                    "grant usage on schema {schema} to <role>; grant select on {table} to <role>;"
+                );
+                Finding::error(format!("table {table}: the role may not read it"), fix)
+            }),
+    );
     findings.extend(rights.iter().filter(|r| r.hides_rows).map(|r| {
         Finding::error(
-            format!("table {}: row level security hides rows from the role", r.table),
+            format!(
+                "table {}: row level security hides rows from the role",
+                r.table
+            ),
             "alter role <role> bypassrls; -- or read as the table's owner",
         )
     }));
@@ -139,11 +190,17 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
 async fn keyless_tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
     let name = options.publication();
     let finding = |table: TableName| {
-        let why = format!("its updates and deletes fail now, because it has lost its key and is in publication {name}");
+        let why = format!(
+            "its updates and deletes fail now, because it has lost its key and is in publication {name}"
+        );
         let what = format!("table {}: {why}", table.text());
         Finding::error(what, publication::removal_statement(&name, &[table]) + ";")
     };
-    Ok(publication::keyless_tables(client, &name).await?.into_iter().map(finding).collect())
+    Ok(publication::keyless_tables(client, &name)
+        .await?
+        .into_iter()
+        .map(finding)
+        .collect())
 }
 
 struct Rights {
@@ -154,7 +211,10 @@ struct Rights {
 }
 
 async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rights>> {
-    let (schemas, names): (Vec<_>, Vec<_>) = wanted.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
+    let (schemas, names): (Vec<_>, Vec<_>) = wanted
+        .iter()
+        .map(|t| (t.schema.as_str(), t.name.as_str()))
+        .unzip();
     let sql = "select n.nspname::text, c.relname::text, \
            pg_catalog.has_schema_privilege(n.oid, 'usage') and pg_catalog.has_table_privilege(c.oid, 'select'), \
            pg_catalog.row_security_active(c.oid), pg_catalog.pg_has_role(c.relowner, 'usage') \
@@ -164,7 +224,10 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
         let mut rights = Vec::new();
         for row in client.rows(sql, &[&schemas, &names]).await? {
             rights.push(Rights {
-                table: TableName { schema: row.try_get(0)?, name: row.try_get(1)? },
+                table: TableName {
+                    schema: row.try_get(0)?,
+                    name: row.try_get(1)?,
+                },
                 select: row.try_get(2)?,
                 hides_rows: row.try_get(3)?,
                 owned: row.try_get(4)?,
@@ -172,7 +235,9 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
         }
         Ok(rights)
     };
-    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "look up the role's rights on tables"))
+    read.await.map_err(|error: tokio_postgres::Error| {
+        translate(&error, "look up the role's rights on tables")
+    })
 }
 
 async fn check_publication(
@@ -185,36 +250,67 @@ async fn check_publication(
     let state = publication::inspect(client, &name).await?;
     let statements = publication::plan(&name, state.as_ref(), wanted)?;
     if statements.is_empty() {
-        return Ok(Finding::note(format!("publication {name} publishes exactly the replicated tables")));
+        return Ok(Finding::note(format!(
+            "publication {name} publishes exactly the replicated tables"
+        )));
     }
     let by_hand = statements.join("; ") + ";";
     let outdated = format!("publication {name} is missing or needs a change");
     if !options.manage_publication {
-        return Ok(Finding::error(format!("{outdated}, and manage.publication is off"), by_hand));
+        return Ok(Finding::error(
+            format!("{outdated}, and manage.publication is off"),
+            by_hand,
+        ));
     }
     let sql = "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create'), \
          pg_catalog.pg_is_in_recovery()";
     let failed = |error| translate(&error, "look up the role's rights on the database");
     let row = client.row(sql, &[]).await.map_err(failed)?;
-    let (create, standby): (bool, bool) = (row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?);
+    let (create, standby): (bool, bool) = (
+        row.try_get(0).map_err(failed)?,
+        row.try_get(1).map_err(failed)?,
+    );
     if standby {
-        let what = format!("{outdated}, and this server is a standby: only `clone` can read from it");
-        return Ok(Finding::error(what, format!("{by_hand} -- run it on the primary, or point `src` at the primary")));
+        let what =
+            format!("{outdated}, and this server is a standby: only `clone` can read from it");
+        return Ok(Finding::error(
+            what,
+            format!("{by_hand} -- run it on the primary, or point `src` at the primary"),
+        ));
     }
     let foreign = rights.iter().find(|r| !r.owned);
-    let lacking = |table: &&TableName| !state.as_ref().is_some_and(|state| state.streams_all_changes(table));
-    let lacks: Vec<_> = wanted.iter().filter(lacking).map(ToString::to_string).collect();
+    let lacking = |table: &&TableName| {
+        !state
+            .as_ref()
+            .is_some_and(|state| state.streams_all_changes(table))
+    };
+    let lacks: Vec<_> = wanted
+        .iter()
+        .filter(lacking)
+        .map(ToString::to_string)
+        .collect();
     // If the slot exists, the stream has begun, and the publication should already have these tables.
     let begun = !lacks.is_empty() && slot::inspect(client, &options.slot()).await?.is_some();
     Ok(match (create, foreign) {
         (true, None) if begun => Finding::warning(
-            format!("publication {name} does not publish {}, which causes a gap", lacks.join(", ")),
+            format!(
+                "publication {name} does not publish {}, which causes a gap",
+                lacks.join(", ")
+            ),
             "run driftless: it corrects the publication and compares all tables",
         ),
-        (true, None) => Finding::note(format!("driftless will create or correct publication {name}")),
-        (false, _) => Finding::error(format!("the role may not create publication {name} in the database"), by_hand),
+        (true, None) => Finding::note(format!(
+            "driftless will create or correct publication {name}"
+        )),
+        (false, _) => Finding::error(
+            format!("the role may not create publication {name} in the database"),
+            by_hand,
+        ),
         (true, Some(r)) => Finding::error(
-            format!("the role may not set up publication {name}, because it does not own table {}", r.table),
+            format!(
+                "the role may not set up publication {name}, because it does not own table {}",
+                r.table
+            ),
             by_hand,
         ),
     })
@@ -229,9 +325,13 @@ pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
     if old == 0 {
         return Ok(Vec::new());
     }
-    let who = snapshot_position::open_transactions(client).await?.join(", ");
+    let who = snapshot_position::open_transactions(client)
+        .await?
+        .join(", ");
     Ok(vec![Finding::warning(
-        format!("{old} transactions have been open for more than a minute ({who}); a new slot waits for them"),
+        format!(
+            "{old} transactions have been open for more than a minute ({who}); a new slot waits for them"
+        ),
         "end them, or wait",
     )])
 }

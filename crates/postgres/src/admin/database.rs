@@ -19,7 +19,9 @@ fn statement(endpoint: &Endpoint, layout: Layout) -> String {
     let name = quoted(&endpoint.info().dbname);
     match layout {
         Layout::Cluster => {
-            format!("create database {name} template template0 encoding UTF8 lc_collate 'C' lc_ctype 'C'")
+            format!(
+                "create database {name} template template0 encoding UTF8 lc_collate 'C' lc_ctype 'C'"
+            )
         }
         Layout::Raw => format!("create database {name}"),
     }
@@ -32,9 +34,11 @@ fn statement(endpoint: &Endpoint, layout: Layout) -> String {
 /// If a connection fails. It is not an error if the endpoint's database is missing.
 async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Client>> {
     match endpoint.borrow().await {
-        Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
-            endpoint.to_database(MAINTENANCE_DATABASE).session(&Session::ADMIN).await.map(Some)
-        }
+        Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => endpoint
+            .to_database(MAINTENANCE_DATABASE)
+            .session(&Session::ADMIN)
+            .await
+            .map(Some),
         session => session.map(Borrowed::give_back).map(|()| None),
     }
 }
@@ -44,7 +48,9 @@ async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Cl
 /// # Errors
 /// Config, with the statement to run, if the role may not create it or the layout is raw.
 pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
-    let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(()) };
+    let Some(client) = maintenance_session_if_missing(endpoint).await? else {
+        return Ok(());
+    };
     let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
     let missing = format!("cannot open database {name:?} at the destination: it does not exist");
     if layout == Layout::Raw {
@@ -56,10 +62,20 @@ pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Re
         // Another process has just created it.
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_DATABASE) => {}
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-            let (owner, why) = (quoted(&endpoint.info().user), format!("{missing}, and the role may not create it"));
-            return Err(Error::config(format!("{why}; run as a role with CREATEDB: {statement} owner {owner}")));
+            let (owner, why) = (
+                quoted(&endpoint.info().user),
+                format!("{missing}, and the role may not create it"),
+            );
+            return Err(Error::config(format!(
+                "{why}; run as a role with CREATEDB: {statement} owner {owner}"
+            )));
         }
-        Err(error) => return Err(translate(&error, format!("create database {name:?} at the destination"))),
+        Err(error) => {
+            return Err(translate(
+                &error,
+                format!("create database {name:?} at the destination"),
+            ));
+        }
     }
     Ok(())
 }
@@ -69,10 +85,14 @@ pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Re
 /// # Errors
 /// If the connection fails for any reason other than the missing database.
 pub(crate) async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
-    let Some(client) = maintenance_session_if_missing(endpoint).await? else { return Ok(None) };
-    let sql = "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";
+    let Some(client) = maintenance_session_if_missing(endpoint).await? else {
+        return Ok(None);
+    };
+    let sql =
+        "select rolcreatedb or rolsuper from pg_catalog.pg_roles where rolname = current_user";
     let may: Result<bool, _> = client.value(sql, &[]).await;
-    let may = may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;
+    let may =
+        may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;
     let what = format!("the server has no database {:?}", endpoint.info().dbname);
     Ok(Some(match layout {
         Layout::Cluster if may => Finding::note(format!("{what}; `run` and `clone` create it")),

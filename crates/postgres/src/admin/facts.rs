@@ -10,8 +10,7 @@ use crate::admin::TableName;
 use crate::conn::{Query as _, translate};
 
 /// Asks for the server's time in seconds since 1970, and for the database's encoding.
-const CLOCK_AND_ENCODING: &str =
-    "select extract(epoch from pg_catalog.clock_timestamp())::float8, pg_catalog.getdatabaseencoding()::text";
+const CLOCK_AND_ENCODING: &str = "select extract(epoch from pg_catalog.clock_timestamp())::float8, pg_catalog.getdatabaseencoding()::text";
 
 /// Finds objects that driftless does not copy, such as the triggers of the given tables and the views in their schemas.
 /// Skips views and functions that belong to extensions. Does not look into the partitions of a table.
@@ -46,21 +45,45 @@ order by 1, 2";
 /// Returns how many seconds the server's clock is ahead of the local one, and the database's encoding.
 pub(crate) async fn clock_and_encoding(client: &Client) -> Result<(i64, String)> {
     let failed = |error| translate(&error, "read the clock of a PostgreSQL server");
-    let local_time = || SystemTime::UNIX_EPOCH.elapsed().map_or(0.0, |since| since.as_secs_f64());
+    let local_time = || {
+        SystemTime::UNIX_EPOCH
+            .elapsed()
+            .map_or(0.0, |since| since.as_secs_f64())
+    };
     let before = local_time();
     let row = client.row(CLOCK_AND_ENCODING, &[]).await.map_err(failed)?;
     let server_time: f64 = row.try_get(0).map_err(failed)?;
     // The server read its clock between `before` and now. A time in this range counts as no difference.
     let ahead = server_time - server_time.clamp(before, local_time().max(before));
-    #[allow(clippy::cast_possible_truncation, reason = "clocks differ by fewer than 2^63 seconds")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "clocks differ by fewer than 2^63 seconds"
+    )]
     Ok((ahead as i64, row.try_get(1).map_err(failed)?))
 }
 
 /// Lists the objects that belong to `tables` or are in their schemas, but are not copied, such as triggers and views.
 /// Returns the kind and the name of each.
-pub(crate) async fn objects(client: &Client, tables: &[TableName]) -> Result<Vec<(String, String)>> {
-    let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
-    let failed = |error: tokio_postgres::Error| translate(&error, "list the objects that belong to tables");
-    let rows = client.rows(OBJECTS, &[&schemas, &names]).await.map_err(failed)?;
-    rows.iter().map(|row| Ok((row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?))).collect()
+pub(crate) async fn objects(
+    client: &Client,
+    tables: &[TableName],
+) -> Result<Vec<(String, String)>> {
+    let (schemas, names): (Vec<_>, Vec<_>) = tables
+        .iter()
+        .map(|t| (t.schema.as_str(), t.name.as_str()))
+        .unzip();
+    let failed =
+        |error: tokio_postgres::Error| translate(&error, "list the objects that belong to tables");
+    let rows = client
+        .rows(OBJECTS, &[&schemas, &names])
+        .await
+        .map_err(failed)?;
+    rows.iter()
+        .map(|row| {
+            Ok((
+                row.try_get(0).map_err(failed)?,
+                row.try_get(1).map_err(failed)?,
+            ))
+        })
+        .collect()
 }

@@ -33,7 +33,9 @@ impl Identity {
 
     /// Returns a checkpoint which says that `slot` is at position `at`.
     pub fn checkpoint(&self, slot: &str, at: Lsn) -> Checkpoint {
-        [(self.partition(slot), at.position())].into_iter().collect()
+        [(self.partition(slot), at.position())]
+            .into_iter()
+            .collect()
     }
 }
 
@@ -44,15 +46,31 @@ pub(super) const FLUSHED: &str = "case when pg_catalog.pg_is_in_recovery() then 
 /// Asks a server for its identity.
 pub async fn identify(conn: &mut ReplicationConn) -> Result<Identity> {
     let attempt = "ask a PostgreSQL server for its identity";
-    let rows = conn.simple_query("IDENTIFY_SYSTEM").await.map_err(|error| error.during(attempt))?;
+    let rows = conn
+        .simple_query("IDENTIFY_SYSTEM")
+        .await
+        .map_err(|error| error.during(attempt))?;
     let sql = "select oid::pg_catalog.text from pg_catalog.pg_database where datname = pg_catalog.current_database()";
-    let oid = conn.simple_query(sql).await.map_err(|error| error.during(attempt))?;
+    let oid = conn
+        .simple_query(sql)
+        .await
+        .map_err(|error| error.during(attempt))?;
     let number = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok());
-    match (column(&rows, 0), number(column(&rows, 1)), column(&rows, 3), number(column(&oid, 0))) {
-        (Some(system), Some(timeline), Some(database), Some(database_oid)) => {
-            Ok(Identity { system: system.to_owned(), timeline, database: database.to_owned(), database_oid })
-        }
-        _ => Err(Error::corrupt(format!("cannot {attempt}: the answer to IDENTIFY_SYSTEM has an unexpected form"))),
+    match (
+        column(&rows, 0),
+        number(column(&rows, 1)),
+        column(&rows, 3),
+        number(column(&oid, 0)),
+    ) {
+        (Some(system), Some(timeline), Some(database), Some(database_oid)) => Ok(Identity {
+            system: system.to_owned(),
+            timeline,
+            database: database.to_owned(),
+            database_oid,
+        }),
+        _ => Err(Error::corrupt(format!(
+            "cannot {attempt}: the answer to IDENTIFY_SYSTEM has an unexpected form"
+        ))),
     }
 }
 
@@ -71,7 +89,9 @@ pub(crate) async fn database_id(client: &Client) -> Result<Option<String>> {
     };
     match read.await {
         Err(error) if error.code().is_some() => Ok(None),
-        found => found.map_err(|error| translate(&error, "read the identity of the PostgreSQL server")),
+        found => {
+            found.map_err(|error| translate(&error, "read the identity of the PostgreSQL server"))
+        }
     }
 }
 
@@ -96,7 +116,9 @@ const END: &str = "ask a PostgreSQL server for the end of its WAL";
 
 /// Returns the head: the end of the server's flushed log, or of the replayed log on a standby.
 pub async fn flushed(client: &Client) -> Result<Lsn> {
-    let text: Result<String, _> = client.value(&format!("select ({FLUSHED})::pg_catalog.text"), &[]).await;
+    let text: Result<String, _> = client
+        .value(&format!("select ({FLUSHED})::pg_catalog.text"), &[])
+        .await;
     text.map_err(|error| translate(&error, END))?.parse()
 }
 
@@ -127,15 +149,33 @@ impl HeadTracker {
             Err(error) if error.as_db_error().is_some() => return flushed(client).await,
             Err(error) => return Err(translate(&error, END)),
         };
-        let read = || Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?));
-        let (flushed, written, offset, snapshot): (&str, Option<&str>, Option<i32>, Option<String>) =
-            read().map_err(|error: tokio_postgres::Error| translate(&error, END))?;
+        let read = || {
+            Ok((
+                row.try_get(0)?,
+                row.try_get(1)?,
+                row.try_get(2)?,
+                row.try_get(3)?,
+            ))
+        };
+        let (flushed, written, offset, snapshot): (
+            &str,
+            Option<&str>,
+            Option<i32>,
+            Option<String>,
+        ) = read().map_err(|error: tokio_postgres::Error| translate(&error, END))?;
         let written = written.map(str::parse::<Lsn>).transpose()?.zip(offset);
-        Ok(self.capped(flushed.parse()?, written.map(|(at, offset)| before_header(at, offset)).zip(snapshot)))
+        Ok(self.capped(
+            flushed.parse()?,
+            written
+                .map(|(at, offset)| before_header(at, offset))
+                .zip(snapshot),
+        ))
     }
 
     fn capped(&mut self, flushed: Lsn, now: Option<(Lsn, String)>) -> Lsn {
-        let Some((written, snapshot)) = now else { return flushed };
+        let Some((written, snapshot)) = now else {
+            return flushed;
+        };
         match &self.0 {
             Some((last, at)) if *last == snapshot => flushed.min(*at),
             _ => {
@@ -171,7 +211,11 @@ mod tests {
         // Another transaction commits.
         assert_eq!(tracker.capped(Lsn(9100), now(9100, "7:9:7")), Lsn(9100));
         assert_eq!(tracker.capped(Lsn(16384), now(17000, "7:9:7")), Lsn(9100));
-        assert_eq!(tracker.capped(Lsn(50), None), Lsn(50), "a standby has replayed whole records");
+        assert_eq!(
+            tracker.capped(Lsn(50), None),
+            Lsn(50),
+            "a standby has replayed whole records"
+        );
     }
 
     #[test]

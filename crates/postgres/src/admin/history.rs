@@ -18,14 +18,24 @@ pub struct Fork {
 
 /// Reads the text of a history file. Returns the forks, oldest first.
 pub(crate) fn parse(text: &str) -> Result<Vec<Fork>> {
-    let broken = || Error::corrupt("cannot read the timeline history of a PostgreSQL server: a line is malformed");
+    let broken = || {
+        Error::corrupt(
+            "cannot read the timeline history of a PostgreSQL server: a line is malformed",
+        )
+    };
     text.lines()
         .map(|line| line.split('#').next().unwrap_or_default().trim())
         .filter(|line| !line.is_empty())
         .map(|line| {
             let mut words = line.split_whitespace();
-            let timeline = words.next().and_then(|word| word.parse().ok()).ok_or_else(broken)?;
-            let at = words.next().and_then(|word| word.parse().ok()).ok_or_else(broken)?;
+            let timeline = words
+                .next()
+                .and_then(|word| word.parse().ok())
+                .ok_or_else(broken)?;
+            let at = words
+                .next()
+                .and_then(|word| word.parse().ok())
+                .ok_or_else(broken)?;
             Ok(Fork { timeline, at })
         })
         .collect()
@@ -39,9 +49,22 @@ mod tests {
 
     #[test]
     fn timeline_history_is_parsed_in_order() {
-        let text = "1\t0/3000000\tno recovery target specified\n\n# comment\n2\t1/A0\tbefore 2026-01-01\n";
+        let text =
+            "1\t0/3000000\tno recovery target specified\n\n# comment\n2\t1/A0\tbefore 2026-01-01\n";
         let forks = parse(text).unwrap();
-        assert_eq!(forks, [Fork { timeline: 1, at: Lsn(0x300_0000) }, Fork { timeline: 2, at: Lsn(0x1_0000_00A0) }]);
+        assert_eq!(
+            forks,
+            [
+                Fork {
+                    timeline: 1,
+                    at: Lsn(0x300_0000)
+                },
+                Fork {
+                    timeline: 2,
+                    at: Lsn(0x1_0000_00A0)
+                }
+            ]
+        );
         assert!(parse("1 nowhere").is_err());
         assert!(parse("one 0/1").is_err());
     }

@@ -29,11 +29,23 @@ pub struct Server<'a> {
 
 /// Returns the position to start from, if the stream can continue from the checkpoint `from`. Otherwise fails with
 /// `PositionLost` and the reason. `slot` is the state of the slot `name`, or `None` if that slot does not exist.
-pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &Checkpoint) -> Result<Lsn> {
-    let lost = |why: String| Err(Error::position_lost(format!("cannot follow PostgreSQL with slot {name}: {why}")));
+pub fn prove(
+    server: &Server<'_>,
+    name: &str,
+    slot: Option<&SlotState>,
+    from: &Checkpoint,
+) -> Result<Lsn> {
+    let lost = |why: String| {
+        Err(Error::position_lost(format!(
+            "cannot follow PostgreSQL with slot {name}: {why}"
+        )))
+    };
     let partition = server.identity.partition(name);
     if !from.names(&partition) {
-        let others = from.iter().filter(|(other, _)| !other.is_engine()).map(|(other, _)| other.as_str());
+        let others = from
+            .iter()
+            .filter(|(other, _)| !other.is_engine())
+            .map(|(other, _)| other.as_str());
         let others: Vec<_> = others.collect();
         return lost(format!(
             "the checkpoint belongs to another server, database or slot ({}), not to {partition}",
@@ -45,11 +57,15 @@ pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &C
         return lost("the checkpoint is invalid: it says that the server's WAL has ended, but WAL never ends".into());
     }
     let from = Lsn::of(position)?.unwrap_or(Lsn::INVALID);
-    let Some(slot) = slot else { return lost("the slot is missing".into()) };
+    let Some(slot) = slot else {
+        return lost("the slot is missing".into());
+    };
     if let Some(why) = slot.why_unreadable() {
         return lost(format!("the slot can no longer be read: {why}"));
     }
-    let Some(confirmed) = slot.confirmed else { return lost("the slot was never completely created".into()) };
+    let Some(confirmed) = slot.confirmed else {
+        return lost("the slot was never completely created".into());
+    };
     if confirmed > from {
         return lost(format!(
             "the slot was confirmed up to {confirmed}, which is after the checkpoint {from}: the slot was created \
@@ -63,7 +79,12 @@ pub fn prove(server: &Server<'_>, name: &str, slot: Option<&SlotState>, from: &C
         ));
     }
     // The checkpoint is lost if a timeline switch lies between the slot's position and it. Report the newest switch.
-    match server.ancestors.iter().rev().find(|fork| confirmed <= fork.at && from > fork.at) {
+    match server
+        .ancestors
+        .iter()
+        .rev()
+        .find(|fork| confirmed <= fork.at && from > fork.at)
+    {
         Some(fork) => lost(format!(
             "the server left timeline {} at {}, before the checkpoint {from}: it lacks the changes that driftless read \
              in between",
@@ -81,11 +102,20 @@ mod tests {
     use super::*;
 
     fn identity() -> Identity {
-        Identity { system: "7".into(), timeline: 3, database: "d".into(), database_oid: 5 }
+        Identity {
+            system: "7".into(),
+            timeline: 3,
+            database: "d".into(),
+            database_oid: 5,
+        }
     }
 
     fn slot(confirmed: u64) -> SlotState {
-        SlotState { plugin: Some("pgoutput".into()), confirmed: Some(Lsn(confirmed)), ..SlotState::default() }
+        SlotState {
+            plugin: Some("pgoutput".into()),
+            confirmed: Some(Lsn(confirmed)),
+            ..SlotState::default()
+        }
     }
 
     struct Case {
@@ -107,37 +137,117 @@ mod tests {
         from: u64,
         resumes: bool,
     ) -> Case {
-        Case { what, slot, flushed: 200, forks, from, resumes }
+        Case {
+            what,
+            slot,
+            flushed: 200,
+            forks,
+            from,
+            resumes,
+        }
     }
 
     #[test]
     fn slot_and_server_state_decide_between_resume_and_gap() {
-        let invalidated = SlotState { invalidation: Some("wal_removed".into()), ..slot(100) };
-        let removed = SlotState { wal_status: Some("lost".into()), ..slot(100) };
-        let endangered = SlotState { wal_status: Some("unreserved".into()), ..slot(100) };
-        let unready = SlotState { confirmed: None, ..slot(0) };
+        let invalidated = SlotState {
+            invalidation: Some("wal_removed".into()),
+            ..slot(100)
+        };
+        let removed = SlotState {
+            wal_status: Some("lost".into()),
+            ..slot(100)
+        };
+        let endangered = SlotState {
+            wal_status: Some("unreserved".into()),
+            ..slot(100)
+        };
+        let unready = SlotState {
+            confirmed: None,
+            ..slot(0)
+        };
         for case in [
-            case("confirmed up to our position", Some(slot(100)), NEW, 100, true),
-            case("confirmed before our position", Some(slot(80)), NEW, 100, true),
-            case("confirmed beyond our position", Some(slot(101)), NEW, 100, false),
+            case(
+                "confirmed up to our position",
+                Some(slot(100)),
+                NEW,
+                100,
+                true,
+            ),
+            case(
+                "confirmed before our position",
+                Some(slot(80)),
+                NEW,
+                100,
+                true,
+            ),
+            case(
+                "confirmed beyond our position",
+                Some(slot(101)),
+                NEW,
+                100,
+                false,
+            ),
             case("no slot", None, NEW, 100, false),
             case("invalidated", Some(invalidated), NEW, 100, false),
             case("log removed", Some(removed), NEW, 100, false),
             case("log in danger", Some(endangered), NEW, 100, true),
             case("never ready", Some(unready), NEW, 100, false),
             case("server at our position", Some(slot(80)), NEW, 200, true),
-            case("server behind our position", Some(slot(80)), NEW, 201, false),
+            case(
+                "server behind our position",
+                Some(slot(80)),
+                NEW,
+                201,
+                false,
+            ),
             case("failover before the fork", Some(slot(80)), FORKED, 89, true),
             case("failover at the fork", Some(slot(80)), FORKED, 90, true),
-            case("failover beyond the fork", Some(slot(80)), FORKED, 91, false),
-            case("followed the new timeline already", Some(slot(91)), FORKED, 100, true),
-            case("two failovers, beyond the first fork", Some(slot(40)), FORKED, 60, false),
-            case("two failovers, followed the second timeline", Some(slot(51)), FORKED, 60, true),
+            case(
+                "failover beyond the fork",
+                Some(slot(80)),
+                FORKED,
+                91,
+                false,
+            ),
+            case(
+                "followed the new timeline already",
+                Some(slot(91)),
+                FORKED,
+                100,
+                true,
+            ),
+            case(
+                "two failovers, beyond the first fork",
+                Some(slot(40)),
+                FORKED,
+                60,
+                false,
+            ),
+            case(
+                "two failovers, followed the second timeline",
+                Some(slot(51)),
+                FORKED,
+                60,
+                true,
+            ),
         ] {
             let identity = identity();
-            let ancestors: Vec<_> = case.forks.iter().map(|&(timeline, at)| Fork { timeline, at: Lsn(at) }).collect();
-            let server = Server { identity: &identity, flushed: Lsn(case.flushed), ancestors: &ancestors };
-            let from = [(identity.partition("s"), Lsn(case.from).position())].into_iter().collect();
+            let ancestors: Vec<_> = case
+                .forks
+                .iter()
+                .map(|&(timeline, at)| Fork {
+                    timeline,
+                    at: Lsn(at),
+                })
+                .collect();
+            let server = Server {
+                identity: &identity,
+                flushed: Lsn(case.flushed),
+                ancestors: &ancestors,
+            };
+            let from = [(identity.partition("s"), Lsn(case.from).position())]
+                .into_iter()
+                .collect();
             let verdict = prove(&server, "s", case.slot.as_ref(), &from);
             match verdict {
                 Ok(at) => assert!(case.resumes && at == Lsn(case.from), "{}", case.what),
@@ -152,9 +262,15 @@ mod tests {
     #[test]
     fn position_of_another_server_database_or_slot_is_lost() {
         let identity = identity();
-        let server = Server { identity: &identity, flushed: Lsn(200), ancestors: &[] };
+        let server = Server {
+            identity: &identity,
+            flushed: Lsn(200),
+            ancestors: &[],
+        };
         for other in ["pg/8/5/s", "pg/7/6/s", "pg/7/5/t", "!pin"] {
-            let from = [(PartitionId::new(other), Lsn(100).position())].into_iter().collect();
+            let from = [(PartitionId::new(other), Lsn(100).position())]
+                .into_iter()
+                .collect();
             let error = prove(&server, "s", Some(&slot(80)), &from).unwrap_err();
             assert_eq!(error.fault(), Fault::PositionLost, "{other}");
         }
@@ -163,8 +279,19 @@ mod tests {
     #[test]
     fn unreadable_position_is_corrupt() {
         let identity = identity();
-        let server = Server { identity: &identity, flushed: Lsn(200), ancestors: &[] };
-        let from = [(identity.partition("s"), Position::at("what is this"))].into_iter().collect();
-        assert_eq!(prove(&server, "s", Some(&slot(80)), &from).unwrap_err().fault(), Fault::Corrupt);
+        let server = Server {
+            identity: &identity,
+            flushed: Lsn(200),
+            ancestors: &[],
+        };
+        let from = [(identity.partition("s"), Position::at("what is this"))]
+            .into_iter()
+            .collect();
+        assert_eq!(
+            prove(&server, "s", Some(&slot(80)), &from)
+                .unwrap_err()
+                .fault(),
+            Fault::Corrupt
+        );
     }
 }

@@ -49,7 +49,11 @@ impl PublicationState {
     /// Returns a text that changes whenever the publication's options or its entry for `table` change. If the text has
     /// changed, the stream may have missed changes of the table.
     pub fn fingerprint(&self, table: &TableName) -> String {
-        format!("{}.{}", self.version, self.entries.get(table).copied().unwrap_or_default())
+        format!(
+            "{}.{}",
+            self.version,
+            self.entries.get(table).copied().unwrap_or_default()
+        )
     }
 }
 
@@ -74,28 +78,53 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationSt
         let Some(row) = row? else { return Ok(None) };
         let (mut tables, mut entries) = (BTreeMap::new(), BTreeMap::new());
         for row in published? {
-            let table = TableName { schema: row.try_get(0)?, name: row.try_get(1)? };
+            let table = TableName {
+                schema: row.try_get(0)?,
+                name: row.try_get(1)?,
+            };
             entries.insert(table.clone(), row.try_get(3)?);
             tables.insert(table, row.try_get(2)?);
         }
-        let (all_tables, complete, version, schemas) =
-            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?);
-        Ok(Some(PublicationState { all_tables, schemas, complete, tables, version, entries }))
+        let (all_tables, complete, version, schemas) = (
+            row.try_get(0)?,
+            row.try_get(1)?,
+            row.try_get(2)?,
+            row.try_get(3)?,
+        );
+        Ok(Some(PublicationState {
+            all_tables,
+            schemas,
+            complete,
+            tables,
+            version,
+            entries,
+        }))
     };
-    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a publication"))
+    read.await
+        .map_err(|error: tokio_postgres::Error| translate(&error, "inspect a publication"))
 }
 
-const OPTIONS: &str = "publish = 'insert, update, delete, truncate', publish_via_partition_root = true";
+const OPTIONS: &str =
+    "publish = 'insert, update, delete, truncate', publish_via_partition_root = true";
 
 /// Returns the statements that make the publication `name` publish exactly the tables `wanted`. The list is empty if
 /// nothing must change. `state` is the publication's present state, or `None` if it does not exist.
-pub fn plan(name: &str, state: Option<&PublicationState>, wanted: &BTreeSet<TableName>) -> Result<Vec<String>> {
+pub fn plan(
+    name: &str,
+    state: Option<&PublicationState>,
+    wanted: &BTreeSet<TableName>,
+) -> Result<Vec<String>> {
     let publication = quoted(name);
     if wanted.is_empty() {
-        return Err(Error::config(format!("cannot set up publication {name}: there is no table to publish")));
+        return Err(Error::config(format!(
+            "cannot set up publication {name}: there is no table to publish"
+        )));
     }
     let Some(state) = state else {
-        return Ok(vec![format!("create publication {publication} for table {} with ({OPTIONS})", list(wanted))]);
+        return Ok(vec![format!(
+            "create publication {publication} for table {} with ({OPTIONS})",
+            list(wanted)
+        )]);
     };
     if state.all_tables {
         return Err(Error::config(format!(
@@ -109,14 +138,24 @@ pub fn plan(name: &str, state: Option<&PublicationState>, wanted: &BTreeSet<Tabl
     }
     if !state.schemas.is_empty() {
         let schemas: Vec<_> = state.schemas.iter().map(|schema| quoted(schema)).collect();
-        statements.push(format!("alter publication {publication} drop tables in schema {}", schemas.join(", ")));
+        statements.push(format!(
+            "alter publication {publication} drop tables in schema {}",
+            schemas.join(", ")
+        ));
     }
-    let gone = state.tables.iter().filter(|(table, filtered)| **filtered || !wanted.contains(table));
+    let gone = state
+        .tables
+        .iter()
+        .filter(|(table, filtered)| **filtered || !wanted.contains(table));
     let gone = list(gone.map(|(table, _)| table));
     if !gone.is_empty() {
         statements.push(format!("alter publication {publication} drop table {gone}"));
     }
-    let new = list(wanted.iter().filter(|table| state.tables.get(table) != Some(&false)));
+    let new = list(
+        wanted
+            .iter()
+            .filter(|table| state.tables.get(table) != Some(&false)),
+    );
     if !new.is_empty() {
         statements.push(format!("alter publication {publication} add table {new}"));
     }
@@ -126,7 +165,11 @@ pub fn plan(name: &str, state: Option<&PublicationState>, wanted: &BTreeSet<Tabl
 /// Lists `tables` for an SQL statement, each after `only`. Without `only`, the server would also publish the tables
 /// that inherit from them, even those without a replica identity.
 fn list<'t>(tables: impl IntoIterator<Item = &'t TableName>) -> String {
-    tables.into_iter().map(|table| format!("only {table}")).collect::<Vec<_>>().join(", ")
+    tables
+        .into_iter()
+        .map(|table| format!("only {table}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Makes the publication `name` publish exactly `tables`. Returns whether it had to be changed.
@@ -134,22 +177,33 @@ fn list<'t>(tables: impl IntoIterator<Item = &'t TableName>) -> String {
 /// # Errors
 /// Config, with the statements to run, if `manage` is off or the role lacks the right. Config, with the tables' names,
 /// if tables lack a usable replica identity. In both cases the publication stays unchanged.
-pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: bool) -> Result<bool> {
+pub async fn ensure(
+    client: &Client,
+    name: &str,
+    tables: &[TableName],
+    manage: bool,
+) -> Result<bool> {
     let wanted: BTreeSet<_> = tables.iter().cloned().collect();
     let statements = plan(name, inspect(client, name).await?.as_ref(), &wanted)?;
     let attempt = format!("set up publication {name}");
     if statements.is_empty() {
-        return require_replica_identity(client, &wanted, &attempt).await.map(|()| false);
+        return require_replica_identity(client, &wanted, &attempt)
+            .await
+            .map(|()| false);
     }
     let by_hand = statements.join("; ");
     if !manage {
         require_replica_identity(client, &wanted, &attempt).await?;
-        return Err(Error::config(format!("cannot {attempt}: manage.publication is off; run: {by_hand}")));
+        return Err(Error::config(format!(
+            "cannot {attempt}: manage.publication is off; run: {by_hand}"
+        )));
     }
     let run = async {
         // The stream must find the publication in the log before the slot's first position. So the commit must not be
         // asynchronous.
-        client.batch_execute("begin; set local synchronous_commit = local").await?;
+        client
+            .batch_execute("begin; set local synchronous_commit = local")
+            .await?;
         client.batch_execute(&by_hand).await
     };
     let changed = match run.await {
@@ -158,17 +212,24 @@ pub async fn ensure(client: &Client, name: &str, tables: &[TableName], manage: b
             let code = error.code().cloned();
             let error = translate(&error, &attempt);
             Err(match code {
-                Some(SqlState::INSUFFICIENT_PRIVILEGE) => {
-                    Error::config(format!("{error}; run as the owner of the tables: {by_hand}"))
-                }
+                Some(SqlState::INSUFFICIENT_PRIVILEGE) => Error::config(format!(
+                    "{error}; run as the owner of the tables: {by_hand}"
+                )),
                 // Not a Config error: after the standby is promoted, the role may write.
                 Some(SqlState::READ_ONLY_SQL_TRANSACTION) => Error::refused(error.to_string()),
                 _ => error,
             })
         }
     };
-    let end = if changed.is_ok() { "commit" } else { "rollback" };
-    let ended = client.batch_execute(end).await.map_err(|error| translate(&error, &attempt));
+    let end = if changed.is_ok() {
+        "commit"
+    } else {
+        "rollback"
+    };
+    let ended = client
+        .batch_execute(end)
+        .await
+        .map_err(|error| translate(&error, &attempt));
     changed.and(ended).map(|()| true)
 }
 
@@ -177,7 +238,10 @@ pub async fn drop(client: &Client, name: &str) -> Result<bool> {
     let there = inspect(client, name).await?.is_some();
     if there {
         let sql = format!("drop publication if exists {}", quoted(name));
-        client.batch_execute(&sql).await.map_err(|error| translate(&error, format!("drop publication {name}")))?;
+        client
+            .batch_execute(&sql)
+            .await
+            .map_err(|error| translate(&error, format!("drop publication {name}")))?;
     }
     Ok(there)
 }
@@ -189,7 +253,10 @@ pub async fn version(client: &Client, name: &str) -> Result<String> {
            sum(pg_catalog.hashtextextended(r.oid || ' ' || r.prrelid::pg_catalog.regclass, 0)) \
            from pg_catalog.pg_publication_rel r where r.prpubid = p.oid), 0) \
          from pg_catalog.pg_publication p where p.pubname = $1), '')";
-    client.value(sql, &[&name]).await.map_err(|error| translate(&error, "inspect a publication"))
+    client
+        .value(sql, &[&name])
+        .await
+        .map_err(|error| translate(&error, "inspect a publication"))
 }
 
 /// SQL condition: table `c` has no replica identity. As in the server (RelationGetIndexList), a key counts only if it
@@ -217,28 +284,49 @@ pub(crate) async fn keyless_tables(client: &Client, name: &str) -> Result<Vec<Ta
 /// refuses the application's updates of it. Does nothing if `manage` is false, if the role may not alter the
 /// publication, or while another session holds a lock that prevents it.
 pub(crate) async fn withdraw_keyless(client: &Client, name: &str, manage: bool) -> Result<()> {
-    let keyless = if manage { keyless_tables(client, name).await? } else { Vec::new() };
+    let keyless = if manage {
+        keyless_tables(client, name).await?
+    } else {
+        Vec::new()
+    };
     if keyless.is_empty() {
         return Ok(());
     }
     let done = alter(client, "2s", &removal_statement(name, &keyless)).await;
-    let ignored = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT, SqlState::LOCK_NOT_AVAILABLE];
+    let ignored = [
+        SqlState::INSUFFICIENT_PRIVILEGE,
+        SqlState::UNDEFINED_OBJECT,
+        SqlState::LOCK_NOT_AVAILABLE,
+    ];
     match done {
         Ok(()) => tracing::error!(
-            tables = keyless.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+            tables = keyless
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(", "),
             "some tables have lost their key: driftless removed them from the publication, so that the source accepts \
              their updates; give them a primary key, and driftless copies them again"
         ),
         // Ignore the error: `watch` looks for such tables again, and logs the statement that an operator must run.
         Err(error) if error.code().is_some_and(|code| ignored.contains(code)) => {}
-        Err(error) => return Err(translate(&error, "take tables without a key out of the publication")),
+        Err(error) => {
+            return Err(translate(
+                &error,
+                "take tables without a key out of the publication",
+            ));
+        }
     }
     Ok(())
 }
 
 /// Returns the statement that takes `tables` out of the publication `name`.
 pub(crate) fn removal_statement(name: &str, tables: &[TableName]) -> String {
-    format!("alter publication {} drop table {}", quoted(name), list(tables))
+    format!(
+        "alter publication {} drop table {}",
+        quoted(name),
+        list(tables)
+    )
 }
 
 /// Calls [`withdraw_keyless`], and fails if table `oid` is still published afterwards. The stream calls this when it
@@ -246,7 +334,11 @@ pub(crate) fn removal_statement(name: &str, tables: &[TableName]) -> String {
 ///
 /// # Errors
 /// PositionLost if the table has a key again. Refused if only an operator can take it out of the publication.
-pub(crate) async fn withdraw(client: &Client, (name, manage): (&str, bool), oid: u32) -> Result<()> {
+pub(crate) async fn withdraw(
+    client: &Client,
+    (name, manage): (&str, bool),
+    oid: u32,
+) -> Result<()> {
     withdraw_keyless(client, name, manage).await?;
     let sql = "select exists (select from pg_catalog.pg_publication_rel r \
          join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = $2)";
@@ -271,13 +363,25 @@ pub(crate) async fn withdraw(client: &Client, (name, manage): (&str, bool), oid:
 /// Sends all statements as one query, without `begin`. The server runs such a query as one transaction, and rolls it
 /// back after an error. With `begin`, the client would have to send `rollback`. A cancelled future cannot do that, so
 /// the session would stay in a failed transaction.
-async fn alter(client: &Client, lock_timeout: &str, sql: &str) -> Result<(), tokio_postgres::Error> {
-    client.batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}")).await
+async fn alter(
+    client: &Client,
+    lock_timeout: &str,
+    sql: &str,
+) -> Result<(), tokio_postgres::Error> {
+    client
+        .batch_execute(&format!("set local lock_timeout = '{lock_timeout}'; {sql}"))
+        .await
 }
 
 /// Finds the tables in `tables`, and their partitions, whose updates would fail if they were published.
-pub(crate) async fn without_identity(client: &Client, tables: &BTreeSet<TableName>) -> Result<Vec<TableName>> {
-    let (schemas, names_of): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
+pub(crate) async fn without_identity(
+    client: &Client,
+    tables: &BTreeSet<TableName>,
+) -> Result<Vec<TableName>> {
+    let (schemas, names_of): (Vec<_>, Vec<_>) = tables
+        .iter()
+        .map(|t| (t.schema.as_str(), t.name.as_str()))
+        .unzip();
     let sql = format!(
         "with wanted as (select c.oid from unnest($1::text[], $2::text[]) w(s, t) join pg_catalog.pg_namespace n on \
          n.nspname = w.s join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t), leaves as (select \
@@ -289,13 +393,30 @@ pub(crate) async fn without_identity(client: &Client, tables: &BTreeSet<TableNam
 }
 
 fn names(rows: Result<Vec<Row>, tokio_postgres::Error>) -> Result<Vec<TableName>> {
-    let name = |row: &Row| Ok(TableName { schema: row.try_get(0)?, name: row.try_get(1)? });
-    let names = rows.and_then(|rows| rows.iter().map(name).collect::<Result<_, tokio_postgres::Error>>());
+    let name = |row: &Row| {
+        Ok(TableName {
+            schema: row.try_get(0)?,
+            name: row.try_get(1)?,
+        })
+    };
+    let names = rows.and_then(|rows| {
+        rows.iter()
+            .map(name)
+            .collect::<Result<_, tokio_postgres::Error>>()
+    });
     names.map_err(|error| translate(&error, "check the replica identity of tables"))
 }
 
-async fn require_replica_identity(client: &Client, tables: &BTreeSet<TableName>, attempt: &str) -> Result<()> {
-    let keyless: Vec<_> = without_identity(client, tables).await?.iter().map(ToString::to_string).collect();
+async fn require_replica_identity(
+    client: &Client,
+    tables: &BTreeSet<TableName>,
+    attempt: &str,
+) -> Result<()> {
+    let keyless: Vec<_> = without_identity(client, tables)
+        .await?
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     if keyless.is_empty() {
         return Ok(());
     }
@@ -314,7 +435,10 @@ mod tests {
     use super::*;
 
     fn tables(names: &[&str]) -> BTreeSet<TableName> {
-        names.iter().map(|name| TableName::new("public", *name)).collect()
+        names
+            .iter()
+            .map(|name| TableName::new("public", *name))
+            .collect()
     }
 
     fn publishing(names: &[&str]) -> PublicationState {
@@ -328,16 +452,27 @@ mod tests {
     #[test]
     fn plan_publishes_exactly_the_wanted_tables() {
         let filtered = PublicationState {
-            tables: [(TableName::new("public", "a"), true)].into_iter().collect(),
+            tables: [(TableName::new("public", "a"), true)]
+                .into_iter()
+                .collect(),
             schemas: vec!["s".into()],
             ..publishing(&[])
         };
         for (state, expected) in [
             (publishing(&["a", "b"]), vec![]),
-            (publishing(&["a"]), vec![r#"alter publication "p" add table only "public"."b""#]),
-            (publishing(&["a", "b", "c"]), vec![r#"alter publication "p" drop table only "public"."c""#]),
             (
-                PublicationState { complete: false, ..publishing(&["a", "b"]) },
+                publishing(&["a"]),
+                vec![r#"alter publication "p" add table only "public"."b""#],
+            ),
+            (
+                publishing(&["a", "b", "c"]),
+                vec![r#"alter publication "p" drop table only "public"."c""#],
+            ),
+            (
+                PublicationState {
+                    complete: false,
+                    ..publishing(&["a", "b"])
+                },
                 vec![
                     r#"alter publication "p" set (publish = 'insert, update, delete, truncate', publish_via_partition_root = true)"#,
                 ],
@@ -351,7 +486,11 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(plan("p", Some(&state), &tables(&["a", "b"])).unwrap(), expected, "{state:?}");
+            assert_eq!(
+                plan("p", Some(&state), &tables(&["a", "b"])).unwrap(),
+                expected,
+                "{state:?}"
+            );
         }
     }
 
@@ -359,11 +498,19 @@ mod tests {
     fn names_are_quoted_and_an_all_tables_publication_is_refused() {
         let made = plan("p", None, &tables(&["a\"; drop table b"])).unwrap();
         assert!(
-            made[0].starts_with(r#"create publication "p" for table only "public"."a""; drop table b" with"#),
+            made[0].starts_with(
+                r#"create publication "p" for table only "public"."a""; drop table b" with"#
+            ),
             "{made:?}"
         );
-        let all = PublicationState { all_tables: true, ..PublicationState::default() };
-        assert_eq!(plan("p", Some(&all), &tables(&["a"])).unwrap_err().fault(), Fault::Config);
+        let all = PublicationState {
+            all_tables: true,
+            ..PublicationState::default()
+        };
+        assert_eq!(
+            plan("p", Some(&all), &tables(&["a"])).unwrap_err().fault(),
+            Fault::Config
+        );
         assert!(plan("p", None, &tables(&[])).is_err());
     }
 }

@@ -12,25 +12,37 @@ use crate::wire::Lsn;
 use crate::{Endpoint, Options};
 
 /// Returns the lineage of the database, as far as the role may read it. A standby does not say its timeline.
-pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options, identity: &str) -> Result<String> {
+pub(crate) async fn lineage(
+    endpoint: &Endpoint,
+    options: &Options,
+    identity: &str,
+) -> Result<String> {
     const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
         case when not pg_catalog.pg_is_in_recovery() \
         then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
     let client = endpoint.borrow().await?;
-    let (table, timeline): (u32, String) =
-        match client.row(SQL, &[]).await.and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?))) {
-            // A managed service may lack these functions.
-            Err(error)
-                if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
-                    || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED) =>
-            {
-                Default::default()
-            }
-            found => found.map_err(|error| translate(&error, "read the timeline of the PostgreSQL server"))?,
-        };
+    let (table, timeline): (u32, String) = match client
+        .row(SQL, &[])
+        .await
+        .and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+    {
+        // A managed service may lack these functions.
+        Err(error)
+            if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
+                || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED) =>
+        {
+            Default::default()
+        }
+        found => found
+            .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server"))?,
+    };
     client.give_back();
     // Raw tables come and go.
-    let table = if options.layout == Layout::Cluster { table } else { 0 };
+    let table = if options.layout == Layout::Cluster {
+        table
+    } else {
+        0
+    };
     Ok(format!("{identity}/{table}@{timeline}"))
 }
 
@@ -42,16 +54,27 @@ pub(crate) async fn sign(
     now: &str,
     reached: &Checkpoint,
 ) -> Result<Option<String>> {
-    let [(objects, timeline), (objects_now, _)] = [known, now].map(|text| text.split_once('@').unwrap_or((text, "")));
+    let [(objects, timeline), (objects_now, _)] =
+        [known, now].map(|text| text.split_once('@').unwrap_or((text, "")));
     if objects != objects_now {
-        return Ok(Some("its database or its table is a new one, as after `pg_restore`".to_owned()));
+        return Ok(Some(
+            "its database or its table is a new one, as after `pg_restore`".to_owned(),
+        ));
     }
-    let Some(reached) = reached.iter().find_map(|(_, at)| Lsn::of(at).ok()?) else { return Ok(None) };
+    let Some(reached) = reached.iter().find_map(|(_, at)| Lsn::of(at).ok()?) else {
+        return Ok(None);
+    };
     let client = endpoint.borrow().await?;
-    let (flushed, slot) = (head::flushed(&client).await?, slot::inspect(&client, &options.slot()).await?);
+    let (flushed, slot) = (
+        head::flushed(&client).await?,
+        slot::inspect(&client, &options.slot()).await?,
+    );
     let failed = |error| translate(&error, "ask whether the server is a standby");
-    let is_lagging_standby =
-        flushed < reached && client.value("select pg_catalog.pg_is_in_recovery()", &[]).await.map_err(failed)?;
+    let is_lagging_standby = flushed < reached
+        && client
+            .value("select pg_catalog.pg_is_in_recovery()", &[])
+            .await
+            .map_err(failed)?;
     client.give_back();
     if is_lagging_standby {
         // It may still get the rest from its primary, or from the archive.
@@ -61,14 +84,27 @@ pub(crate) async fn sign(
         )));
     }
     if flushed < reached {
-        return Ok(Some(format!("its WAL ends at {flushed}, and the replica is at {reached}")));
+        return Ok(Some(format!(
+            "its WAL ends at {flushed}, and the replica is at {reached}"
+        )));
     }
-    let Some(timeline) = u32::from_str_radix(timeline, 16).ok().filter(|_| known != now) else { return Ok(None) };
+    let Some(timeline) = u32::from_str_radix(timeline, 16)
+        .ok()
+        .filter(|_| known != now)
+    else {
+        return Ok(None);
+    };
     let mut conn = endpoint.replication().await?;
     let current = head::identify(&mut conn).await?.timeline;
     // A slot that was confirmed after a switch has led the stream into the new timeline.
     let confirmed = slot.and_then(|slot| slot.confirmed);
     let mut forks = head::ancestors(&mut conn, current).await?.into_iter();
-    let fork = forks.find(|fork| fork.timeline >= timeline && fork.at < reached && confirmed <= Some(fork.at));
-    Ok(fork.map(|fork| format!("it left timeline {} at {}, and the replica is at {reached}", fork.timeline, fork.at)))
+    let fork = forks
+        .find(|fork| fork.timeline >= timeline && fork.at < reached && confirmed <= Some(fork.at));
+    Ok(fork.map(|fork| {
+        format!(
+            "it left timeline {} at {}, and the replica is at {reached}",
+            fork.timeline, fork.at
+        )
+    }))
 }

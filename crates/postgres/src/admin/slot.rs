@@ -54,7 +54,9 @@ impl SlotState {
     pub fn why_unreadable(&self) -> Option<String> {
         match (&self.invalidation, self.wal_status.as_deref()) {
             (Some(why), _) => Some(format!("the server has invalidated it ({why})")),
-            (None, Some("lost")) => Some("the server has removed WAL that the slot needs".to_owned()),
+            (None, Some("lost")) => {
+                Some("the server has removed WAL that the slot needs".to_owned())
+            }
             _ => None,
         }
     }
@@ -62,10 +64,15 @@ impl SlotState {
     /// Whether an open transaction at the source keeps the slot from releasing WAL. The sign of this is that the slot
     /// retains a lot of WAL, although the reader has confirmed nearly all of it. `limit` is `max_retained`, in bytes.
     pub(crate) fn is_held_back(&self, limit: u64) -> bool {
-        let (Some(restart), Some(confirmed), Some(retained)) = (self.restart, self.confirmed, self.retained) else {
+        let (Some(restart), Some(confirmed), Some(retained)) =
+            (self.restart, self.confirmed, self.retained)
+        else {
             return false;
         };
-        let unread = restart.0.saturating_add(retained).saturating_sub(confirmed.0);
+        let unread = restart
+            .0
+            .saturating_add(retained)
+            .saturating_sub(confirmed.0);
         Retention::of(retained, limit) != Retention::Fine && unread < limit / 4
     }
 
@@ -77,15 +84,19 @@ impl SlotState {
         let unusable = |why: &str| Err(Error::config(format!("cannot {attempt}: {why}; {advice}")));
         match (&self.plugin, &self.reader) {
             (None, _) => unusable("it is a physical slot"),
-            (Some(plugin), _) if plugin != PLUGIN => unusable(&format!("its output plugin is {plugin}, not {PLUGIN}")),
+            (Some(plugin), _) if plugin != PLUGIN => {
+                unusable(&format!("its output plugin is {plugin}, not {PLUGIN}"))
+            }
             _ if self.temporary => unusable("it is temporary"),
             (_, None) => Ok(()),
             // The server may keep this stream's last session for a while after its process has ended.
-            (_, Some((pid, Some(name)))) if name == application_name => Err(Error::transient(format!(
-                "cannot {attempt}: a driftless process with the same `name` still reads the slot (server process \
+            (_, Some((pid, Some(name)))) if name == application_name => {
+                Err(Error::transient(format!(
+                    "cannot {attempt}: a driftless process with the same `name` still reads the slot (server process \
                  {pid}); if that driftless process has exited, the server frees the slot within wal_sender_timeout; if \
                  it runs a different pipeline, give this pipeline another `name`"
-            ))),
+                )))
+            }
             (_, Some((pid, name))) => Err(Error::config(format!(
                 "cannot {attempt}: {:?} reads the slot now and consumes this pipeline's changes; stop that program, or \
                  run: select pg_terminate_backend({pid})",
@@ -108,10 +119,15 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
            lateral pg_catalog.to_jsonb(s) j where s.slot_name = $1"
     );
     let read = async {
-        let Some(row) = client.first_row(&sql, &[&name]).await? else { return Ok(None) };
+        let Some(row) = client.first_row(&sql, &[&name]).await? else {
+            return Ok(None);
+        };
         let pid: Option<i32> = row.try_get(3)?;
         let application: Option<String> = row.try_get(4)?;
-        let lsn = |at| row.try_get::<_, Option<&str>>(at).map(|text| text.and_then(|text| text.parse().ok()));
+        let lsn = |at| {
+            row.try_get::<_, Option<&str>>(at)
+                .map(|text| text.and_then(|text| text.parse().ok()))
+        };
         Ok(Some(SlotState {
             plugin: row.try_get(0)?,
             database: row.try_get(1)?,
@@ -121,13 +137,16 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
             restart: lsn(6)?,
             confirmed: lsn(7)?,
             invalidation: row.try_get(8)?,
-            retained: row.try_get::<_, Option<i64>>(9)?.and_then(|bytes| u64::try_from(bytes).ok()),
+            retained: row
+                .try_get::<_, Option<i64>>(9)?
+                .and_then(|bytes| u64::try_from(bytes).ok()),
             safe: row.try_get(10)?,
             failover: row.try_get(11)?,
             synced: row.try_get(12)?,
         }))
     };
-    read.await.map_err(|error: tokio_postgres::Error| translate(&error, "inspect a replication slot"))
+    read.await
+        .map_err(|error: tokio_postgres::Error| translate(&error, "inspect a replication slot"))
 }
 
 /// LIMIT: how many times [`wait_until_free`] checks a busy slot, and the pause between checks. If the slot is still
@@ -141,11 +160,17 @@ const TERMINATE_SILENT_READER: &str = "select pg_catalog.pg_terminate_backend(pi
 
 /// Waits up to five seconds for an earlier process of this stream to release the slot, and returns the slot's state.
 /// Terminates the session of that process if it has gone silent (suspended, or cut off from the network).
-pub(crate) async fn wait_until_free(client: &Client, name: &str, application_name: &str) -> Result<Option<SlotState>> {
+pub(crate) async fn wait_until_free(
+    client: &Client,
+    name: &str,
+    application_name: &str,
+) -> Result<Option<SlotState>> {
     for _ in 0..BUSY_SLOT_POLLS.0 {
         let state = inspect(client, name).await?;
         let reader = state.as_ref().and_then(|state| state.reader.as_ref());
-        let Some((pid, _)) = reader.filter(|(_, reader)| reader.as_deref() == Some(application_name)) else {
+        let Some((pid, _)) =
+            reader.filter(|(_, reader)| reader.as_deref() == Some(application_name))
+        else {
             return Ok(state);
         };
         match client.rows(TERMINATE_SILENT_READER, &[pid]).await {
@@ -161,41 +186,72 @@ pub(crate) async fn wait_until_free(client: &Client, name: &str, application_nam
 
 /// Returns the statement with which an operator creates the slot.
 pub fn statement(name: &str) -> String {
-    format!("select pg_create_logical_replication_slot({}, '{PLUGIN}')", literal(name))
+    format!(
+        "select pg_create_logical_replication_slot({}, '{PLUGIN}')",
+        literal(name)
+    )
 }
 
 /// Creates the slot `name`, and returns the position from which it keeps all changes. The server first waits for all
 /// open transactions to end. Meanwhile this function logs those transactions; see `wait_and_log_blockers`.
-pub async fn create(conn: &mut ReplicationConn, monitor: &Client, name: &str, every: Duration) -> Result<Lsn> {
+pub async fn create(
+    conn: &mut ReplicationConn,
+    monitor: &Client,
+    name: &str,
+    every: Duration,
+) -> Result<Lsn> {
     const FAILOVER: &str = "(SNAPSHOT 'nothing', FAILOVER)";
     const ORDINARY: &str = "(SNAPSHOT 'nothing')";
     let attempt = format!("create replication slot {name}");
-    let rows = conn.simple_query("select pg_catalog.pg_backend_pid()").await.map_err(|e| e.during(&attempt))?;
-    let pid: i32 = column(&rows, 0).and_then(|pid| pid.parse().ok()).unwrap_or(conn.backend_pid);
+    let rows = conn
+        .simple_query("select pg_catalog.pg_backend_pid()")
+        .await
+        .map_err(|e| e.during(&attempt))?;
+    let pid: i32 = column(&rows, 0)
+        .and_then(|pid| pid.parse().ok())
+        .unwrap_or(conn.backend_pid);
     let mut options = match conn.server_version {
         170_000.. => FAILOVER,
         150_000..170_000 => ORDINARY,
         _ => "NOEXPORT_SNAPSHOT",
     };
     let rows = loop {
-        let command = format!("CREATE_REPLICATION_SLOT {} LOGICAL {PLUGIN} {options}", quoted(name));
-        match wait_and_log_blockers(conn.simple_query(&command), monitor, pid, (&attempt, every)).await {
+        let command = format!(
+            "CREATE_REPLICATION_SLOT {} LOGICAL {PLUGIN} {options}",
+            quoted(name)
+        );
+        match wait_and_log_blockers(conn.simple_query(&command), monitor, pid, (&attempt, every))
+            .await
+        {
             // If the slot exists (42710) or all slots are in use (53400), an ordinary slot would fail too.
-            Err(QueryError::Server(error)) if options == FAILOVER && !matches!(&*error.code, "42710" | "53400") => {
-                tracing::warn!(slot = name, code = error.code, "cannot create a failover slot; creating a normal one");
+            Err(QueryError::Server(error))
+                if options == FAILOVER && !matches!(&*error.code, "42710" | "53400") =>
+            {
+                tracing::warn!(
+                    slot = name,
+                    code = error.code,
+                    "cannot create a failover slot; creating a normal one"
+                );
                 options = ORDINARY;
             }
             answer => break answer.map_err(|error| with_advice(error, &attempt))?,
         }
     };
     let position = column(&rows, 1).and_then(|position| position.parse().ok());
-    position.ok_or_else(|| Error::corrupt(format!("cannot {attempt}: the server's answer has an unexpected form")))
+    position.ok_or_else(|| {
+        Error::corrupt(format!(
+            "cannot {attempt}: the server's answer has an unexpected form"
+        ))
+    })
 }
 
 fn with_advice(error: QueryError, attempt: &str) -> Error {
-    let in_recovery = matches!(&error, QueryError::Server(error) if error.message.contains("recovery"));
+    let in_recovery =
+        matches!(&error, QueryError::Server(error) if error.message.contains("recovery"));
     let advice = match error.code() {
-        Some(_) if in_recovery => "this server is a standby: promote it, or name its primary in `src`",
+        Some(_) if in_recovery => {
+            "this server is a standby: promote it, or name its primary in `src`"
+        }
         // All slots are in use. This is transient, because another program may free a slot at any time.
         Some("53400") => {
             let advice = "raise max_replication_slots, or drop an unused slot";
@@ -237,7 +293,9 @@ async fn wait_and_log_blockers<T>(
                 waits.describe(format!("older transactions of the source to end: {who}"));
             }
             Ok(_) => tracing::warn!("cannot {attempt} yet: waiting for the server"),
-            Err(error) => tracing::debug!(%error, "cannot ask which transactions the server waits for"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot ask which transactions the server waits for")
+            }
         }
     }
 }
@@ -247,8 +305,14 @@ async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
     let sql = "select b.pid, extract(epoch from pg_catalog.now() - a.xact_start)::int8 \
          from pg_catalog.unnest(pg_catalog.pg_blocking_pids($1)) b(pid) \
          left join pg_catalog.pg_stat_activity a on a.pid = b.pid";
-    let rows = monitor.rows(sql, &[&pid]).await.map_err(|error| translate(&error, "look up blocking sessions"))?;
-    let describe = |row: &Row| match (row.try_get::<_, i32>(0).unwrap_or(0), row.try_get::<_, i64>(1).ok()) {
+    let rows = monitor
+        .rows(sql, &[&pid])
+        .await
+        .map_err(|error| translate(&error, "look up blocking sessions"))?;
+    let describe = |row: &Row| match (
+        row.try_get::<_, i32>(0).unwrap_or(0),
+        row.try_get::<_, i64>(1).ok(),
+    ) {
         (0, _) => "a prepared transaction (see pg_prepared_xacts)".to_owned(),
         (pid, Some(seconds)) => format!("process {pid} (open for {seconds} s)"),
         (pid, None) => format!("process {pid}"),
@@ -261,9 +325,9 @@ pub async fn drop(client: &Client, name: &str) -> Result<bool> {
     let sql = "select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name = $1";
     let rows = client.rows(sql, &[&name]).await;
     match rows.map_err(|error| translate(&error, format!("drop replication slot {name}"))) {
-        Err(error) if error.code() == Some("55006") => {
-            Err(Error::transient(format!("{error}; first stop the process that uses the slot")))
-        }
+        Err(error) if error.code() == Some("55006") => Err(Error::transient(format!(
+            "{error}; first stop the process that uses the slot"
+        ))),
         rows => Ok(!rows?.is_empty()),
     }
 }
@@ -297,7 +361,10 @@ mod tests {
     use super::*;
 
     fn ours() -> SlotState {
-        SlotState { plugin: Some(PLUGIN.into()), ..SlotState::default() }
+        SlotState {
+            plugin: Some(PLUGIN.into()),
+            ..SlotState::default()
+        }
     }
 
     #[test]
@@ -305,14 +372,54 @@ mod tests {
         use driftless_core::error::Fault;
         assert!(ours().usable_by("s", "driftless s").is_ok());
         for (slot, fault) in [
-            (SlotState { plugin: None, ..ours() }, Fault::Config),
-            (SlotState { plugin: Some("wal2json".into()), ..ours() }, Fault::Config),
-            (SlotState { temporary: true, ..ours() }, Fault::Config),
-            (SlotState { reader: Some((7, Some("driftless t".into()))), ..ours() }, Fault::Config),
-            (SlotState { reader: Some((7, None)), ..ours() }, Fault::Config),
-            (SlotState { reader: Some((7, Some("driftless s".into()))), ..ours() }, Fault::Transient),
+            (
+                SlotState {
+                    plugin: None,
+                    ..ours()
+                },
+                Fault::Config,
+            ),
+            (
+                SlotState {
+                    plugin: Some("wal2json".into()),
+                    ..ours()
+                },
+                Fault::Config,
+            ),
+            (
+                SlotState {
+                    temporary: true,
+                    ..ours()
+                },
+                Fault::Config,
+            ),
+            (
+                SlotState {
+                    reader: Some((7, Some("driftless t".into()))),
+                    ..ours()
+                },
+                Fault::Config,
+            ),
+            (
+                SlotState {
+                    reader: Some((7, None)),
+                    ..ours()
+                },
+                Fault::Config,
+            ),
+            (
+                SlotState {
+                    reader: Some((7, Some("driftless s".into()))),
+                    ..ours()
+                },
+                Fault::Transient,
+            ),
         ] {
-            assert_eq!(slot.usable_by("s", "driftless s").unwrap_err().fault(), fault, "{slot:?}");
+            assert_eq!(
+                slot.usable_by("s", "driftless s").unwrap_err().fault(),
+                fault,
+                "{slot:?}"
+            );
         }
     }
 
@@ -325,8 +432,14 @@ mod tests {
             ..ours()
         };
         assert!(slot(60, 1050).is_held_back(100) && slot(150, 1130).is_held_back(100));
-        assert!(!slot(60, 1000).is_held_back(100), "the reader itself is behind");
-        assert!(!slot(40, 1040).is_held_back(100), "the server keeps little log");
+        assert!(
+            !slot(60, 1000).is_held_back(100),
+            "the reader itself is behind"
+        );
+        assert!(
+            !slot(40, 1040).is_held_back(100),
+            "the server keeps little log"
+        );
         assert!(!ours().is_held_back(100));
     }
 

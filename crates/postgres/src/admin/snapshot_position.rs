@@ -63,7 +63,9 @@ pub async fn snapshot_position(
     let state = if followed {
         let mut state = slot::inspect(&client, &name).await?;
         if let Some(state) = &mut state {
-            state.reader.take_if(|(_, reader)| reader.as_deref() == Some(endpoint.application_name()));
+            state
+                .reader
+                .take_if(|(_, reader)| reader.as_deref() == Some(endpoint.application_name()));
         }
         state
     } else {
@@ -72,8 +74,13 @@ pub async fn snapshot_position(
     // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
     let fork = head::ancestors(&mut conn, identity.timeline).await?.pop();
-    let confirmed = state.as_ref().and_then(|state| state.confirmed).filter(|_| !followed);
-    let predates_failover = confirmed.zip(fork).is_some_and(|(confirmed, fork)| confirmed <= fork.at);
+    let confirmed = state
+        .as_ref()
+        .and_then(|state| state.confirmed)
+        .filter(|_| !followed);
+    let predates_failover = confirmed
+        .zip(fork)
+        .is_some_and(|(confirmed, fork)| confirmed <= fork.at);
     let keep = usable(state.as_ref(), &name, &identity, endpoint)? && !predates_failover;
     // Change the publication only after `usable`, which fails if another process reads the slot. That process still
     // needs the publication as it is.
@@ -83,13 +90,24 @@ pub async fn snapshot_position(
             // Not a Config error: a promoted server may lack the slot until an operator has created it.
             return Err(Error::refused(format!(
                 "cannot use replication slot {name}: it is missing or unusable, and manage.slot is off; run: {}{}",
-                state.map_or_else(String::new, |_| format!("select pg_drop_replication_slot('{name}'); ")),
+                state.map_or_else(String::new, |_| format!(
+                    "select pg_drop_replication_slot('{name}'); "
+                )),
                 slot::statement(&name)
             )));
         }
-        let outdated = predates_failover.then(|| "its position predates the last failover or restore".to_owned());
-        if let Some(why) = state.as_ref().and_then(SlotState::why_unreadable).or(outdated) {
-            tracing::warn!(slot = name, why, "dropping a replication slot that can no longer be used");
+        let outdated = predates_failover
+            .then(|| "its position predates the last failover or restore".to_owned());
+        if let Some(why) = state
+            .as_ref()
+            .and_then(SlotState::why_unreadable)
+            .or(outdated)
+        {
+            tracing::warn!(
+                slot = name,
+                why,
+                "dropping a replication slot that can no longer be used"
+            );
             slot::drop(&client, &name).await?;
         }
         slot::create(&mut conn, &client, &name, LOG_INTERVAL).await?;
@@ -107,25 +125,40 @@ pub async fn snapshot_position(
         )?;
         if publication::inspect(&client, &publication).await? == published {
             client.give_back();
-            return Ok(SnapshotPosition { identity, at, made_slot: !keep, published: published.unwrap_or_default() });
+            return Ok(SnapshotPosition {
+                identity,
+                at,
+                made_slot: !keep,
+                published: published.unwrap_or_default(),
+            });
         }
     }
 }
 
 /// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
-pub(crate) async fn confirmed_checkpoint(endpoint: &Endpoint, options: &Options) -> Result<Option<Checkpoint>> {
+pub(crate) async fn confirmed_checkpoint(
+    endpoint: &Endpoint,
+    options: &Options,
+) -> Result<Option<Checkpoint>> {
     let client = endpoint.borrow().await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
     let name = options.slot();
     let state = slot::inspect(&client, &name).await?;
     client.give_back();
     let is_usable = usable(state.as_ref(), &name, &identity, endpoint)?;
-    let confirmed = state.filter(|_| is_usable).and_then(|state| state.confirmed);
+    let confirmed = state
+        .filter(|_| is_usable)
+        .and_then(|state| state.confirmed);
     Ok(confirmed.map(|at| identity.checkpoint(&name, at)))
 }
 
 /// Whether the stream's slot can be kept; `false` if a new slot must be created.
-fn usable(state: Option<&SlotState>, name: &str, identity: &Identity, endpoint: &Endpoint) -> Result<bool> {
+fn usable(
+    state: Option<&SlotState>,
+    name: &str,
+    identity: &Identity,
+    endpoint: &Endpoint,
+) -> Result<bool> {
     let Some(state) = state else { return Ok(false) };
     refuse_foreign(state, name, &identity.database, endpoint)?;
     Ok(state.why_unreadable().is_none() && state.confirmed.is_some())
@@ -136,13 +169,24 @@ fn usable(state: Option<&SlotState>, name: &str, identity: &Identity, endpoint: 
 ///
 /// # Errors
 /// Config or Refused. Transient if an earlier session of this pipeline still holds the slot.
-pub(crate) fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint: &Endpoint) -> Result<()> {
-    if let Some(database) = state.database.as_deref().filter(|database| *database != ours) {
+pub(crate) fn refuse_foreign(
+    state: &SlotState,
+    name: &str,
+    ours: &str,
+    endpoint: &Endpoint,
+) -> Result<()> {
+    if let Some(database) = state
+        .database
+        .as_deref()
+        .filter(|database| *database != ours)
+    {
         return Err(Error::config(format!(
             "cannot use replication slot {name}: it belongs to database {database:?}; give this pipeline another `name`"
         )));
     }
-    state.usable_by(name, endpoint.application_name()).map_err(Error::blame_server)?;
+    state
+        .usable_by(name, endpoint.application_name())
+        .map_err(Error::blame_server)?;
     if state.synced {
         // Not a Config error: after the standby is promoted, driftless can use the slot.
         return Err(Error::refused(format!(
@@ -154,13 +198,19 @@ pub(crate) fn refuse_foreign(state: &SlotState, name: &str, ours: &str, endpoint
 }
 
 /// Whether any open transaction began before the publication was last changed.
-async fn has_transaction_older_than_publication(client: &Client, publication: &str) -> Result<bool> {
+async fn has_transaction_older_than_publication(
+    client: &Client,
+    publication: &str,
+) -> Result<bool> {
     let sql = "select coalesce(bool_or(pg_catalog.age(altered) between 0 and pg_catalog.age(oldest::xid)), false) \
          from (select p.xmin from pg_catalog.pg_publication p where p.pubname = $1 \
              union all select r.xmin from pg_catalog.pg_publication_rel r \
                join pg_catalog.pg_publication p on p.oid = r.prpubid where p.pubname = $1) rows(altered), \
            pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) oldest";
-    client.value(sql, &[&publication]).await.map_err(|error| translate(&error, WAITING))
+    client
+        .value(sql, &[&publication])
+        .await
+        .map_err(|error| translate(&error, WAITING))
 }
 
 /// Returns whether all open transactions end within `patience`. If they do, taking a pin would be quick.
@@ -174,33 +224,48 @@ pub(crate) async fn is_quick(client: &Client, patience: Duration) -> Result<bool
 const WAITING: &str = "wait for open transactions to end";
 
 async fn number(client: &Client, sql: &str) -> Result<Option<i64>> {
-    client.value(sql, &[]).await.map_err(|error| translate(&error, WAITING))
+    client
+        .value(sql, &[])
+        .await
+        .map_err(|error| translate(&error, WAITING))
 }
 
 /// Allocates a new transaction id. All open transactions have lower ids. A snapshot's `xmax` gives no such guarantee,
 /// because it is only one above the highest id that has *ended*. Returns `None` on a standby, where replayed changes
 /// are visible at once.
 pub(crate) async fn next_transaction_id(client: &Client) -> Result<Option<i64>> {
-    let sql =
-        "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";
+    let sql = "select case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_current_xact_id()::text::int8 end";
     number(client, sql).await
 }
 
 /// Whether every transaction with an id below `next` has ended.
 pub(crate) async fn have_ended(client: &Client, next: i64) -> Result<bool> {
     let sql = "select pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::pg_catalog.text::int8";
-    Ok(number(client, sql).await?.is_some_and(|oldest| oldest >= next))
+    Ok(number(client, sql)
+        .await?
+        .is_some_and(|oldest| oldest >= next))
 }
 
 /// Waits until every transaction that is open now has ended.
 async fn wait_until_visible(client: &Client) -> Result<()> {
-    let Some(next) = next_transaction_id(client).await? else { return Ok(()) };
-    let (mut logged_at, waits) = (Instant::now(), Waiting::logged_by_caller("open transactions of the source to end"));
+    let Some(next) = next_transaction_id(client).await? else {
+        return Ok(());
+    };
+    let (mut logged_at, waits) = (
+        Instant::now(),
+        Waiting::logged_by_caller("open transactions of the source to end"),
+    );
     while !have_ended(client, next).await? {
         if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
-            let who = open_transactions(client).await.unwrap_or_default().join(", ");
-            tracing::warn!(waits_for = who, "waiting for open transactions to end; end them to continue at once");
+            let who = open_transactions(client)
+                .await
+                .unwrap_or_default()
+                .join(", ");
+            tracing::warn!(
+                waits_for = who,
+                "waiting for open transactions to end; end them to continue at once"
+            );
             waits.describe(format!("open transactions of the source to end: {who}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -215,6 +280,9 @@ pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<String>> {
            from pg_catalog.pg_stat_activity where backend_xid is not null and pid <> pg_catalog.pg_backend_pid() \
          union all select 'prepared transaction in ' || database || ' (open for ' || \
            extract(epoch from now() - prepared)::int8 || ' s)' from pg_catalog.pg_prepared_xacts limit 20";
-    let rows = client.rows(sql, &[]).await.map_err(|error| translate(&error, "look up open transactions"))?;
+    let rows = client
+        .rows(sql, &[])
+        .await
+        .map_err(|error| translate(&error, "look up open transactions"))?;
     Ok(rows.iter().filter_map(|row| row.try_get(0).ok()).collect())
 }

@@ -30,9 +30,16 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::tex
 
 /// Lists the source's data that is not copied. `everything` adds the tables that cannot be replicated and the sequences
 /// that the role may not read. (`driftless check` reports both kinds separately.)
-pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything: bool) -> Result<Vec<Unseen>> {
+pub(crate) async fn of_source(
+    client: &Client,
+    patterns: &[Pattern],
+    everything: bool,
+) -> Result<Vec<Unseen>> {
     let mut all = Vec::new();
-    let rows = client.rows(RELATIONS, &[]).await.map_err(|error| translate(&error, ATTEMPT))?;
+    let rows = client
+        .rows(RELATIONS, &[])
+        .await
+        .map_err(|error| translate(&error, ATTEMPT))?;
     for row in &rows {
         let read = || Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
         let (schema, name, kind): (String, String, String) =
@@ -42,22 +49,42 @@ pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything:
         }
         let name = TableName::new(schema, name);
         let (what, fix) = match kind.as_str() {
-            "m" => ("materialized view", "`promote` refreshes it, if the destination has it"),
-            "f" => ("foreign table", "copy it from the server or file that has its rows"),
-            _ => ("hypertable of TimescaleDB", "copy it with TimescaleDB's own tools: its rows are in chunks"),
+            "m" => (
+                "materialized view",
+                "`promote` refreshes it, if the destination has it",
+            ),
+            "f" => (
+                "foreign table",
+                "copy it from the server or file that has its rows",
+            ),
+            _ => (
+                "hypertable of TimescaleDB",
+                "copy it with TimescaleDB's own tools: its rows are in chunks",
+            ),
         };
-        all.push(Unseen::new(format!("{what} {} is not copied", name.text()), fix));
+        all.push(Unseen::new(
+            format!("{what} {} is not copied", name.text()),
+            fix,
+        ));
     }
     if everything {
         let found = catalog::find(client, &Scope::Raw(patterns.to_vec()), Need::Scan).await?;
         for refusal in found.refused {
             let what = format!("table {} is not copied: {}", refusal.table, refusal.why);
-            all.push(Unseen { is_requested: true, ..Unseen::new(what, "") });
+            all.push(Unseen {
+                is_requested: true,
+                ..Unseen::new(what, "")
+            });
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
         for sequence in catalog::sequences(client, &tables, patterns).await?.refused {
-            let what = format!("the role may not read sequence {sequence}; `driftless check` prints the grant");
-            all.push(Unseen { is_requested: true, ..Unseen::new(what, "") });
+            let what = format!(
+                "the role may not read sequence {sequence}; `driftless check` prints the grant"
+            );
+            all.push(Unseen {
+                is_requested: true,
+                ..Unseen::new(what, "")
+            });
         }
     }
     let sql = "select count(*) from pg_catalog.pg_largeobject_metadata";
@@ -76,43 +103,79 @@ pub(crate) async fn of_source(client: &Client, patterns: &[Pattern], everything:
 
 /// Lists how the destination's tables differ from the source's. With `count`, also counts the rows in which a generated
 /// column has a wrong value. Counting reads whole tables.
-pub(crate) async fn of_destination(source: &Client, sink: &Client, scope: &Scope, count: bool) -> Result<Vec<Unseen>> {
+pub(crate) async fn of_destination(
+    source: &Client,
+    sink: &Client,
+    scope: &Scope,
+    count: bool,
+) -> Result<Vec<Unseen>> {
     let shapes = catalog::find(source, scope, Need::Scan).await?.tables;
     let theirs = catalog::counterparts(sink, &shapes).await?;
     let mut all = Vec::new();
     let mut sequences = BTreeSet::new();
     for ours in &shapes {
         let table = ours.full_name();
-        let Some(theirs) = theirs.iter().find(|theirs| (&ours.schema, &ours.name) == (&theirs.schema, &theirs.name))
+        let Some(theirs) = theirs
+            .iter()
+            .find(|theirs| (&ours.schema, &ours.name) == (&theirs.schema, &theirs.name))
         else {
             // Without `count`, this is no finding: the first copy, which creates the tables, may not have run yet.
-            all.extend(count.then(|| Unseen::new(format!("table {table} does not exist at the destination"), "")));
+            all.extend(count.then(|| {
+                Unseen::new(
+                    format!("table {table} does not exist at the destination"),
+                    "",
+                )
+            }));
             continue;
         };
         for computed in &ours.generated {
             all.extend(check_generated_column(sink, theirs, computed, count).await?);
         }
-        for Column { name, .. } in theirs.all_columns().filter(|one| ours.all_columns().all(|c| c.name != one.name)) {
-            let what = format!("column {name:?} of table {table} exists only at the destination, and is not compared");
+        for Column { name, .. } in theirs
+            .all_columns()
+            .filter(|one| ours.all_columns().all(|c| c.name != one.name))
+        {
+            let what = format!(
+                "column {name:?} of table {table} exists only at the destination, and is not compared"
+            );
             all.push(Unseen::new(what, ""));
         }
-        sequences.extend(ours.sequences.iter().map(|one| TableName::new(&*one.schema, &*one.name)));
+        sequences.extend(
+            ours.sequences
+                .iter()
+                .map(|one| TableName::new(&*one.schema, &*one.name)),
+        );
     }
-    let (Scope::Raw(patterns), true) = (scope, count) else { return Ok(all) };
+    let (Scope::Raw(patterns), true) = (scope, count) else {
+        return Ok(all);
+    };
     all.extend(orphaned_tables(source, sink, patterns).await?);
     let free = catalog::sequences(source, &[], patterns).await?.values;
-    sequences.extend(free.into_iter().map(|one| TableName::new(one.schema, one.name)));
+    sequences.extend(
+        free.into_iter()
+            .map(|one| TableName::new(one.schema, one.name)),
+    );
     let sequences: Vec<TableName> = sequences.into_iter().collect();
     let existing = sequence::read_states(sink, &sequences).await?;
-    for name in sequences.iter().filter(|name| !existing.iter().any(|one| one.name == **name)) {
-        let what = format!("sequence {} does not exist at the destination, or the role may not read it", name.text());
+    for name in sequences
+        .iter()
+        .filter(|name| !existing.iter().any(|one| one.name == **name))
+    {
+        let what = format!(
+            "sequence {} does not exist at the destination, or the role may not read it",
+            name.text()
+        );
         all.push(Unseen::new(what, ""));
     }
     Ok(all)
 }
 
 /// Finds tables that driftless created in the destination, and that the source no longer has.
-async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -> Result<Vec<Unseen>> {
+async fn orphaned_tables(
+    source: &Client,
+    sink: &Client,
+    patterns: &[Pattern],
+) -> Result<Vec<Unseen>> {
     let is_there = async |client: &Client, table: &TableName| {
         let sql = "select exists(select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
              where n.nspname = $1 and c.relname = $2)";
@@ -120,12 +183,20 @@ async fn orphaned_tables(source: &Client, sink: &Client, patterns: &[Pattern]) -
         exists.map_err(|error| translate(&error, ATTEMPT))
     };
     // The table `made_table` is missing until the first copy.
-    let made = sink.rows("select name from driftless.made_table order by name", &[]).await.unwrap_or_default();
-    let names = made.iter().filter_map(|row| row.try_get::<_, String>(0).ok()?.parse::<TableName>().ok());
+    let made = sink
+        .rows("select name from driftless.made_table order by name", &[])
+        .await
+        .unwrap_or_default();
+    let names = made
+        .iter()
+        .filter_map(|row| row.try_get::<_, String>(0).ok()?.parse::<TableName>().ok());
     let mut all = Vec::new();
     for table in names.filter(|table| catalog::covers(patterns, &table.schema, &table.name)) {
         if is_there(sink, &table).await? && !is_there(source, &table).await? {
-            let what = format!("table {} exists only at the destination: the source no longer has it", table.text());
+            let what = format!(
+                "table {} exists only at the destination: the source no longer has it",
+                table.text()
+            );
             all.push(Unseen::new(what, format!("drop table {table}")));
         }
     }
@@ -144,29 +215,54 @@ async fn check_generated_column(
     let (name, table) = (&ours.column.name, theirs.full_name());
     let quoted = theirs.table_name();
     let is_ordinary = theirs.column(name).is_some();
-    let same = theirs.generated_column(name).is_some_and(|theirs| theirs.column.default == ours.column.default);
-    let (false, Some(expression)) = (same, &ours.column.default) else { return Ok(None) };
+    let same = theirs
+        .generated_column(name)
+        .is_some_and(|theirs| theirs.column.default == ours.column.default);
+    let (false, Some(expression)) = (same, &ours.column.default) else {
+        return Ok(None);
+    };
     if !is_ordinary && theirs.generated_column(name).is_none() {
-        let what = format!("the destination's table {table} lacks column {name:?}, which the source computes");
+        let what = format!(
+            "the destination's table {table} lacks column {name:?}, which the source computes"
+        );
         return Ok(Some(Unseen::new(what, "")));
     }
     let column = name::quoted(name);
     let mut differ = 0;
     if count {
-        let only = if theirs.partition_key.is_some() { "" } else { "only " };
-        let sql =
-            format!("select count(*) from {only}{quoted} where {column}::text is distinct from ({expression})::text");
+        let only = if theirs.partition_key.is_some() {
+            ""
+        } else {
+            "only "
+        };
+        let sql = format!(
+            "select count(*) from {only}{quoted} where {column}::text is distinct from ({expression})::text"
+        );
         let counted: Result<i64, _> = sink.value(&sql, &[]).await;
-        differ = counted.map_err(|error| translate(&error, format!("compare column {name:?} of table {table}")))?;
+        differ = counted.map_err(|error| {
+            translate(&error, format!("compare column {name:?} of table {table}"))
+        })?;
     }
-    let how = if is_ordinary { "an ordinary column" } else { "computed by another expression" };
-    let rows = if differ > 0 { format!("; it differs in {differ} rows") } else { String::new() };
-    let what =
-        format!("column {name:?} of table {table} is computed by the source, and {how} at the destination{rows}");
+    let how = if is_ordinary {
+        "an ordinary column"
+    } else {
+        "computed by another expression"
+    };
+    let rows = if differ > 0 {
+        format!("; it differs in {differ} rows")
+    } else {
+        String::new()
+    };
+    let what = format!(
+        "column {name:?} of table {table} is computed by the source, and {how} at the destination{rows}"
+    );
     let kind = &ours.column.type_name;
     let fix = format!(
         "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) \
          stored"
     );
-    Ok((is_ordinary || differ > 0).then(|| Unseen { rows: differ.unsigned_abs(), ..Unseen::new(what, fix) }))
+    Ok((is_ordinary || differ > 0).then(|| Unseen {
+        rows: differ.unsigned_abs(),
+        ..Unseen::new(what, fix)
+    }))
 }

@@ -28,7 +28,11 @@ impl Candidate {
     /// Returns why this index of the table `shape` is not a usable key; `None` if it is one.
     fn flaw(&self, shape: &Shape) -> Option<&'static str> {
         let all = |test: fn(&Column) -> bool| {
-            self.columns.iter().all(|&number| shape.all_columns().any(|column| column.number == number && test(column)))
+            self.columns.iter().all(|&number| {
+                shape
+                    .all_columns()
+                    .any(|column| column.number == number && test(column))
+            })
         };
         if !self.unique {
             Some("is not unique")
@@ -42,7 +46,11 @@ impl Candidate {
             Some("contains an expression")
         } else if !all(|column| column.not_null) {
             Some("contains a nullable column")
-        } else if shape.generated.iter().any(|generated| self.columns.contains(&generated.column.number)) {
+        } else if shape
+            .generated
+            .iter()
+            .any(|generated| self.columns.contains(&generated.column.number))
+        {
             Some("contains a generated column")
         } else {
             None
@@ -61,10 +69,16 @@ pub(crate) fn choose<'c>(
     partition_fixes: &[String],
     tail: bool,
 ) -> Result<&'c Candidate, String> {
-    let named = candidates.iter().find(|index| index.identity).filter(|_| shape.identity == Identity::Index);
+    let named = candidates
+        .iter()
+        .find(|index| index.identity)
+        .filter(|_| shape.identity == Identity::Index);
     let primary = candidates.iter().find(|index| index.primary);
     let usable = |index: &&Candidate| index.flaw(shape).is_none();
-    let first_other = candidates.iter().filter(usable).min_by(|a, b| a.name.cmp(&b.name));
+    let first_other = candidates
+        .iter()
+        .filter(usable)
+        .min_by(|a, b| a.name.cmp(&b.name));
     let Some(key) = named.or(primary.filter(usable)).or(first_other) else {
         return Err(match primary {
             Some(primary) => format!(
@@ -78,7 +92,10 @@ pub(crate) fn choose<'c>(
         });
     };
     if let Some(flaw) = key.flaw(shape) {
-        return Err(format!("its replica identity uses the index {:?}, which {flaw}", key.name));
+        return Err(format!(
+            "its replica identity uses the index {:?}, which {flaw}",
+            key.name
+        ));
     }
     if tail {
         require_logged_key(shape, key, partition_fixes)?;
@@ -87,10 +104,16 @@ pub(crate) fn choose<'c>(
 }
 
 /// Fails unless the server logs this key with every change.
-fn require_logged_key(shape: &Shape, key: &Candidate, partition_fixes: &[String]) -> Result<(), String> {
+fn require_logged_key(
+    shape: &Shape,
+    key: &Candidate,
+    partition_fixes: &[String],
+) -> Result<(), String> {
     let table = shape.table_name();
     if shape.unlogged {
-        return Err(format!("it is unlogged, so its changes are not in the WAL; run: alter table {table} set logged"));
+        return Err(format!(
+            "it is unlogged, so its changes are not in the WAL; run: alter table {table} set logged"
+        ));
     }
     let enough = match shape.identity {
         Identity::Full => true,
@@ -99,7 +122,11 @@ fn require_logged_key(shape: &Shape, key: &Candidate, partition_fixes: &[String]
         Identity::Nothing => false,
     };
     if !enough {
-        let index = if key.primary { "default".to_owned() } else { format!("using index {}", quoted(&key.name)) };
+        let index = if key.primary {
+            "default".to_owned()
+        } else {
+            format!("using index {}", quoted(&key.name))
+        };
         return Err(format!(
             "its replica identity does not log the key {:?}, so its updates would fail once it is published; run: \
              alter table {table} replica identity {index}",
@@ -132,20 +159,39 @@ mod tests {
     }
 
     fn table() -> Shape {
-        let column = |number| Column { number, not_null: number != 2, ..Column::default() };
+        let column = |number| Column {
+            number,
+            not_null: number != 2,
+            ..Column::default()
+        };
         Shape {
             columns: [1, 2, 4].map(column).into(),
-            generated: vec![Generated { column: column(3), is_virtual: false }],
+            generated: vec![Generated {
+                column: column(3),
+                is_virtual: false,
+            }],
             ..Shape::default()
         }
     }
 
     #[test]
     fn primary_key_is_used_unless_replica_identity_names_an_index() {
-        let candidates =
-            [index("a"), Candidate { identity: true, ..index("i") }, Candidate { primary: true, ..index("p") }];
+        let candidates = [
+            index("a"),
+            Candidate {
+                identity: true,
+                ..index("i")
+            },
+            Candidate {
+                primary: true,
+                ..index("p")
+            },
+        ];
         assert_eq!(choose(&table(), &candidates, &[], true).unwrap().name, "p");
-        let named = Shape { identity: Identity::Index, ..table() };
+        let named = Shape {
+            identity: Identity::Index,
+            ..table()
+        };
         assert_eq!(choose(&named, &candidates, &[], true).unwrap().name, "i");
     }
 
@@ -161,28 +207,69 @@ mod tests {
             |index| index.columns = vec![3],
         ];
         for flaw in flaws {
-            let mut candidate = Candidate { primary: true, ..index("p") };
+            let mut candidate = Candidate {
+                primary: true,
+                ..index("p")
+            };
             flaw(&mut candidate);
-            assert!(choose(&table(), std::slice::from_ref(&candidate), &[], false).is_err(), "{candidate:?}");
+            assert!(
+                choose(&table(), std::slice::from_ref(&candidate), &[], false).is_err(),
+                "{candidate:?}"
+            );
             let both = [candidate.clone(), index("u")];
-            assert_eq!(choose(&table(), &both, &[], false).unwrap().name, "u", "{candidate:?}");
+            assert_eq!(
+                choose(&table(), &both, &[], false).unwrap().name,
+                "u",
+                "{candidate:?}"
+            );
             // The table can be scanned, but the log would not contain this key.
-            assert!(choose(&table(), &both, &[], true).unwrap_err().contains("using index \"u\""));
+            assert!(
+                choose(&table(), &both, &[], true)
+                    .unwrap_err()
+                    .contains("using index \"u\"")
+            );
         }
     }
 
     #[test]
     fn a_table_is_followed_only_if_its_log_carries_the_key() {
-        let primary = [Candidate { primary: true, ..index("p") }];
+        let primary = [Candidate {
+            primary: true,
+            ..index("p")
+        }];
         let follow = |shape: Shape, partition_fixes: &[String]| {
             choose(&shape, &primary, partition_fixes, false).unwrap();
             choose(&shape, &primary, partition_fixes, true).map(|_| ())
         };
         follow(table(), &[]).unwrap();
-        follow(Shape { identity: Identity::Full, ..table() }, &[]).unwrap();
-        let unidentified = Shape { identity: Identity::Nothing, ..table() };
-        assert!(follow(unidentified, &[]).unwrap_err().contains("replica identity default"));
-        assert!(follow(Shape { unlogged: true, ..table() }, &[]).unwrap_err().contains("set logged"));
+        follow(
+            Shape {
+                identity: Identity::Full,
+                ..table()
+            },
+            &[],
+        )
+        .unwrap();
+        let unidentified = Shape {
+            identity: Identity::Nothing,
+            ..table()
+        };
+        assert!(
+            follow(unidentified, &[])
+                .unwrap_err()
+                .contains("replica identity default")
+        );
+        assert!(
+            follow(
+                Shape {
+                    unlogged: true,
+                    ..table()
+                },
+                &[]
+            )
+            .unwrap_err()
+            .contains("set logged")
+        );
         assert!(follow(table(), &["p1".into()]).unwrap_err().contains("p1"));
     }
 }

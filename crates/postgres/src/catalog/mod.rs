@@ -61,7 +61,12 @@ impl Scope {
     pub fn of(options: &Options) -> Result<Self> {
         match options.layout {
             Layout::Cluster => Ok(Self::Teleport),
-            Layout::Raw => options.tables.iter().map(|pattern| pattern.parse()).collect::<Result<_>>().map(Self::Raw),
+            Layout::Raw => options
+                .tables
+                .iter()
+                .map(|pattern| pattern.parse())
+                .collect::<Result<_>>()
+                .map(Self::Raw),
         }
     }
 }
@@ -107,7 +112,11 @@ impl Found {
         if self.refused.is_empty() {
             return Ok(self.tables);
         }
-        let reasons: String = self.refused.iter().map(|one| format!("{}: {}; ", one.table, one.why)).collect();
+        let reasons: String = self
+            .refused
+            .iter()
+            .map(|one| format!("{}: {}; ", one.table, one.why))
+            .collect();
         Err(Error::config(format!(
             "cannot replicate {} of the tables: {reasons}fix these tables, or leave them out: add \"!schema.table\" to \
              `tables`",
@@ -128,7 +137,11 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
             Scope::Teleport => {
                 let found = teleport(client, need).await?;
                 let is_missing = found.tables.is_empty() && found.refused.is_empty();
-                return if is_missing { Err(read::no_kv(client).await?) } else { Ok(found) };
+                return if is_missing {
+                    Err(read::no_kv(client).await?)
+                } else {
+                    Ok(found)
+                };
             }
             Scope::Raw(patterns) => patterns,
         };
@@ -137,7 +150,10 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
         refused.append(&mut found.refused);
         found.refused = refused;
         let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
-        found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
+        found
+            .tables
+            .iter_mut()
+            .for_each(|shape| set_form(shape, binary));
         Ok(found)
     })
     .await
@@ -151,9 +167,12 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
         let oids = read::named(client, sources).await?;
         let mut found = read::tables(client, read::Selection::Oids(&oids), Need::Columns).await?;
         for shape in &mut found.tables {
-            let source = sources.iter().find(|source| source.schema == shape.schema && source.name == shape.name);
-            let source =
-                source.ok_or_else(|| Error::bug("cannot read the catalog: it returned an unexpected table"))?;
+            let source = sources
+                .iter()
+                .find(|source| source.schema == shape.schema && source.name == shape.name);
+            let source = source.ok_or_else(|| {
+                Error::bug("cannot read the catalog: it returned an unexpected table")
+            })?;
             adopt_key_and_format(shape, source);
         }
         Ok(found.tables)
@@ -167,7 +186,10 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
 /// # Errors
 /// Config if the table differs from what Teleport creates.
 pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
-    Ok(in_transaction(client, || teleport(client, Need::Scan)).await?.all()?.pop())
+    Ok(in_transaction(client, || teleport(client, Need::Scan))
+        .await?
+        .all()?
+        .pop())
 }
 
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
@@ -178,8 +200,16 @@ async fn teleport(client: &Client, need: Need) -> Result<Found> {
         kvrow::Kv::of(shape)?;
         shape.flat_key = true;
         set_form(shape, true);
-        if shape.key.len() != 1 || shape.key.iter().any(|&column| shape.columns[column].name != "key") {
-            return Err(kvrow::not_teleports(shape, "its primary key is not the column `key`"));
+        if shape.key.len() != 1
+            || shape
+                .key
+                .iter()
+                .any(|&column| shape.columns[column].name != "key")
+        {
+            return Err(kvrow::not_teleports(
+                shape,
+                "its primary key is not the column `key`",
+            ));
         }
     }
     Ok(found)
@@ -189,7 +219,10 @@ async fn teleport(client: &Client, need: Need) -> Result<Found> {
 fn adopt_key_and_format(shape: &mut Shape, source: &Shape) {
     shape.flat_key = source.flat_key;
     shape.binary = source.binary;
-    let key = source.key.iter().map(|&index| shape.column(&source.columns.get(index)?.name));
+    let key = source
+        .key
+        .iter()
+        .map(|&index| shape.column(&source.columns.get(index)?.name));
     shape.key = key.collect::<Option<_>>().unwrap_or_default();
     for column in &mut shape.columns {
         let like = source.columns.iter().find(|like| like.name == column.name);
@@ -199,10 +232,18 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) {
 
 /// Reads the definitions of the tables `oids`, which must not be partitions. `binary` says whether the source encodes
 /// rows in binary form. Do not call it within a transaction.
-pub(crate) async fn by_oid(client: &Client, oids: &[u32], need: Need, binary: bool) -> Result<Found> {
+pub(crate) async fn by_oid(
+    client: &Client,
+    oids: &[u32],
+    need: Need,
+    binary: bool,
+) -> Result<Found> {
     in_transaction(client, || async move {
         let mut found = read::tables(client, read::Selection::Oids(oids), need).await?;
-        found.tables.iter_mut().for_each(|shape| set_form(shape, binary));
+        found
+            .tables
+            .iter_mut()
+            .for_each(|shape| set_form(shape, binary));
         Ok(found)
     })
     .await
@@ -217,7 +258,10 @@ pub fn binary_is_portable(tables: &[Shape]) -> bool {
 /// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
 pub(crate) fn set_form(shape: &mut Shape, binary: bool) {
     shape.binary = binary;
-    shape.columns.iter_mut().for_each(|column| column.binary = binary && column.sendable);
+    shape
+        .columns
+        .iter_mut()
+        .for_each(|column| column.binary = binary && column.sendable);
 }
 
 /// The state of a sequence at a server.
@@ -266,7 +310,9 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
     let states = sequence::read_states(client, &names).await?;
     for (name, sequence) in readable {
         // A sequence that was just dropped is missing here.
-        let Some(now) = states.iter().find(|now| now.name == name) else { continue };
+        let Some(now) = states.iter().find(|now| now.name == name) else {
+            continue;
+        };
         found.values.push(SequenceValue {
             schema: name.schema,
             name: name.name,
@@ -282,23 +328,32 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
 
 /// Whether a scope includes sequences that belong to no column.
 pub(crate) async fn has_free_sequences(client: &Client, scope: &Scope) -> Result<bool> {
-    let Scope::Raw(patterns) = scope else { return Ok(false) };
+    let Scope::Raw(patterns) = scope else {
+        return Ok(false);
+    };
     Ok(!read::free_sequences(client, patterns).await?.is_empty())
 }
 
 /// Reading definitions locks one table after another. A migration may lock them in another order, and the server would
 /// cancel it after `deadlock_timeout`. So this gives way long before that, and begins again.
-async fn in_transaction<T, F: Future<Output = Result<T>>>(client: &Client, work: impl Fn() -> F) -> Result<T> {
+async fn in_transaction<T, F: Future<Output = Result<T>>>(
+    client: &Client,
+    work: impl Fn() -> F,
+) -> Result<T> {
     /// LIMIT: how long a table may be locked before that is reported.
     const PATIENCE: Duration = Duration::from_secs(10);
     let begun = Instant::now();
     loop {
-        client.send("begin isolation level repeatable read read only; set local lock_timeout = '100ms'");
+        client.send(
+            "begin isolation level repeatable read read only; set local lock_timeout = '100ms'",
+        );
         let result = Box::pin(work()).await;
         client.send("rollback");
         match result {
             Err(error) if error.code() == Some(LOCKED) && begun.elapsed() < PATIENCE => {}
-            Err(error) if error.code() == Some(LOCKED) => return Err(locked(client).await.unwrap_or(error)),
+            Err(error) if error.code() == Some(LOCKED) => {
+                return Err(locked(client).await.unwrap_or(error));
+            }
             result => return result,
         }
     }

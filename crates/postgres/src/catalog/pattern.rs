@@ -21,7 +21,11 @@ pub struct Pattern {
 
 /// Whether a list of patterns covers the table `schema`.`table`: one pattern matches it, and none excludes it.
 pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
-    let any = |excludes| patterns.iter().any(|pattern| pattern.excludes == excludes && pattern.matches(schema, table));
+    let any = |excludes| {
+        patterns
+            .iter()
+            .any(|pattern| pattern.excludes == excludes && pattern.matches(schema, table))
+    };
     any(false) && !any(true)
 }
 
@@ -29,7 +33,9 @@ impl FromStr for Pattern {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (name, excludes) = text.strip_prefix('!').map_or((text, false), |name| (name, true));
+        let (name, excludes) = text
+            .strip_prefix('!')
+            .map_or((text, false), |name| (name, true));
         name.parse().map(|name| Self { name, excludes }).map_err(|()| {
             Error::config(format!(
                 "cannot read the table pattern {text:?}: write schema.table, for example public.*; if a schema or \
@@ -58,14 +64,20 @@ impl Pattern {
 
 impl std::fmt::Display for Pattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}", if self.excludes { "!" } else { "" }, self.name.text())
+        write!(
+            f,
+            "{}{}",
+            if self.excludes { "!" } else { "" },
+            self.name.text()
+        )
     }
 }
 
 /// Whether `pattern` matches the whole `text`. After a mismatch, the search backtracks only to the last `*`. So it
 /// takes at most as many steps as the product of both lengths.
 fn glob(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
+    let (pattern, text): (Vec<char>, Vec<char>) =
+        (pattern.chars().collect(), text.chars().collect());
     let (mut p, mut t, mut star) = (0, 0, None);
     while t < text.len() {
         match pattern.get(p) {
@@ -78,7 +90,9 @@ fn glob(pattern: &str, text: &str) -> bool {
                 t += 1;
             }
             _ => {
-                let Some((after, taken)) = star else { return false };
+                let Some((after, taken)) = star else {
+                    return false;
+                };
                 star = Some((after, taken + 1));
                 (p, t) = (after + 1, taken + 1);
             }
@@ -109,16 +123,27 @@ mod tests {
             ("\"we.ird\".\"a\"\"b\"", "we.ird", "a\"b", true),
         ] {
             let pattern: Pattern = pattern.parse().unwrap();
-            assert_eq!(pattern.matches(schema, table), expected, "{pattern} {schema}.{table}");
+            assert_eq!(
+                pattern.matches(schema, table),
+                expected,
+                "{pattern} {schema}.{table}"
+            );
         }
     }
 
     #[test]
     fn exclamation_mark_excludes_tables() {
-        let patterns: Vec<Pattern> = ["!public.audit_*", "public.*"].map(|text| text.parse().unwrap()).into();
+        let patterns: Vec<Pattern> = ["!public.audit_*", "public.*"]
+            .map(|text| text.parse().unwrap())
+            .into();
         assert!(covers(&patterns, "public", "accounts"));
-        assert!(!covers(&patterns, "public", "audit_2026") && !covers(&patterns, "other", "accounts"));
-        assert!(!covers(&patterns[..1], "public", "accounts"), "an exclusion alone selects no table");
+        assert!(
+            !covers(&patterns, "public", "audit_2026") && !covers(&patterns, "other", "accounts")
+        );
+        assert!(
+            !covers(&patterns[..1], "public", "accounts"),
+            "an exclusion alone selects no table"
+        );
         assert_eq!(patterns[0].to_string(), "!public.audit_*");
     }
 

@@ -112,7 +112,11 @@ where c.relkind in ('r', 'p', 'v', 'm', 'f') and c.relpersistence <> 't'
 order by 2, 3";
 
 pub(super) fn get<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T> {
-    row.try_get(index).map_err(|_| Error::corrupt(format!("cannot read the catalog: column {index} has a wrong type")))
+    row.try_get(index).map_err(|_| {
+        Error::corrupt(format!(
+            "cannot read the catalog: column {index} has a wrong type"
+        ))
+    })
 }
 
 /// Returns the value of a column that holds one letter.
@@ -120,12 +124,22 @@ pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
     Ok(get::<&str>(row, index)?.chars().next().unwrap_or_default())
 }
 
-pub(super) async fn query(client: &Client, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>> {
-    client.rows(sql, parameters).await.map_err(|error| translate(&error, "read the catalog"))
+pub(super) async fn query(
+    client: &Client,
+    sql: &str,
+    parameters: Parameters<'_>,
+) -> Result<Vec<Row>> {
+    client
+        .rows(sql, parameters)
+        .await
+        .map_err(|error| translate(&error, "read the catalog"))
 }
 
 async fn one(client: &Client, sql: &str) -> Result<Row> {
-    client.row(sql, &[]).await.map_err(|error| translate(&error, "read the catalog"))
+    client
+        .row(sql, &[])
+        .await
+        .map_err(|error| translate(&error, "read the catalog"))
 }
 
 /// Returns `server_version_num`.
@@ -147,7 +161,10 @@ impl Selection<'_> {
     pub(super) async fn query(self, client: &Client, sql: &str, more: &[u32]) -> Result<Vec<Row>> {
         let (sql, oids) = match self {
             Self::Oids(oids) => (sql.to_owned(), oids),
-            Self::Teleport => (sql.replace("$1", "current_setting('driftless.kv')::oid[]"), &[][..]),
+            Self::Teleport => (
+                sql.replace("$1", "current_setting('driftless.kv')::oid[]"),
+                &[][..],
+            ),
         };
         query(client, &sql, &[&oids, &more]).await
     }
@@ -168,7 +185,10 @@ pub(super) async fn no_kv(client: &Client) -> Result<Error> {
 /// Also returns a refusal for each view, foreign table or table partition that a pattern names exactly. A table
 /// partition that only matches a pattern is refused if no pattern covers its root table. So is a pattern that matches
 /// nothing.
-pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(Vec<u32>, Vec<Refusal>)> {
+pub(super) async fn matching(
+    client: &Client,
+    patterns: &[Pattern],
+) -> Result<(Vec<u32>, Vec<Refusal>)> {
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());
     let mut used = vec![false; patterns.len()];
@@ -182,7 +202,10 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
                 (*used, exact) = (true, exact || pattern.is_exact());
             }
         }
-        if patterns.iter().any(|pattern| pattern.excludes() && pattern.matches(schema, name)) {
+        if patterns
+            .iter()
+            .any(|pattern| pattern.excludes() && pattern.matches(schema, name))
+        {
             excluded.push(get(row, 0)?);
         }
         if !covers(patterns, schema, name) {
@@ -196,38 +219,59 @@ pub(super) async fn matching(client: &Client, patterns: &[Pattern]) -> Result<(V
         };
         match why {
             "" => oids.push(get(row, 0)?),
-            why if exact => refused.push(Refusal { table: name::text(schema, name), why: why.into(), exists: true }),
+            why if exact => refused.push(Refusal {
+                table: name::text(schema, name),
+                why: why.into(),
+                exists: true,
+            }),
             _ => {}
         }
     }
     // An exclusion may match nothing, because its table may have been dropped.
-    for (pattern, _) in patterns.iter().zip(&used).filter(|(pattern, used)| !**used && !pattern.excludes()) {
+    for (pattern, _) in patterns
+        .iter()
+        .zip(&used)
+        .filter(|(pattern, used)| !**used && !pattern.excludes())
+    {
         let table = pattern.to_string();
         if oids.is_empty() {
-            return Err(Error::refused(format!("{table:?} {NO_MATCH}")).during("find the tables to replicate"));
+            return Err(Error::refused(format!("{table:?} {NO_MATCH}"))
+                .during("find the tables to replicate"));
         }
         // The other tables go on. A schema may hold only sequences or functions.
-        let mut is_meant = patterns.iter().any(|other| other.to_string() == format!("!{table}"));
+        let mut is_meant = patterns
+            .iter()
+            .any(|other| other.to_string() == format!("!{table}"));
         for row in query(client, OTHER_NAMES, &[]).await? {
             is_meant |= pattern.matches(get(&row, 0)?, get(&row, 1)?);
         }
-        refused.extend((!is_meant).then(|| Refusal { table, why: format!("it {NO_MATCH}"), exists: false }));
+        refused.extend((!is_meant).then(|| Refusal {
+            table,
+            why: format!("it {NO_MATCH}"),
+            exists: false,
+        }));
     }
     add_children(&rows, patterns, &mut oids)?;
     add_children(&rows, &[], &mut excluded)?;
     let mut tables = Vec::with_capacity(oids.len());
     for row in &rows {
         let (oid, schema, name): (u32, &str, &str) = (get(row, 0)?, get(row, 1)?, get(row, 2)?);
-        let (is_table, partition): (bool, bool) = (matches!(letter(row, 3)?, 'r' | 'p'), get(row, 4)?);
+        let (is_table, partition): (bool, bool) =
+            (matches!(letter(row, 3)?, 'r' | 'p'), get(row, 4)?);
         let (covered, table) = (oids.contains(&oid), name::text(schema, name));
         if covered && is_table && !partition {
             tables.push(oid);
         }
         // A partition is copied through its root table. If no pattern names the root, refuse the partition: otherwise
         // a `*` would silently skip its rows.
-        let lacks_root = partition && !covered && !excluded.contains(&oid) && covers(patterns, schema, name);
+        let lacks_root =
+            partition && !covered && !excluded.contains(&oid) && covers(patterns, schema, name);
         if lacks_root && !refused.iter().any(|known| known.table == table) {
-            refused.push(Refusal { table, why: PARTITION.into(), exists: true });
+            refused.push(Refusal {
+                table,
+                why: PARTITION.into(),
+                exists: true,
+            });
         }
     }
     Ok((tables, refused))
@@ -249,7 +293,10 @@ fn add_children(rows: &[Row], patterns: &[Pattern], oids: &mut Vec<u32>) -> Resu
         for row in rows {
             let (oid, parents): (u32, Vec<u32>) = (get(row, 0)?, get(row, 5)?);
             let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
-            if patterns.iter().any(|pattern| pattern.excludes() && pattern.matches(schema, name)) {
+            if patterns
+                .iter()
+                .any(|pattern| pattern.excludes() && pattern.matches(schema, name))
+            {
                 continue;
             }
             if !oids.contains(&oid) && parents.iter().any(|parent| oids.contains(parent)) {
@@ -268,7 +315,9 @@ pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>>
     let mut oids = Vec::new();
     for row in &rows {
         let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
-        let is_named = shapes.iter().any(|shape| shape.schema == schema && shape.name == name);
+        let is_named = shapes
+            .iter()
+            .any(|shape| shape.schema == schema && shape.name == name);
         if matches!(letter(row, 3)?, 'r' | 'p') && is_named {
             oids.push(get(row, 0)?);
         }
@@ -290,8 +339,14 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         ask(TABLES),
         Types::read(client, tables)
     );
-    let (columns, indexes, constraints, sequences, tables, types) =
-        (columns?, indexes?, constraints?, sequences?, tables?, types?);
+    let (columns, indexes, constraints, sequences, tables, types) = (
+        columns?,
+        indexes?,
+        constraints?,
+        sequences?,
+        tables?,
+        types?,
+    );
     let mut parts: BTreeMap<u32, Parts> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {
@@ -301,15 +356,33 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         parts.entry(of(row)?).or_default().index(row)?;
     }
     for row in &constraints {
-        let constraint = Constraint { name: get(row, 1)?, kind: letter(row, 2)?, definition: get(row, 3)? };
-        parts.entry(of(row)?).or_default().shape.constraints.push(constraint);
+        let constraint = Constraint {
+            name: get(row, 1)?,
+            kind: letter(row, 2)?,
+            definition: get(row, 3)?,
+        };
+        parts
+            .entry(of(row)?)
+            .or_default()
+            .shape
+            .constraints
+            .push(constraint);
     }
     for row in &sequences {
-        parts.entry(of(row)?).or_default().shape.sequences.push(sequence(row)?);
+        parts
+            .entry(of(row)?)
+            .or_default()
+            .shape
+            .sequences
+            .push(sequence(row)?);
     }
     let mut found = Found::default();
     for row in &tables {
-        match parts.remove(&of(row)?).unwrap_or_default().finish(row, need)? {
+        match parts
+            .remove(&of(row)?)
+            .unwrap_or_default()
+            .finish(row, need)?
+        {
             Ok(shape) => found.tables.push(shape),
             Err(refusal) => found.refused.push(refusal),
         }
@@ -320,16 +393,24 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
 /// Reads the sequences that the tables `oids` use, and whether this role may read each.
 pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequence, bool)>> {
     let rows = query(client, SEQUENCES, &[&oids]).await?;
-    rows.iter().map(|row| Ok((sequence(row)?, get(row, 8)?))).collect()
+    rows.iter()
+        .map(|row| Ok((sequence(row)?, get(row, 8)?)))
+        .collect()
 }
 
 /// Reads the sequences that the patterns cover and that belong to no column, and whether this role may read each.
-pub(super) async fn free_sequences(client: &Client, patterns: &[Pattern]) -> Result<Vec<(Sequence, bool)>> {
+pub(super) async fn free_sequences(
+    client: &Client,
+    patterns: &[Pattern],
+) -> Result<Vec<(Sequence, bool)>> {
     if patterns.is_empty() {
         return Ok(Vec::new());
     }
     let rows = query(client, FREE, &[]).await?;
-    let mut all: Vec<_> = rows.iter().map(|row| Ok((sequence(row)?, get(row, 8)?))).collect::<Result<_>>()?;
+    let mut all: Vec<_> = rows
+        .iter()
+        .map(|row| Ok((sequence(row)?, get(row, 8)?)))
+        .collect::<Result<_>>()?;
     all.retain(|(one, _)| covers(patterns, &one.schema, &one.name));
     Ok(all)
 }
@@ -347,7 +428,9 @@ impl Parts {
     fn column(&mut self, row: &Row, types: &Types) -> Result<()> {
         let type_oid: u32 = get(row, 3)?;
         let (base_oid, base) = types.base(type_oid);
-        let base = base.ok_or_else(|| Error::corrupt("cannot read the catalog: a column's type does not exist"))?;
+        let base = base.ok_or_else(|| {
+            Error::corrupt("cannot read the catalog: a column's type does not exist")
+        })?;
         let identity: Option<&str> = get(row, 7)?;
         let generated: Option<&str> = get(row, 8)?;
         let column = Column {
@@ -375,7 +458,10 @@ impl Parts {
         };
         types.add_needed(type_oid, &mut self.shape.types);
         if let Some(generated) = generated {
-            self.shape.generated.push(Generated { column, is_virtual: generated == "v" });
+            self.shape.generated.push(Generated {
+                column,
+                is_virtual: generated == "v",
+            });
         } else {
             self.not_portable |= !types.is_portable(type_oid);
             self.shape.columns.push(column);
@@ -401,7 +487,11 @@ impl Parts {
             // The build of this index has failed or is still running, so the index may not cover all rows.
             self.shape.invalid.push(candidate.name.clone());
         } else if !belongs_to_constraint {
-            let index = Index { name: candidate.name.clone(), unique: candidate.unique, definition: get(row, 10)? };
+            let index = Index {
+                name: candidate.name.clone(),
+                unique: candidate.unique,
+                definition: get(row, 10)?,
+            };
             self.shape.indexes.push(index);
         }
         if candidate.identity {
@@ -412,7 +502,11 @@ impl Parts {
     }
 
     fn finish(self, row: &Row, need: Need) -> Result<Result<Shape, Refusal>> {
-        let Self { mut shape, candidates, not_portable } = self;
+        let Self {
+            mut shape,
+            candidates,
+            not_portable,
+        } = self;
         shape.oid = get(row, 0)?;
         shape.schema = get(row, 1)?;
         shape.name = get(row, 2)?;
@@ -432,10 +526,21 @@ impl Parts {
         let key = match key::choose(&shape, &candidates, &partition_fixes, need == Need::Tail) {
             Ok(key) => key,
             Err(_) if need == Need::Columns => return Ok(Ok(shape)),
-            Err(why) => return Ok(Err(Refusal { table: shape.full_name(), why, exists: true })),
+            Err(why) => {
+                return Ok(Err(Refusal {
+                    table: shape.full_name(),
+                    why,
+                    exists: true,
+                }));
+            }
         };
         shape.key_index = key.name.clone();
-        let index_of = |number: &i16| shape.columns.iter().position(|column| column.number == *number);
+        let index_of = |number: &i16| {
+            shape
+                .columns
+                .iter()
+                .position(|column| column.number == *number)
+        };
         shape.key = key.columns.iter().filter_map(index_of).collect();
         Ok(Ok(shape))
     }

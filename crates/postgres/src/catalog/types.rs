@@ -13,7 +13,9 @@ const FIRST_UNSTABLE_OID: u32 = 10_000;
 /// LIMIT: levels of nested types. Each level takes one query. Real types have far fewer levels.
 const MAX_DEPTH: usize = 32;
 /// The `reg*` types, such as `regclass`, whose values are object ids.
-const NAMES_BY_OID: [u32; 11] = [24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191];
+const NAMES_BY_OID: [u32; 11] = [
+    24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191,
+];
 
 const SQL: &str = concat!(
     "
@@ -86,7 +88,9 @@ impl Types {
             if unread.is_empty() && matches!(tables, Selection::Oids([])) {
                 break;
             }
-            let rows = std::mem::replace(&mut tables, Selection::Oids(&[])).query(client, SQL, &unread).await?;
+            let rows = std::mem::replace(&mut tables, Selection::Oids(&[]))
+                .query(client, SQL, &unread)
+                .await?;
             unread.clear();
             for row in &rows {
                 let one = of_row(row)?;
@@ -113,7 +117,9 @@ impl Types {
     /// Whether another server can read the binary form of the type `oid`. The answer is no if the binary form holds
     /// object ids that can differ between servers.
     pub(crate) fn is_portable(&self, oid: u32) -> bool {
-        let (oid, Some(one)) = self.base(oid) else { return false };
+        let (oid, Some(one)) = self.base(oid) else {
+            return false;
+        };
         let part = |oid: u32| oid < FIRST_UNSTABLE_OID && self.is_portable(oid);
         match one.kind {
             'c' => false,
@@ -126,18 +132,30 @@ impl Types {
 
     /// Adds the enums and composite types of which the type `oid` consists to `types`, each after those that it needs.
     pub(crate) fn add_needed(&self, oid: u32, types: &mut Vec<UserType>) {
-        let Some(one) = self.0.get(&oid).filter(|one| !["pg_catalog", "information_schema"].contains(&&*one.schema))
+        let Some(one) = self
+            .0
+            .get(&oid)
+            .filter(|one| !["pg_catalog", "information_schema"].contains(&&*one.schema))
         else {
             return;
         };
         if types.iter().any(|known| known.oid == oid) {
             return;
         }
-        for part in one.fields.iter().chain([&one.element, &one.base, &one.subtype]) {
+        for part in one
+            .fields
+            .iter()
+            .chain([&one.element, &one.base, &one.subtype])
+        {
             self.add_needed(*part, types);
         }
         let (schema, name) = (one.schema.clone(), one.name.clone());
-        types.extend(one.definition.clone().map(|kind| UserType { oid, schema, name, kind }));
+        types.extend(one.definition.clone().map(|kind| UserType {
+            oid,
+            schema,
+            name,
+            kind,
+        }));
     }
 }
 
@@ -150,7 +168,11 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
             let (names, kinds, collations): (Vec<String>, Vec<String>, Vec<_>) =
                 (get(row, 12)?, get(row, 13)?, get(row, 18)?);
             let fields = names.into_iter().zip(kinds).zip(collations);
-            Some(UserTypeKind::Composite(fields.map(|((name, kind), collation)| (name, kind, collation)).collect()))
+            Some(UserTypeKind::Composite(
+                fields
+                    .map(|((name, kind), collation)| (name, kind, collation))
+                    .collect(),
+            ))
         }
         _ => None,
     };

@@ -33,8 +33,9 @@ pub(crate) async fn start(
     credentials: &Credentials<'_>,
 ) -> Result<(), QueryError> {
     let mut message = BytesMut::new();
-    frontend::startup_message(parameters.iter().copied(), &mut message)
-        .map_err(|_| Error::config("the user name, the database name or an option holds a zero byte"))?;
+    frontend::startup_message(parameters.iter().copied(), &mut message).map_err(|_| {
+        Error::config("the user name, the database name or an option holds a zero byte")
+    })?;
     conn.send(&message).await?;
     authenticate(conn, credentials).await?;
     loop {
@@ -46,24 +47,37 @@ pub(crate) async fn start(
     }
 }
 
-async fn authenticate(conn: &mut ReplicationConn, credentials: &Credentials<'_>) -> Result<(), QueryError> {
+async fn authenticate(
+    conn: &mut ReplicationConn,
+    credentials: &Credentials<'_>,
+) -> Result<(), QueryError> {
     let allow_unbound = |why: &str| match credentials.info.channel_binding {
         ChannelBinding::Require => Err(no_channel_binding(why)),
         _ => Ok(()),
     };
     match next(conn).await? {
-        Message::AuthenticationOk => return allow_unbound("the server accepts the login without SCRAM"),
+        Message::AuthenticationOk => {
+            return allow_unbound("the server accepts the login without SCRAM");
+        }
         Message::AuthenticationCleartextPassword => {
             allow_unbound("the server asks for the password in clear text")?;
             send_password(conn, password(credentials)?).await?;
         }
         Message::AuthenticationMd5Password(body) => {
             allow_unbound("the server asks for an MD5 hash")?;
-            let hash = md5_hash(credentials.info.user.as_bytes(), password(credentials)?, body.salt());
+            let hash = md5_hash(
+                credentials.info.user.as_bytes(),
+                password(credentials)?,
+                body.salt(),
+            );
             send_password(conn, hash.as_bytes()).await?;
         }
         Message::AuthenticationSasl(body) => scram(conn, &body, credentials).await?,
-        _ => return Err(unsupported("the server asks for an unsupported login method, such as GSSAPI or SSPI")),
+        _ => {
+            return Err(unsupported(
+                "the server asks for an unsupported login method, such as GSSAPI or SSPI",
+            ));
+        }
     }
     match next(conn).await? {
         Message::AuthenticationOk => Ok(()),
@@ -73,18 +87,24 @@ async fn authenticate(conn: &mut ReplicationConn, credentials: &Credentials<'_>)
 
 async fn next(conn: &mut ReplicationConn) -> Result<Message, QueryError> {
     match conn.receive().await? {
-        Message::ErrorResponse(body) => Err(QueryError::Server(ServerError::from_fields(body.fields()))),
+        Message::ErrorResponse(body) => {
+            Err(QueryError::Server(ServerError::from_fields(body.fields())))
+        }
         message => Ok(message),
     }
 }
 
 fn password<'a>(credentials: &Credentials<'a>) -> Result<&'a [u8]> {
-    credentials.password.map(|password| password.reveal().as_bytes()).ok_or_else(|| Error::config(NO_PASSWORD))
+    credentials
+        .password
+        .map(|password| password.reveal().as_bytes())
+        .ok_or_else(|| Error::config(NO_PASSWORD))
 }
 
 async fn send_password(conn: &mut ReplicationConn, password: &[u8]) -> Result<()> {
     let mut message = BytesMut::new();
-    frontend::password_message(password, &mut message).map_err(|_| Error::config("the password holds a zero byte"))?;
+    frontend::password_message(password, &mut message)
+        .map_err(|_| Error::config("the password holds a zero byte"))?;
     conn.send(&message).await
 }
 
@@ -100,28 +120,47 @@ async fn scram(
         plus |= mechanism == sasl::SCRAM_SHA_256_PLUS;
     }
     let mode = credentials.info.channel_binding;
-    let end_point = conn.stream.end_point().filter(|_| mode != ChannelBinding::Disable);
+    let end_point = conn
+        .stream
+        .end_point()
+        .filter(|_| mode != ChannelBinding::Disable);
     let (mechanism, binding) = match (end_point, plus, plain) {
-        (Some(hash), true, _) => (sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(hash.to_vec())),
+        (Some(hash), true, _) => (
+            sasl::SCRAM_SHA_256_PLUS,
+            sasl::ChannelBinding::tls_server_end_point(hash.to_vec()),
+        ),
         _ if mode == ChannelBinding::Require => {
             let why = "it needs TLS, a server with SCRAM-SHA-256-PLUS, and a certificate signed with a hash function";
             return Err(no_channel_binding(why));
         }
         (Some(_), false, true) => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unrequested()),
         (None, _, true) => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported()),
-        _ => return Err(unsupported("the server offers no SASL mechanism that driftless knows")),
+        _ => {
+            return Err(unsupported(
+                "the server offers no SASL mechanism that driftless knows",
+            ));
+        }
     };
     let mut exchange = ScramSha256::new(password(credentials)?, binding);
     let mut message = BytesMut::new();
-    frontend::sasl_initial_response(mechanism, exchange.message(), &mut message).map_err(|_| protocol_violation())?;
+    frontend::sasl_initial_response(mechanism, exchange.message(), &mut message)
+        .map_err(|_| protocol_violation())?;
     conn.send(&message).await?;
-    let Message::AuthenticationSaslContinue(body) = next(conn).await? else { return Err(protocol_violation().into()) };
-    exchange.update(body.data()).map_err(|_| server_proof_failed())?;
+    let Message::AuthenticationSaslContinue(body) = next(conn).await? else {
+        return Err(protocol_violation().into());
+    };
+    exchange
+        .update(body.data())
+        .map_err(|_| server_proof_failed())?;
     message.clear();
     frontend::sasl_response(exchange.message(), &mut message).map_err(|_| protocol_violation())?;
     conn.send(&message).await?;
-    let Message::AuthenticationSaslFinal(body) = next(conn).await? else { return Err(protocol_violation().into()) };
-    exchange.finish(body.data()).map_err(|_| server_proof_failed().into())
+    let Message::AuthenticationSaslFinal(body) = next(conn).await? else {
+        return Err(protocol_violation().into());
+    };
+    exchange
+        .finish(body.data())
+        .map_err(|_| server_proof_failed().into())
 }
 
 fn no_channel_binding(why: &str) -> QueryError {
@@ -129,7 +168,10 @@ fn no_channel_binding(why: &str) -> QueryError {
 }
 
 fn unsupported(why: &str) -> QueryError {
-    Error::config(format!("{why}; in pg_hba.conf, ask for scram-sha-256 or a client certificate")).into()
+    Error::config(format!(
+        "{why}; in pg_hba.conf, ask for scram-sha-256 or a client certificate"
+    ))
+    .into()
 }
 
 fn server_proof_failed() -> Error {

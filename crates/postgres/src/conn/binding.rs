@@ -19,7 +19,11 @@ pub(crate) fn tls_server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let parsed = Certificate::from_der(certificate).ok()?;
     let algorithm = &parsed.signature_algorithm;
     let oid = algorithm.oid.to_string();
-    let hash = if oid == RSA_PSS { pss_hash(algorithm.parameters.as_ref()?)? } else { oid };
+    let hash = if oid == RSA_PSS {
+        pss_hash(algorithm.parameters.as_ref()?)?
+    } else {
+        oid
+    };
     Some(match hash.as_str() {
         // Signatures: MD5 with RSA; SHA-1 with RSA, ECDSA and DSA; SHA-256 with the same three. Then SHA-1 and SHA-256
         // themselves, which RSASSA-PSS names.
@@ -49,6 +53,8 @@ fn pss_hash(parameters: &Any) -> Option<String> {
     if reader.is_finished() {
         return Some(sha1);
     }
-    let hash = ContextSpecific::<AlgorithmIdentifierOwned>::decode_explicit(&mut reader, TagNumber::N0).ok()?;
+    let hash =
+        ContextSpecific::<AlgorithmIdentifierOwned>::decode_explicit(&mut reader, TagNumber::N0)
+            .ok()?;
     Some(hash.map_or(sha1, |hash| hash.value.oid.to_string()))
 }

@@ -51,13 +51,26 @@ impl Endpoint {
 
     /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
     pub(crate) fn feed(options: &Options) -> Result<Self> {
-        Self::of(options, options.change_feed_conn_string.as_ref().unwrap_or(&options.conn_string))
+        Self::of(
+            options,
+            options
+                .change_feed_conn_string
+                .as_ref()
+                .unwrap_or(&options.conn_string),
+        )
     }
 
     fn of(options: &Options, conn_string: &str) -> Result<Self> {
-        let configured = options.secrets.iter().find(|secret| secret.reveal() == conn_string).cloned();
+        let configured = options
+            .secrets
+            .iter()
+            .find(|secret| secret.reveal() == conn_string)
+            .cloned();
         let plain = Self::from_info(parse(conn_string)?, options.auth_mode, &options.pipeline);
-        let (pool, login) = (options.pool.clone(), format!("{} {conn_string}", options.pipeline).into());
+        let (pool, login) = (
+            options.pool.clone(),
+            format!("{} {conn_string}", options.pipeline).into(),
+        );
         Ok(Self(Arc::new(Inner {
             configured,
             pool,
@@ -69,9 +82,20 @@ impl Endpoint {
 
     /// Creates an endpoint from a parsed connection string.
     pub fn from_info(info: ConnInfo, auth: AuthMode, pipeline: &str) -> Self {
-        let application_name = info.application_name.clone().unwrap_or_else(|| format!("driftless {pipeline}"));
+        let application_name = info
+            .application_name
+            .clone()
+            .unwrap_or_else(|| format!("driftless {pipeline}"));
         let (limits, configured, pool, login) = Default::default();
-        Self(Arc::new(Inner { info, auth, application_name, configured, pool, login, limits }))
+        Self(Arc::new(Inner {
+            info,
+            auth,
+            application_name,
+            configured,
+            pool,
+            login,
+            limits,
+        }))
     }
 
     /// Returns how long the server may take to answer.
@@ -81,8 +105,15 @@ impl Endpoint {
 
     /// Returns the endpoint of another database on the same server.
     pub fn to_database(&self, name: &str) -> Self {
-        let info = ConnInfo { dbname: name.to_owned(), ..self.0.info.clone() };
-        Self(Arc::new(Inner { info, pool: Pool::default(), ..(*self.0).clone() }))
+        let info = ConnInfo {
+            dbname: name.to_owned(),
+            ..self.0.info.clone()
+        };
+        Self(Arc::new(Inner {
+            info,
+            pool: Pool::default(),
+            ..(*self.0).clone()
+        }))
     }
 
     /// Returns the parsed connection string.
@@ -106,9 +137,13 @@ impl Endpoint {
     async fn log_in(&self, session: &Session) -> Result<(Client, i32)> {
         let (client, text_settings) = self.connect(&DriverLogin).await?;
         let settings = format!("{text_settings}; {}", session.statements());
-        let (set, pid) =
-            tokio::join!(client.batch_execute(&settings), client.value("select pg_catalog.pg_backend_pid()", &[]));
-        let pid = set.and(pid).map_err(|error| translate(&error, "prepare a session with PostgreSQL"))?;
+        let (set, pid) = tokio::join!(
+            client.batch_execute(&settings),
+            client.value("select pg_catalog.pg_backend_pid()", &[])
+        );
+        let pid = set
+            .and(pid)
+            .map_err(|error| translate(&error, "prepare a session with PostgreSQL"))?;
         Ok((client, pid))
     }
 
@@ -152,7 +187,9 @@ impl Endpoint {
         loop {
             match Box::pin(self.try_servers(login)).await {
                 // Our own idle sessions may have taken the last places.
-                Err(error) if error.code() == Some(SqlState::TOO_MANY_CONNECTIONS.code()) && self.0.pool.clear() => {}
+                Err(error)
+                    if error.code() == Some(SqlState::TOO_MANY_CONNECTIONS.code())
+                        && self.0.pool.clear() => {}
                 connected => return connected.map_err(Error::blame_server),
             }
         }
@@ -172,10 +209,15 @@ impl Endpoint {
         let mut failures: Vec<Error> = Vec::new();
         for wanted_kind in wanted_kinds {
             for target in &order {
-                match self.try_server(login, target, *wanted_kind, tls.as_ref()).await {
+                match self
+                    .try_server(login, target, *wanted_kind, tls.as_ref())
+                    .await
+                {
                     Ok(conn) => return Ok(conn),
                     Err(Failure::Final(error)) => return Err(error),
-                    Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => failures.push(error),
+                    Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => {
+                        failures.push(error)
+                    }
                 }
             }
         }
@@ -184,8 +226,15 @@ impl Endpoint {
 
     fn tls(&self) -> Result<Option<TlsSetup>> {
         let info = &self.0.info;
-        let tcp = info.targets.iter().any(|target| matches!(target.host, Host::Tcp(_)));
-        if info.tls.mode == SslMode::Disable || !tcp { Ok(None) } else { TlsSetup::load(&info.tls).map(Some) }
+        let tcp = info
+            .targets
+            .iter()
+            .any(|target| matches!(target.host, Host::Tcp(_)));
+        if info.tls.mode == SslMode::Disable || !tcp {
+            Ok(None)
+        } else {
+            TlsSetup::load(&info.tls).map(Some)
+        }
     }
 
     /// Connects to one server: tries all its addresses, each within the timeout. Fails unless the server matches
@@ -199,12 +248,18 @@ impl Endpoint {
     ) -> Result<L::Conn, Failure> {
         let limit = self.0.info.connect_timeout.unwrap_or(self.0.limits.login);
         let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
-        let found = tokio::time::timeout(limit, dial::addresses(target)).await.map_err(|_| late())??;
+        let found = tokio::time::timeout(limit, dial::addresses(target))
+            .await
+            .map_err(|_| late())??;
         let mut last = dial::unreachable(target, "its host name resolves to no address");
         for address in found {
             for encryption in dial::encryption_modes(self.0.info.tls.mode, &target.host) {
-                let attempt = self.try_address(login, (target, wanted_kind), address, (*encryption, tls));
-                last = match tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| Err(late())) {
+                let attempt =
+                    self.try_address(login, (target, wanted_kind), address, (*encryption, tls));
+                last = match tokio::time::timeout(limit, attempt)
+                    .await
+                    .unwrap_or_else(|_| Err(late()))
+                {
                     Ok(conn) => return Ok(conn),
                     Err(failure) => failure,
                 };
@@ -230,9 +285,23 @@ impl Endpoint {
         (encryption, tls): (Encryption, Option<&TlsSetup>),
     ) -> Result<L::Conn, Failure> {
         let info = &self.0.info;
-        let stream = dial::open(target, address, encryption, tls, (&info.tcp, info.tls.direct)).await?;
-        let password = self.password(target, stream.is_encrypted()).await.map_err(Failure::Final)?;
-        let credentials = Credentials { info, application_name: &self.0.application_name, password: password.as_ref() };
+        let stream = dial::open(
+            target,
+            address,
+            encryption,
+            tls,
+            (&info.tcp, info.tls.direct),
+        )
+        .await?;
+        let password = self
+            .password(target, stream.is_encrypted())
+            .await
+            .map_err(Failure::Final)?;
+        let credentials = Credentials {
+            info,
+            application_name: &self.0.application_name,
+            password: password.as_ref(),
+        };
         let mut conn = login.login(stream, &credentials, target).await?;
         if info.session != TargetSession::Any {
             let role = login.role(&mut conn).await.map_err(Failure::Unreachable)?;
@@ -243,7 +312,11 @@ impl Endpoint {
         Ok(conn)
     }
 
-    pub(super) async fn password(&self, target: &Target, is_encrypted: bool) -> Result<Option<Secret>> {
+    pub(super) async fn password(
+        &self,
+        target: &Target,
+        is_encrypted: bool,
+    ) -> Result<Option<Secret>> {
         let info = &self.0.info;
         if self.0.auth != AuthMode::Password {
             if !is_encrypted {
@@ -251,12 +324,21 @@ impl Endpoint {
                     "cannot connect to PostgreSQL at {target}: an access token needs TLS; set sslmode=verify-full"
                 )));
             }
-            return token::fetch(self.0.auth, &|name| std::env::var(name).ok()).await.map(Some);
+            return token::fetch(self.0.auth, &|name| std::env::var(name).ok())
+                .await
+                .map(Some);
         }
         if info.password.is_some() {
             // The password may have been rotated since this process started.
-            let now = self.0.configured.as_ref().and_then(Secret::read_again).and_then(|text| parse(&text).ok());
-            return Ok(now.and_then(|now| now.password).or_else(|| info.password.clone()));
+            let now = self
+                .0
+                .configured
+                .as_ref()
+                .and_then(Secret::read_again)
+                .and_then(|text| parse(&text).ok());
+            return Ok(now
+                .and_then(|now| now.password)
+                .or_else(|| info.password.clone()));
         }
         let host = match &target.host {
             Host::Tcp(name) => name.clone(),
@@ -264,7 +346,10 @@ impl Endpoint {
             Host::Unix(dir) => dir.display().to_string(),
         };
         let port = target.port.to_string();
-        Ok(info.passfile.as_deref().and_then(|path| passfile::look_up(path, [&host, &port, &info.dbname, &info.user])))
+        Ok(info
+            .passfile
+            .as_deref()
+            .and_then(|path| passfile::look_up(path, [&host, &port, &info.dbname, &info.user])))
     }
 }
 
@@ -302,7 +387,17 @@ fn combine_errors(mut failures: Vec<Error>) -> Error {
     if failures.len() == 1 {
         return failures.remove(0);
     }
-    let fault = if failures.iter().all(|e| e.fault().is_transient()) { Fault::Transient } else { Fault::Refused };
+    let fault = if failures.iter().all(|e| e.fault().is_transient()) {
+        Fault::Transient
+    } else {
+        Fault::Refused
+    };
     let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
-    Error::new(fault, format!("cannot connect to any of the PostgreSQL servers: {}", all.join("; ")))
+    Error::new(
+        fault,
+        format!(
+            "cannot connect to any of the PostgreSQL servers: {}",
+            all.join("; ")
+        ),
+    )
 }

@@ -164,12 +164,18 @@ const HOSTS_MAX: usize = 64;
 impl ConnInfo {
     /// Parses a connection string. `env` looks up an environment variable; `service` reads a section of the service
     /// file.
-    pub fn parse(conn_string: &str, env: Lookup<'_>, service: &dyn Fn(&str) -> Result<Pairs>) -> Result<Self> {
+    pub fn parse(
+        conn_string: &str,
+        env: Lookup<'_>,
+        service: &dyn Fn(&str) -> Result<Pairs>,
+    ) -> Result<Self> {
         let mut parameters = Parameters::default();
         for (key, value) in text::read(conn_string)? {
             parameters.put(key, value)?;
         }
-        let named = parameters.take("service").or_else(|| env("PGSERVICE").filter(|v| !v.is_empty()));
+        let named = parameters
+            .take("service")
+            .or_else(|| env("PGSERVICE").filter(|v| !v.is_empty()));
         if let Some(name) = named {
             for (key, value) in service(&name)? {
                 parameters.put_if_absent(key, value)?;
@@ -197,8 +203,12 @@ impl Parameters {
             Rule::Used | Rule::Setting => drop(self.0.insert(key, value)),
             Rule::Ignored => {}
             Rule::OnlyValues(allowed) if allowed.contains(&value.as_str()) || value.is_empty() => {}
-            Rule::OnlyValues(allowed) => return Err(wrong(&key, &format!("must be {}", allowed.join(" or ")))),
-            Rule::Refused(instead) => return Err(wrong(&key, &format!("is not supported: {instead}"))),
+            Rule::OnlyValues(allowed) => {
+                return Err(wrong(&key, &format!("must be {}", allowed.join(" or "))));
+            }
+            Rule::Refused(instead) => {
+                return Err(wrong(&key, &format!("is not supported: {instead}")));
+            }
             Rule::Unknown => {
                 return Err(wrong(
                     text::shown(&key),
@@ -210,17 +220,31 @@ impl Parameters {
     }
 
     fn put_if_absent(&mut self, key: String, value: String) -> Result<()> {
-        if self.0.contains_key(&key) { Ok(()) } else { self.put(key, value) }
+        if self.0.contains_key(&key) {
+            Ok(())
+        } else {
+            self.put(key, value)
+        }
     }
 
     /// Returns the value of the key `options`, with `-c name=value` appended for each session setting in the connection
     /// string, such as `search_path=app`. pgx accepts a setting as a key of its own; libpq does not.
     fn options(&mut self) -> Option<String> {
         let options = self.take("options");
-        let settings = self.0.iter().filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));
-        let settings =
-            settings.map(|(key, value)| format!("-c {key}={}", value.replace('\\', "\\\\").replace(' ', "\\ ")));
-        options.into_iter().chain(settings).reduce(|all, next| format!("{all} {next}"))
+        let settings = self
+            .0
+            .iter()
+            .filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));
+        let settings = settings.map(|(key, value)| {
+            format!(
+                "-c {key}={}",
+                value.replace('\\', "\\\\").replace(' ', "\\ ")
+            )
+        });
+        options
+            .into_iter()
+            .chain(settings)
+            .reduce(|all, next| format!("{all} {next}"))
     }
 
     fn take(&mut self, key: &str) -> Option<String> {
@@ -229,13 +253,20 @@ impl Parameters {
 
     /// Reads the value of `key` as a number. As in libpq, zero and negative numbers mean "not set".
     fn number(&mut self, key: &str) -> Result<Option<u32>> {
-        let Some(value) = self.take(key) else { return Ok(None) };
-        let number: i32 = value.trim().parse().map_err(|_| wrong(key, "must be a 32-bit integer"))?;
+        let Some(value) = self.take(key) else {
+            return Ok(None);
+        };
+        let number: i32 = value
+            .trim()
+            .parse()
+            .map_err(|_| wrong(key, "must be a 32-bit integer"))?;
         Ok(u32::try_from(number).ok().filter(|number| *number > 0))
     }
 
     fn seconds(&mut self, key: &str) -> Result<Option<Duration>> {
-        Ok(self.number(key)?.map(|seconds| Duration::from_secs(seconds.into())))
+        Ok(self
+            .number(key)?
+            .map(|seconds| Duration::from_secs(seconds.into())))
     }
 
     fn flag(&mut self, key: &str, default: bool) -> Result<bool> {
@@ -248,18 +279,32 @@ impl Parameters {
     }
 
     fn choice<T: Copy>(&mut self, key: &str, default: T, choices: &[(&str, T)]) -> Result<T> {
-        let Some(value) = self.take(key) else { return Ok(default) };
-        choices.iter().find(|(name, _)| *name == value).map(|(_, choice)| *choice).ok_or_else(|| {
-            let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
-            wrong(key, &format!("must be one of {}", names.join(", ")))
-        })
+        let Some(value) = self.take(key) else {
+            return Ok(default);
+        };
+        choices
+            .iter()
+            .find(|(name, _)| *name == value)
+            .map(|(_, choice)| *choice)
+            .ok_or_else(|| {
+                let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+                wrong(key, &format!("must be one of {}", names.join(", ")))
+            })
     }
 
     fn into_conn_info(mut self, env: Lookup<'_>) -> Result<ConnInfo> {
         let home = env("HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
-        let user = self.take("user").or_else(|| env("USER")).or_else(|| env("LOGNAME")).filter(|u| !u.is_empty());
-        let user = user.ok_or_else(|| wrong("user", "is missing, and neither PGUSER nor USER is set"))?;
-        let passfile = self.take("passfile").map(PathBuf::from).or_else(|| Some(home.as_ref()?.join(".pgpass")));
+        let user = self
+            .take("user")
+            .or_else(|| env("USER"))
+            .or_else(|| env("LOGNAME"))
+            .filter(|u| !u.is_empty());
+        let user =
+            user.ok_or_else(|| wrong("user", "is missing, and neither PGUSER nor USER is set"))?;
+        let passfile = self
+            .take("passfile")
+            .map(PathBuf::from)
+            .or_else(|| Some(home.as_ref()?.join(".pgpass")));
         let attrs = [
             ("any", TargetSession::Any),
             ("read-write", TargetSession::ReadWrite),
@@ -277,16 +322,26 @@ impl Parameters {
         let tls = self.tls(home, targets.iter().all(Target::is_local))?;
         Ok(ConnInfo {
             targets,
-            balance: self.choice("load_balance_hosts", false, &[("disable", false), ("random", true)])?,
+            balance: self.choice(
+                "load_balance_hosts",
+                false,
+                &[("disable", false), ("random", true)],
+            )?,
             session: self.choice("target_session_attrs", TargetSession::Any, &attrs)?,
             dbname: self.take("dbname").unwrap_or_else(|| user.clone()),
             user,
-            password: self.take("password").map(|password| Secret::new(password, None)),
+            password: self
+                .take("password")
+                .map(|password| Secret::new(password, None)),
             passfile,
             options: self.options(),
-            application_name: self.take("application_name").or_else(|| self.take("fallback_application_name")),
+            application_name: self
+                .take("application_name")
+                .or_else(|| self.take("fallback_application_name")),
             // libpq waits at least two seconds, even if less is set.
-            connect_timeout: self.seconds("connect_timeout")?.map(|t| t.max(Duration::from_secs(2))),
+            connect_timeout: self
+                .seconds("connect_timeout")?
+                .map(|t| t.max(Duration::from_secs(2))),
             channel_binding: self.choice("channel_binding", ChannelBinding::Prefer, &bindings)?,
             tcp: self.tcp()?,
             tls,
@@ -295,7 +350,9 @@ impl Parameters {
 
     fn tcp(&mut self) -> Result<TcpOptions> {
         Ok(TcpOptions {
-            user_timeout: self.number("tcp_user_timeout")?.map(|ms| Duration::from_millis(ms.into())),
+            user_timeout: self
+                .number("tcp_user_timeout")?
+                .map(|ms| Duration::from_millis(ms.into())),
             count: self.number("keepalives_count")?,
             keepalives: self.flag("keepalives", true)?,
             idle: self.seconds("keepalives_idle")?,
@@ -306,7 +363,10 @@ impl Parameters {
     /// Reads the TLS settings. If no mode is set, libpq tries TLS and accepts any server. driftless does that only if
     /// all servers are on this machine (`local`); a remote server must prove its identity.
     fn tls(&mut self, home: Option<PathBuf>, local: bool) -> Result<TlsOptions> {
-        let default_file = |name: &str| home.as_ref().map(|home| home.join(".postgresql").join(name));
+        let default_file = |name: &str| {
+            home.as_ref()
+                .map(|home| home.join(".postgresql").join(name))
+        };
         let modes = [
             ("disable", SslMode::Disable),
             ("allow", SslMode::Allow),
@@ -321,26 +381,49 @@ impl Parameters {
             None => Roots::DefaultFile(default_file("root.crt")),
         };
         let system = roots == Roots::System;
-        let default_mode = if local && !system { SslMode::Prefer } else { SslMode::VerifyFull };
+        let default_mode = if local && !system {
+            SslMode::Prefer
+        } else {
+            SslMode::VerifyFull
+        };
         let is_mode_explicit = self.0.get("sslmode").is_some_and(|mode| !mode.is_empty());
         let mode = self.choice("sslmode", default_mode, &modes)?;
         if system && mode != SslMode::VerifyFull {
-            return Err(wrong("sslmode", "must be verify-full with sslrootcert=system"));
+            return Err(wrong(
+                "sslmode",
+                "must be verify-full with sslrootcert=system",
+            ));
         }
-        let direct = self.choice("sslnegotiation", false, &[("postgres", false), ("direct", true)])?;
+        let direct = self.choice(
+            "sslnegotiation",
+            false,
+            &[("postgres", false), ("direct", true)],
+        )?;
         if direct && mode < SslMode::Require {
-            return Err(wrong("sslnegotiation", "can be `direct` only with sslmode=require or stronger"));
+            return Err(wrong(
+                "sslnegotiation",
+                "can be `direct` only with sslmode=require or stronger",
+            ));
         }
-        let sends_cert = self.choice("sslcertmode", true, &[("disable", false), ("allow", true)])?;
+        let sends_cert =
+            self.choice("sslcertmode", true, &[("disable", false), ("allow", true)])?;
         let cert = match self.take("sslcert") {
             Some(path) => Some((PathBuf::from(path), true)),
             None => default_file("postgresql.crt").map(|path| (path, false)),
         };
-        let versions = [("TLSv1", 10), ("TLSv1.1", 11), ("TLSv1.2", 12), ("TLSv1.3", 13)];
+        let versions = [
+            ("TLSv1", 10),
+            ("TLSv1.1", 11),
+            ("TLSv1.2", 12),
+            ("TLSv1.3", 13),
+        ];
         let least = self.choice("ssl_min_protocol_version", 12, &versions)?;
         let most = self.choice("ssl_max_protocol_version", 13, &versions)?;
         if most < 12 || most < least {
-            return Err(wrong("ssl_max_protocol_version", "must be TLSv1.2 or later, and not below the minimum"));
+            return Err(wrong(
+                "ssl_max_protocol_version",
+                "must be TLSv1.2 or later, and not below the minimum",
+            ));
         }
         Ok(TlsOptions {
             mode,
@@ -349,7 +432,10 @@ impl Parameters {
             roots,
             crl: self.take("sslcrl").map(PathBuf::from),
             cert: cert.filter(|_| sends_cert),
-            key: self.take("sslkey").map(PathBuf::from).or_else(|| default_file("postgresql.key")),
+            key: self
+                .take("sslkey")
+                .map(PathBuf::from)
+                .or_else(|| default_file("postgresql.key")),
             sni: self.flag("sslsni", true)?,
             only_tls13: least == 13,
             only_tls12: most == 12,
@@ -358,9 +444,15 @@ impl Parameters {
 
     fn targets(&mut self) -> Result<Vec<Target>> {
         let list = |value: Option<String>| -> Vec<String> {
-            value.map(|v| v.split(',').map(|one| one.trim().to_owned()).collect()).unwrap_or_default()
+            value
+                .map(|v| v.split(',').map(|one| one.trim().to_owned()).collect())
+                .unwrap_or_default()
         };
-        let (hosts, addresses, ports) = (list(self.take("host")), list(self.take("hostaddr")), list(self.take("port")));
+        let (hosts, addresses, ports) = (
+            list(self.take("host")),
+            list(self.take("hostaddr")),
+            list(self.take("port")),
+        );
         let count = hosts.len().max(addresses.len()).max(1);
         if count > HOSTS_MAX {
             return Err(wrong("host", "names more than 64 servers"));
@@ -375,26 +467,47 @@ impl Parameters {
             .map(|at| {
                 let address = match addresses.get(at).map(String::as_str).unwrap_or_default() {
                     "" => None,
-                    text => Some(text.parse::<IpAddr>().map_err(|_| wrong("hostaddr", "is not an IP address"))?),
+                    text => Some(
+                        text.parse::<IpAddr>()
+                            .map_err(|_| wrong("hostaddr", "is not an IP address"))?,
+                    ),
                 };
-                let port = match ports.get(at).or(ports.first()).map(String::as_str).unwrap_or_default() {
+                let port = match ports
+                    .get(at)
+                    .or(ports.first())
+                    .map(String::as_str)
+                    .unwrap_or_default()
+                {
                     "" => PORT,
-                    text => {
-                        text.parse().ok().filter(|p| *p > 0).ok_or_else(|| wrong("port", "is not a port number"))?
-                    }
+                    text => text
+                        .parse()
+                        .ok()
+                        .filter(|p| *p > 0)
+                        .ok_or_else(|| wrong("port", "is not a port number"))?,
                 };
                 let host = match hosts.get(at).map(String::as_str).unwrap_or_default() {
-                    "" => address.map_or_else(|| Host::Unix(SOCKETS.into()), |a| Host::Tcp(a.to_string())),
+                    "" => address
+                        .map_or_else(|| Host::Unix(SOCKETS.into()), |a| Host::Tcp(a.to_string())),
                     dir if dir.starts_with('/') && address.is_some() => {
-                        return Err(wrong("hostaddr", "conflicts with the socket directory in `host`; remove one"));
+                        return Err(wrong(
+                            "hostaddr",
+                            "conflicts with the socket directory in `host`; remove one",
+                        ));
                     }
                     dir if dir.starts_with('/') => Host::Unix(dir.into()),
                     name if name.starts_with('@') => {
-                        return Err(wrong("host", "must not be a socket in the abstract namespace"));
+                        return Err(wrong(
+                            "host",
+                            "must not be a socket in the abstract namespace",
+                        ));
                     }
                     name => Host::Tcp(name.to_owned()),
                 };
-                Ok(Target { host, address, port })
+                Ok(Target {
+                    host,
+                    address,
+                    port,
+                })
             })
             .collect()
     }
@@ -408,13 +521,20 @@ mod tests {
 
     fn no_service(name: &str) -> Result<Pairs> {
         match name {
-            "known" => Ok(vec![("host".into(), "from-service".into()), ("port".into(), "7".into())]),
+            "known" => Ok(vec![
+                ("host".into(), "from-service".into()),
+                ("port".into(), "7".into()),
+            ]),
             _ => Err(Error::config("no such service")),
         }
     }
 
     fn parse_in(text: &str, env: &[(&str, &str)]) -> Result<ConnInfo> {
-        let lookup = |name: &str| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+        let lookup = |name: &str| {
+            env.iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, value)| (*value).to_owned())
+        };
         ConnInfo::parse(text, &lookup, &no_service)
     }
 
@@ -423,7 +543,12 @@ mod tests {
     }
 
     fn targets(text: &str) -> String {
-        parse(text).targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        parse(text)
+            .targets
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -455,19 +580,38 @@ mod tests {
 
     #[test]
     fn missing_values_come_from_service_environment_and_defaults() {
-        let env =
-            [("PGHOST", "from-env"), ("PGUSER", "env-user"), ("PGPASSWORD", "secret"), ("USER", "os"), ("PGPORT", "")];
+        let env = [
+            ("PGHOST", "from-env"),
+            ("PGUSER", "env-user"),
+            ("PGPASSWORD", "secret"),
+            ("USER", "os"),
+            ("PGPORT", ""),
+        ];
         let info = parse_in("service=known", &env).unwrap();
         assert_eq!(info.targets[0].to_string(), "from-service:7");
-        assert_eq!((info.user.as_str(), info.dbname.as_str()), ("env-user", "env-user"));
-        assert_eq!(info.password.unwrap().reveal(), "secret");
-        assert_eq!(parse_in("", &env).unwrap().targets[0].to_string(), "from-env:5432");
         assert_eq!(
-            parse_in("host=h", &[("PGSERVICE", "known"), ("USER", "os")]).unwrap().targets[0].to_string(),
+            (info.user.as_str(), info.dbname.as_str()),
+            ("env-user", "env-user")
+        );
+        assert_eq!(info.password.unwrap().reveal(), "secret");
+        assert_eq!(
+            parse_in("", &env).unwrap().targets[0].to_string(),
+            "from-env:5432"
+        );
+        assert_eq!(
+            parse_in("host=h", &[("PGSERVICE", "known"), ("USER", "os")])
+                .unwrap()
+                .targets[0]
+                .to_string(),
             "h:7"
         );
         assert!(parse_in("service=unknown", &env).is_err());
-        assert!(parse_in("host=h", &[]).unwrap_err().to_string().contains("PGUSER"));
+        assert!(
+            parse_in("host=h", &[])
+                .unwrap_err()
+                .to_string()
+                .contains("PGUSER")
+        );
     }
 
     #[test]
@@ -492,21 +636,44 @@ mod tests {
             ("host=localhost sslmode=verify-full", VerifyFull, true),
         ] {
             let tls = parse(text).tls;
-            assert_eq!((tls.mode, tls.is_mode_explicit), (mode, is_mode_explicit), "{text}");
+            assert_eq!(
+                (tls.mode, tls.is_mode_explicit),
+                (mode, is_mode_explicit),
+                "{text}"
+            );
         }
-        let tls = parse_in("host=db", &[("USER", "me"), ("PGSSLMODE", "require")]).unwrap().tls;
+        let tls = parse_in("host=db", &[("USER", "me"), ("PGSSLMODE", "require")])
+            .unwrap()
+            .tls;
         assert_eq!((tls.mode, tls.is_mode_explicit), (Require, true));
-        let elsewhere = parse_in("", &[("USER", "me"), ("PGHOST", "db")]).unwrap().tls;
-        assert_eq!((elsewhere.mode, elsewhere.is_mode_explicit), (VerifyFull, false));
+        let elsewhere = parse_in("", &[("USER", "me"), ("PGHOST", "db")])
+            .unwrap()
+            .tls;
+        assert_eq!(
+            (elsewhere.mode, elsewhere.is_mode_explicit),
+            (VerifyFull, false)
+        );
     }
 
     #[test]
     fn other_defaults_match_libpq() {
         let info = parse("host=h");
-        assert_eq!((info.tls.sni, info.channel_binding), (true, ChannelBinding::Prefer));
-        assert_eq!(info.tls.roots, Roots::DefaultFile(Some("/users/me/.postgresql/root.crt".into())));
-        assert_eq!(info.passfile.as_deref(), Some(std::path::Path::new("/users/me/.pgpass")));
-        assert_eq!(parse("host=h sslrootcert=system").tls.mode, SslMode::VerifyFull);
+        assert_eq!(
+            (info.tls.sni, info.channel_binding),
+            (true, ChannelBinding::Prefer)
+        );
+        assert_eq!(
+            info.tls.roots,
+            Roots::DefaultFile(Some("/users/me/.postgresql/root.crt".into()))
+        );
+        assert_eq!(
+            info.passfile.as_deref(),
+            Some(std::path::Path::new("/users/me/.pgpass"))
+        );
+        assert_eq!(
+            parse("host=h sslrootcert=system").tls.mode,
+            SslMode::VerifyFull
+        );
         for text in [
             "sslrootcert=system sslmode=require",
             "sslnegotiation=direct sslmode=prefer",
@@ -533,11 +700,20 @@ mod tests {
 
     #[test]
     fn search_path_survives_options_and_a_service() {
-        let options = |text| parse_in(text, &[("USER", "me"), ("PGOPTIONS", "-c b=2")]).unwrap().options.unwrap();
-        assert_eq!(options("search_path=own options='-c a=1'"), "-c a=1 -c search_path=own");
+        let options = |text| {
+            parse_in(text, &[("USER", "me"), ("PGOPTIONS", "-c b=2")])
+                .unwrap()
+                .options
+                .unwrap()
+        };
+        assert_eq!(
+            options("search_path=own options='-c a=1'"),
+            "-c a=1 -c search_path=own"
+        );
         assert_eq!(options("search_path=own"), "-c b=2 -c search_path=own");
         let service = |_: &str| Ok(vec![("search_path".to_owned(), "other".to_owned())]);
-        let info = ConnInfo::parse("user=me service=s search_path=own", &|_| None, &service).unwrap();
+        let info =
+            ConnInfo::parse("user=me service=s search_path=own", &|_| None, &service).unwrap();
         assert_eq!(info.options.as_deref(), Some("-c search_path=own"));
     }
 
@@ -555,7 +731,10 @@ mod tests {
         ] {
             let error = parse_in(text, &[("USER", "me")]).unwrap_err();
             let said = error.to_string();
-            assert!(said.contains(named) && !said.to_lowercase().contains("planted"), "{said}");
+            assert!(
+                said.contains(named) && !said.to_lowercase().contains("planted"),
+                "{said}"
+            );
         }
     }
 

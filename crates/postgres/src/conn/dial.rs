@@ -42,7 +42,9 @@ pub(crate) enum Failure {
 
 /// Returns the failure for a server that cannot be reached.
 pub(crate) fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
-    Failure::Unreachable(Error::transient(format!("cannot reach the PostgreSQL server at {target}: {why}")))
+    Failure::Unreachable(Error::transient(format!(
+        "cannot reach the PostgreSQL server at {target}: {why}"
+    )))
 }
 
 /// Returns the encryption modes to try for an `sslmode`, in order.
@@ -61,9 +63,14 @@ pub(crate) async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>
     if let Some(ip) = target.address {
         return Ok(vec![Some(SocketAddr::new(ip, target.port))]);
     }
-    let Host::Tcp(name) = &target.host else { return Ok(vec![None]) };
+    let Host::Tcp(name) = &target.host else {
+        return Ok(vec![None]);
+    };
     let found = tokio::net::lookup_host((name.as_str(), target.port)).await;
-    Ok(found.map_err(|error| unreachable(target, error))?.map(Some).collect())
+    Ok(found
+        .map_err(|error| unreachable(target, error))?
+        .map(Some)
+        .collect())
 }
 
 /// Opens a stream to one of the [`addresses`] of `target`. `direct` starts TLS without asking the server first.
@@ -75,17 +82,28 @@ pub(crate) async fn open(
     (tcp, direct): (&TcpOptions, bool),
 ) -> Result<Stream, Failure> {
     let failed = |error: std::io::Error| unreachable(target, error);
-    let refused = |why: &str| Failure::Final(Error::config(format!("cannot connect to PostgreSQL at {target}: {why}")));
+    let refused = |why: &str| {
+        Failure::Final(Error::config(format!(
+            "cannot connect to PostgreSQL at {target}: {why}"
+        )))
+    };
     let Some(address) = address else {
         let Host::Unix(dir) = &target.host else {
-            return Err(Failure::Final(Error::bug(format!("cannot reach {target}: it has no address and no socket"))));
+            return Err(Failure::Final(Error::bug(format!(
+                "cannot reach {target}: it has no address and no socket"
+            ))));
         };
         let path = dir.join(format!(".s.PGSQL.{}", target.port));
-        return UnixStream::connect(path).await.map(Stream::Unix).map_err(failed);
+        return UnixStream::connect(path)
+            .await
+            .map(Stream::Unix)
+            .map_err(failed);
     };
     let mut stream = TcpStream::connect(address).await.map_err(failed)?;
     configure(&stream, tcp).map_err(failed)?;
-    let (Some(tls), false) = (tls, encryption == Encryption::Clear) else { return Ok(Stream::Tcp(stream)) };
+    let (Some(tls), false) = (tls, encryption == Encryption::Clear) else {
+        return Ok(Stream::Tcp(stream));
+    };
     if !direct && !ask_for_tls(&mut stream, target).await? {
         return match encryption {
             Encryption::TlsIfOffered | Encryption::Clear => Ok(Stream::Tcp(stream)),
@@ -96,32 +114,44 @@ pub(crate) async fn open(
         Host::Tcp(name) => name.as_str(),
         Host::Unix(_) => "localhost",
     };
-    let tls = tls.handshake(stream, name).await.map_err(|error| match (encryption, error.fault()) {
-        (Encryption::TlsIfOffered, _) => Failure::EncryptionRefused(error),
-        (_, Fault::Transient) if direct => Failure::Unreachable(Error::transient(format!(
-            "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
-        ))),
-        (_, Fault::Transient) => Failure::Unreachable(error),
-        _ => Failure::Final(error),
-    })?;
+    let tls =
+        tls.handshake(stream, name)
+            .await
+            .map_err(|error| match (encryption, error.fault()) {
+                (Encryption::TlsIfOffered, _) => Failure::EncryptionRefused(error),
+                (_, Fault::Transient) if direct => Failure::Unreachable(Error::transient(format!(
+                    "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
+                ))),
+                (_, Fault::Transient) => Failure::Unreachable(error),
+                _ => Failure::Final(error),
+            })?;
     if direct && !TlsSetup::agreed_on_protocol(&tls) {
-        return Err(refused("the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later"));
+        return Err(refused(
+            "the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later",
+        ));
     }
     Ok(Stream::Tls(Box::new(tls)))
 }
 
 async fn ask_for_tls(stream: &mut TcpStream, target: &Target) -> Result<bool, Failure> {
     let broken = |why: String| {
-        Failure::Unreachable(Error::transient(format!("cannot ask the PostgreSQL server at {target} for TLS: {why}")))
+        Failure::Unreachable(Error::transient(format!(
+            "cannot ask the PostgreSQL server at {target} for TLS: {why}"
+        )))
     };
     let mut question = BytesMut::new();
     frontend::ssl_request(&mut question);
-    stream.write_all(&question).await.map_err(|error| broken(error.to_string()))?;
+    stream
+        .write_all(&question)
+        .await
+        .map_err(|error| broken(error.to_string()))?;
     // Read exactly one byte: any unencrypted byte after it would come from an attacker on the network.
     match stream.read_u8().await {
         Ok(b'S') => Ok(true),
         Ok(b'N') => Ok(false),
-        Ok(b'E') => Err(broken("the server reports an error before authentication, often too many connections".into())),
+        Ok(b'E') => Err(broken(
+            "the server reports an error before authentication, often too many connections".into(),
+        )),
         Ok(_) => Err(broken("this is not a PostgreSQL server".into())),
         Err(error) => Err(broken(error.to_string())),
     }

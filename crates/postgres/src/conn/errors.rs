@@ -63,14 +63,24 @@ impl ServerError {
         Self {
             code: error.code().code().to_owned(),
             message: error.message().to_owned(),
-            fatal: matches!(error.parsed_severity(), Some(Severity::Fatal | Severity::Panic)),
-            about: about.into_iter().filter_map(|(what, name)| Some((what, name?.to_owned()))).collect(),
+            fatal: matches!(
+                error.parsed_severity(),
+                Some(Severity::Fatal | Severity::Panic)
+            ),
+            about: about
+                .into_iter()
+                .filter_map(|(what, name)| Some((what, name?.to_owned())))
+                .collect(),
         }
     }
 
     /// Returns the error's fault, which says how to react.
     pub fn fault(&self) -> Fault {
-        if self.lacks_partition() { Fault::Refused } else { fault_of(&self.code) }
+        if self.lacks_partition() {
+            Fault::Refused
+        } else {
+            fault_of(&self.code)
+        }
     }
 
     /// Whether the error says that a partitioned table has no partition for a row. Check constraints and triggers can
@@ -82,7 +92,11 @@ impl ServerError {
 
     /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(&self, attempt: impl std::fmt::Display) -> Error {
-        Error::new(self.fault(), format!("cannot {attempt}: {}", self.sentence())).with_code(&self.code)
+        Error::new(
+            self.fault(),
+            format!("cannot {attempt}: {}", self.sentence()),
+        )
+        .with_code(&self.code)
     }
 
     fn sentence(&self) -> String {
@@ -106,7 +120,8 @@ impl ServerError {
             sentence.push_str(&format!(", {what} {name:?}"));
         }
         // Give no advice for an error that a function or trigger raised: only its author knows the fix.
-        if let Some(advice) = advice(code, &self.message).filter(|_| !self.message.is_empty() || code.starts_with("22"))
+        if let Some(advice) = advice(code, &self.message)
+            .filter(|_| !self.message.is_empty() || code.starts_with("22"))
         {
             sentence.push_str(&format!("; {advice}"));
         }
@@ -146,15 +161,23 @@ fn advice(code: &str, message: &str) -> Option<&'static str> {
             "the database cannot encode a character of the row; recreate it with `encoding 'UTF8' template template0`"
         }
         "28P01" => "check the user and the password in the connection string",
-        "28000" => "check the user in the connection string, the client certificate, and pg_hba.conf at the server",
+        "28000" => {
+            "check the user in the connection string, the client certificate, and pg_hba.conf at the server"
+        }
         "3D000" => "check the database in the connection string, or create it",
-        "42501" if message.contains("row-level security") => "run `alter role … bypassrls` for driftless's role",
+        "42501" if message.contains("row-level security") => {
+            "run `alter role … bypassrls` for driftless's role"
+        }
         "42501" => "grant the missing privilege; `driftless check` says how",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
         "53100" => "free up space on the server's disk",
-        "08P01" if message.contains("insufficient data") => "the types of a column may differ; run `driftless check`",
+        "08P01" if message.contains("insufficient data") => {
+            "the types of a column may differ; run `driftless check`"
+        }
         "08P01" => "connect to the server itself and not through a connection pooler",
-        "25006" => "this server is read-only; name the primary, or add target_session_attrs=read-write",
+        "25006" => {
+            "this server is read-only; name the primary, or add target_session_attrs=read-write"
+        }
         _ => return None,
     })
 }
@@ -175,20 +198,26 @@ pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display)
         | "error connecting to server"
         | "connection closed"
         | "timeout waiting for server" => {
-            match std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>()) {
+            match std::error::Error::source(error)
+                .and_then(|cause| cause.downcast_ref::<io::Error>())
+            {
                 Some(io) => lost(io, attempt),
                 None => Error::transient(format!("cannot {attempt}: the connection is lost")),
             }
         }
         "unexpected message from server" | "error parsing response from server" => {
-            Error::transient(format!("cannot {attempt}: the server's answer violates the protocol"))
+            Error::transient(format!(
+                "cannot {attempt}: the server's answer violates the protocol"
+            ))
         }
         "authentication error" => Error::config(format!(
             "cannot {attempt}: the authentication exchange failed: the server either asks for an unknown login \
              method, does not support channel_binding=require, or could not prove that it knows the password"
         )),
         "invalid configuration" => Error::config(format!("cannot {attempt}: {NO_PASSWORD}")),
-        words if words.starts_with("error deserializing") => Error::corrupt(format!("cannot {attempt}: {words}")),
+        words if words.starts_with("error deserializing") => {
+            Error::corrupt(format!("cannot {attempt}: {words}"))
+        }
         words => Error::bug(format!("cannot {attempt}: the driver reports: {words}")),
     }
 }
@@ -198,9 +227,11 @@ pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display)
 pub fn translate_of_rows(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     match error.as_db_error() {
         // PostgreSQL adds a context to the errors of triggers and functions.
-        Some(db) if db.where_().is_some() => {
-            ServerError { message: String::new(), ..ServerError::from_driver(db) }.during(attempt)
+        Some(db) if db.where_().is_some() => ServerError {
+            message: String::new(),
+            ..ServerError::from_driver(db)
         }
+        .during(attempt),
         _ => translate(error, attempt),
     }
 }
@@ -226,10 +257,23 @@ mod tests {
     #[test]
     fn each_sqlstate_has_its_fault() {
         for (codes, fault) in [
-            (&["57P01", "57P02", "57P03", "53300", "40001", "40P01", "08006", "55006", "25006"][..], Fault::Transient),
-            (&["28P01", "28000", "42501", "3D000", "42P01", "55000", "57P04", "08P01"][..], Fault::Refused),
+            (
+                &[
+                    "57P01", "57P02", "57P03", "53300", "40001", "40P01", "08006", "55006", "25006",
+                ][..],
+                Fault::Transient,
+            ),
+            (
+                &[
+                    "28P01", "28000", "42501", "3D000", "42P01", "55000", "57P04", "08P01",
+                ][..],
+                Fault::Refused,
+            ),
             (&["0A000", "42804"][..], Fault::Config),
-            (&["23505", "23503", "22P02", "22021", "54000", "P0001"][..], Fault::Rejected),
+            (
+                &["23505", "23503", "22P02", "22021", "54000", "P0001"][..],
+                Fault::Rejected,
+            ),
             (&["42601"][..], Fault::Bug),
             (&["XX001"][..], Fault::Corrupt),
         ] {
@@ -247,7 +291,10 @@ mod tests {
             (&[][..], Fault::Rejected),
         ] {
             let about = about.iter().map(|what| (*what, "t".to_owned())).collect();
-            let error = ServerError { about, ..refusal("23514") };
+            let error = ServerError {
+                about,
+                ..refusal("23514")
+            };
             assert_eq!(error.fault(), fault, "{error:?}");
         }
     }
@@ -259,6 +306,11 @@ mod tests {
             assert!(!error.contains("planted"), "{error}");
             assert!(error.contains("kv_pkey") && error.contains(code), "{error}");
         }
-        assert!(refusal("28P01").during("connect").to_string().contains("check the user and the password"));
+        assert!(
+            refusal("28P01")
+                .during("connect")
+                .to_string()
+                .contains("check the user and the password")
+        );
     }
 }

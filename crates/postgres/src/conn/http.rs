@@ -33,7 +33,11 @@ pub(crate) struct Request {
 impl Request {
     /// Creates a GET request for `url` (`http://host:port/path`), with `more` appended to the path.
     pub(crate) fn get(url: &str, more: &str) -> Result<Self> {
-        let broken = || Error::config("cannot fetch an access token: the token server has no valid HTTP or HTTPS URL");
+        let broken = || {
+            Error::config(
+                "cannot fetch an access token: the token server has no valid HTTP or HTTPS URL",
+            )
+        };
         let (secure, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (_, Some(rest)) => (false, rest),
@@ -45,11 +49,22 @@ impl Request {
             None => (authority, if secure { 443 } else { 80 }),
         };
         let path = format!("{path}{more}");
-        let path = if path.starts_with('/') { path } else { format!("/{path}") };
+        let path = if path.starts_with('/') {
+            path
+        } else {
+            format!("/{path}")
+        };
         if host.is_empty() {
             return Err(broken());
         }
-        Ok(Self { secure, host: host.into(), port, path, headers: Vec::new(), body: None })
+        Ok(Self {
+            secure,
+            host: host.into(),
+            port,
+            path,
+            headers: Vec::new(),
+            body: None,
+        })
     }
 
     /// Creates a POST request with a form, for `url` with `more` appended to the path. The form may hold secrets, so
@@ -61,7 +76,11 @@ impl Request {
                 "cannot fetch an access token: driftless sends a secret only to an https:// URL",
             ));
         }
-        Ok(Self { body: Some(form), ..request }.with_header("Content-Type", "application/x-www-form-urlencoded"))
+        Ok(Self {
+            body: Some(form),
+            ..request
+        }
+        .with_header("Content-Type", "application/x-www-form-urlencoded"))
     }
 
     /// Adds a header to the request.
@@ -72,8 +91,16 @@ impl Request {
 
     #[cfg(test)]
     pub(crate) fn url(&self) -> String {
-        let (scheme, usual) = if self.secure { ("https", 443) } else { ("http", 80) };
-        let port = if self.port == usual { String::new() } else { format!(":{}", self.port) };
+        let (scheme, usual) = if self.secure {
+            ("https", 443)
+        } else {
+            ("http", 80)
+        };
+        let port = if self.port == usual {
+            String::new()
+        } else {
+            format!(":{}", self.port)
+        };
         format!("{scheme}://{}{port}{}", self.host, self.path)
     }
 
@@ -86,20 +113,34 @@ impl Request {
 /// Sends a request. Returns the status and the body of the answer.
 pub(crate) async fn send(request: &Request, attempt: &str) -> Result<(u16, Bytes)> {
     let unreachable = |error: std::io::Error| {
-        Error::transient(format!("cannot {attempt}: {}:{} is unreachable: {error}", request.host, request.port))
+        Error::transient(format!(
+            "cannot {attempt}: {}:{} is unreachable: {error}",
+            request.host, request.port
+        ))
     };
-    let stream = TcpStream::connect((request.host.as_str(), request.port)).await.map_err(unreachable)?;
+    let stream = TcpStream::connect((request.host.as_str(), request.port))
+        .await
+        .map_err(unreachable)?;
     if !request.secure {
         return send_over(stream, request, attempt).await;
     }
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .and_then(BuilderVerifierExt::with_platform_verifier)
-        .map_err(|error| Error::config("cannot load the system's root certificates").because(error))?
-        .with_no_client_auth();
-    let name = ServerName::try_from(request.host.clone())
-        .map_err(|_| Error::config(format!("cannot {attempt}: {} is not a host name", request.host)))?;
-    let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(unreachable)?;
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .and_then(BuilderVerifierExt::with_platform_verifier)
+    .map_err(|error| Error::config("cannot load the system's root certificates").because(error))?
+    .with_no_client_auth();
+    let name = ServerName::try_from(request.host.clone()).map_err(|_| {
+        Error::config(format!(
+            "cannot {attempt}: {} is not a host name",
+            request.host
+        ))
+    })?;
+    let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await
+        .map_err(unreachable)?;
     send_over(stream, request, attempt).await
 }
 
@@ -107,21 +148,39 @@ async fn send_over<S>(stream: S, request: &Request, attempt: &str) -> Result<(u1
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let broken = |_: hyper::Error| Error::transient(format!("cannot {attempt}: the HTTP exchange was interrupted"));
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-    let method = if request.body.is_some() { "POST" } else { "GET" };
-    let mut wire = hyper::Request::builder().method(method).uri(&request.path).header("Host", &request.host);
+    let broken = |_: hyper::Error| {
+        Error::transient(format!(
+            "cannot {attempt}: the HTTP exchange was interrupted"
+        ))
+    };
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(broken)?;
+    let method = if request.body.is_some() {
+        "POST"
+    } else {
+        "GET"
+    };
+    let mut wire = hyper::Request::builder()
+        .method(method)
+        .uri(&request.path)
+        .header("Host", &request.host);
     for (name, value) in &request.headers {
         wire = wire.header(name, value);
     }
     let body = Full::new(Bytes::from(request.body.clone().unwrap_or_default()));
-    let wire = wire.body(body).map_err(|_| Error::config(format!("cannot {attempt}: invalid HTTP header or path")))?;
+    let wire = wire
+        .body(body)
+        .map_err(|_| Error::config(format!("cannot {attempt}: invalid HTTP header or path")))?;
     let exchange = async {
         let answer = sender.send_request(wire).await.map_err(broken)?;
         let status = answer.status().as_u16();
         let body = Limited::new(answer.into_body(), ANSWER_MAX).collect().await;
-        let body =
-            body.map_err(|_| Error::transient(format!("cannot {attempt}: the answer is cut off or too long")))?;
+        let body = body.map_err(|_| {
+            Error::transient(format!(
+                "cannot {attempt}: the answer is cut off or too long"
+            ))
+        })?;
         Ok((status, body.to_bytes()))
     };
     // Both futures run in this task: the connection moves the bytes while the exchange waits for them.

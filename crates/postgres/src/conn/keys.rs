@@ -118,7 +118,9 @@ pub(crate) fn rule(key: &str) -> Rule {
 /// Returns what to do instead of using an unsupported key.
 fn refusal(key: &str) -> Option<&'static str> {
     Some(match key {
-        "sslpassword" => "decrypt the key with `openssl pkey`, and set sslkey to the decrypted file",
+        "sslpassword" => {
+            "decrypt the key with `openssl pkey`, and set sslkey to the decrypted file"
+        }
         "sslcrldir" => "put the revocation lists into one file, and set sslcrl to it",
         "sslinline" => "set sslrootcert, sslcert and sslkey to files",
         "requirepeer" => "use a TCP connection with sslmode=verify-full",

@@ -11,42 +11,80 @@ use super::Endpoint;
 use super::conninfo::{ChannelBinding, Host, Roots, SslMode, Target};
 
 /// Where systems keep their authorities. libpq knows `system` only since version 16.
-const BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+const BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/cert.pem",
+];
 
 impl Endpoint {
     /// Makes `command` connect to this database.
     pub(crate) async fn configure(&self, command: &mut Command) -> Result<()> {
         let (info, tls) = (self.info(), &self.info().tls);
-        let list = |part: fn(&Target) -> String| Some(info.targets.iter().map(part).collect::<Vec<_>>().join(","));
-        let (path, text) = (|path: &Path| path.display().to_string(), |text: &str| Some(text.to_owned()));
+        let list = |part: fn(&Target) -> String| {
+            Some(info.targets.iter().map(part).collect::<Vec<_>>().join(","))
+        };
+        let (path, text) = (
+            |path: &Path| path.display().to_string(),
+            |text: &str| Some(text.to_owned()),
+        );
         let roots = match &tls.roots {
             Roots::File(file) => Some(path(file)),
             Roots::DefaultFile(Some(file)) if file.exists() => Some(path(file)),
             _ if tls.mode < SslMode::VerifyCa => None,
-            _ => std::env::var("SSL_CERT_FILE")
-                .ok()
-                .or_else(|| text(BUNDLES.iter().find(|file| Path::new(file).exists()).unwrap_or(&"system"))),
+            _ => std::env::var("SSL_CERT_FILE").ok().or_else(|| {
+                text(
+                    BUNDLES
+                        .iter()
+                        .find(|file| Path::new(file).exists())
+                        .unwrap_or(&"system"),
+                )
+            }),
         };
         let host = |target: &Target| match &target.host {
             Host::Tcp(name) => name.clone(),
             Host::Unix(dir) => dir.display().to_string(),
         };
-        let modes = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
-        let kinds = ["any", "read-write", "read-only", "primary", "standby", "prefer-standby"];
-        let password = self.password(&info.targets[0], tls.mode >= SslMode::Require).await?;
+        let modes = [
+            "disable",
+            "allow",
+            "prefer",
+            "require",
+            "verify-ca",
+            "verify-full",
+        ];
+        let kinds = [
+            "any",
+            "read-write",
+            "read-only",
+            "primary",
+            "standby",
+            "prefer-standby",
+        ];
+        let password = self
+            .password(&info.targets[0], tls.mode >= SslMode::Require)
+            .await?;
         for (name, value) in [
             ("PGSERVICE", None),
             ("PGHOST", list(host)),
-            ("PGHOSTADDR", list(|target| target.address.map(|ip| ip.to_string()).unwrap_or_default())),
+            (
+                "PGHOSTADDR",
+                list(|target| target.address.map(|ip| ip.to_string()).unwrap_or_default()),
+            ),
             ("PGPORT", list(|target| target.port.to_string())),
             ("PGDATABASE", text(&info.dbname)),
             ("PGUSER", text(&info.user)),
-            ("PGPASSWORD", password.map(|password| password.reveal().to_owned())),
+            (
+                "PGPASSWORD",
+                password.map(|password| password.reveal().to_owned()),
+            ),
             ("PGOPTIONS", info.options.clone()),
             ("PGAPPNAME", text(self.application_name())),
             ("PGTARGETSESSIONATTRS", text(kinds[info.session as usize])),
-            ("PGCHANNELBINDING", text("require").filter(|_| info.channel_binding == ChannelBinding::Require)),
+            (
+                "PGCHANNELBINDING",
+                text("require").filter(|_| info.channel_binding == ChannelBinding::Require),
+            ),
             ("PGSSLMODE", text(modes[tls.mode as usize])),
             ("PGSSLROOTCERT", roots),
             ("PGSSLCRL", tls.crl.as_deref().map(path)),
@@ -54,17 +92,31 @@ impl Endpoint {
             ("PGSSLKEY", tls.key.as_deref().map(path)),
             ("PGSSLSNI", text("0").filter(|_| !tls.sni)),
             ("PGSSLNEGOTIATION", text("direct").filter(|_| tls.direct)),
-            ("PGSSLMINPROTOCOLVERSION", text("TLSv1.3").filter(|_| tls.only_tls13)),
-            ("PGSSLMAXPROTOCOLVERSION", text("TLSv1.2").filter(|_| tls.only_tls12)),
+            (
+                "PGSSLMINPROTOCOLVERSION",
+                text("TLSv1.3").filter(|_| tls.only_tls13),
+            ),
+            (
+                "PGSSLMAXPROTOCOLVERSION",
+                text("TLSv1.2").filter(|_| tls.only_tls12),
+            ),
         ] {
             match value {
                 Some(value) => command.env(name, value),
                 None => command.env_remove(name),
             };
         }
-        let timeout = info.connect_timeout.unwrap_or(self.limits().login).as_secs().max(2);
-        let keepalives = "keepalives_idle=10 keepalives_interval=5 keepalives_count=3 tcp_user_timeout=30000";
-        command.args(["--no-password", &format!("--dbname=connect_timeout={timeout} {keepalives}")]);
+        let timeout = info
+            .connect_timeout
+            .unwrap_or(self.limits().login)
+            .as_secs()
+            .max(2);
+        let keepalives =
+            "keepalives_idle=10 keepalives_interval=5 keepalives_count=3 tcp_user_timeout=30000";
+        command.args([
+            "--no-password",
+            &format!("--dbname=connect_timeout={timeout} {keepalives}"),
+        ]);
         Ok(())
     }
 }

@@ -29,8 +29,7 @@ pub(crate) struct Role {
 }
 
 const ASK_ROLE: &str = "ask a PostgreSQL server whether it takes writes";
-const ROLE: &str =
-    "select pg_catalog.current_setting('transaction_read_only'), pg_catalog.pg_is_in_recovery()::pg_catalog.text";
+const ROLE: &str = "select pg_catalog.current_setting('transaction_read_only'), pg_catalog.pg_is_in_recovery()::pg_catalog.text";
 
 /// Turns an open stream into an authenticated connection.
 pub(crate) trait Login: Sync {
@@ -59,7 +58,10 @@ fn refused(error: Error) -> Failure {
 }
 
 fn role_of(read_only: Option<&str>, standby: Option<&str>) -> Role {
-    Role { read_only: read_only == Some("on"), standby: standby == Some("true") }
+    Role {
+        read_only: read_only == Some("on"),
+        standby: standby == Some("true"),
+    }
 }
 
 /// Logs in through the driver. Returns the driver's client, and the [`Session::text_settings`] for this server.
@@ -76,7 +78,10 @@ impl Login for DriverLogin {
     ) -> Result<Self::Conn, Failure> {
         let mut config = tokio_postgres::Config::new();
         let info = credentials.info;
-        config.user(&info.user).dbname(&info.dbname).application_name(credentials.application_name);
+        config
+            .user(&info.user)
+            .dbname(&info.dbname)
+            .application_name(credentials.application_name);
         if let Some(options) = &info.options {
             config.options(options);
         }
@@ -85,13 +90,16 @@ impl Login for DriverLogin {
         }
         config.channel_binding(info.channel_binding);
         if stream.is_encrypted() {
-            config.ssl_mode(config::SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+            config
+                .ssl_mode(config::SslMode::Require)
+                .ssl_negotiation(SslNegotiation::Direct);
         } else {
             config.ssl_mode(config::SslMode::Disable);
         }
         let attempt = format!("connect to PostgreSQL at {target}");
         let connected = config.connect_raw(stream, AlreadyEncrypted).await;
-        let (client, connection) = connected.map_err(|error| refused(errors::translate(&error, attempt)))?;
+        let (client, connection) =
+            connected.map_err(|error| refused(errors::translate(&error, attempt)))?;
         let settings = Session::text_settings(|name| connection.parameter(name));
         tokio::spawn(async move {
             // The client's owner sees only that the connection has closed. So log the server's last error.
@@ -104,7 +112,10 @@ impl Login for DriverLogin {
     }
 
     async fn role(&self, (client, _): &mut Self::Conn) -> Result<Role> {
-        let rows = client.simple_query(ROLE).await.map_err(|error| errors::translate(&error, ASK_ROLE))?;
+        let rows = client
+            .simple_query(ROLE)
+            .await
+            .map_err(|error| errors::translate(&error, ASK_ROLE))?;
         let row = rows.iter().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(role_of(row.get(0), row.get(1))),
             _ => None,
@@ -142,13 +153,21 @@ impl Login for WireLogin {
             parameters.push(("replication", "database"));
         }
         let started = auth::start(&mut conn, &parameters, credentials).await;
-        started.map_err(|error| refused(error.during(format!("connect to PostgreSQL at {target}"))))?;
+        started
+            .map_err(|error| refused(error.during(format!("connect to PostgreSQL at {target}"))))?;
         Ok(conn)
     }
 
     async fn role(&self, conn: &mut Self::Conn) -> Result<Role> {
-        let rows = conn.simple_query(ROLE).await.map_err(|error| error.during(ASK_ROLE))?;
-        let text = |column: usize| rows.first().and_then(|row| row.get(column)).and_then(Option::as_deref);
+        let rows = conn
+            .simple_query(ROLE)
+            .await
+            .map_err(|error| error.during(ASK_ROLE))?;
+        let text = |column: usize| {
+            rows.first()
+                .and_then(|row| row.get(column))
+                .and_then(Option::as_deref)
+        };
         Ok(role_of(text(0), text(1)))
     }
 }
@@ -168,6 +187,8 @@ impl TlsConnect<Stream> for AlreadyEncrypted {
 
 impl TlsStream for Stream {
     fn channel_binding(&self) -> ChannelBinding {
-        self.end_point().map_or_else(ChannelBinding::none, |hash| ChannelBinding::tls_server_end_point(hash.to_vec()))
+        self.end_point().map_or_else(ChannelBinding::none, |hash| {
+            ChannelBinding::tls_server_end_point(hash.to_vec())
+        })
     }
 }

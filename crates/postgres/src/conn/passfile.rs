@@ -33,19 +33,21 @@ pub(crate) fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
 }
 
 fn find(text: &str, connection: [&str; 4]) -> Option<Secret> {
-    text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
-        let mut rest = line.strip_suffix('\r').unwrap_or(line);
-        for value in connection {
-            let (field, after) = split_field(rest)?;
-            if field != "*" && unescape(field) != value {
-                return None;
+    text.lines()
+        .filter(|line| !line.starts_with('#'))
+        .find_map(|line| {
+            let mut rest = line.strip_suffix('\r').unwrap_or(line);
+            for value in connection {
+                let (field, after) = split_field(rest)?;
+                if field != "*" && unescape(field) != value {
+                    return None;
+                }
+                rest = after;
             }
-            rest = after;
-        }
-        // As in libpq, the password ends at the next colon or at the end of the line.
-        let password = unescape(split_field(rest).map_or(rest, |(field, _)| field));
-        (!password.is_empty()).then(|| Secret::new(password, None))
-    })
+            // As in libpq, the password ends at the next colon or at the end of the line.
+            let password = unescape(split_field(rest).map_or(rest, |(field, _)| field));
+            (!password.is_empty()).then(|| Secret::new(password, None))
+        })
 }
 
 /// Splits `line` at the next colon without a backslash before it. Returns the field before the colon, and the text
@@ -98,14 +100,21 @@ mod tests {
             ("db-1:5432:teleport:u:one\r\n", Some("one")),
             ("", None),
         ] {
-            assert_eq!(find(text, CONNECTION).as_ref().map(Secret::reveal), expected, "{text}");
+            assert_eq!(
+                find(text, CONNECTION).as_ref().map(Secret::reveal),
+                expected,
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn an_escaped_field_matches_its_plain_form() {
         let connection = ["::1", "5432", "teleport", "u"];
-        assert_eq!(find(r"\:\:1:*:*:*:one", connection).unwrap().reveal(), "one");
+        assert_eq!(
+            find(r"\:\:1:*:*:*:one", connection).unwrap().reveal(),
+            "one"
+        );
     }
 
     #[test]

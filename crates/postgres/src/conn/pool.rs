@@ -38,16 +38,31 @@ impl Pool {
     pub(super) fn take(&self, login: &str) -> Option<Borrowed> {
         let mut idle = self.0.lock();
         idle.retain(Borrowed::is_usable);
-        idle.iter().rposition(|session| *session.login == *login).map(|index| idle.remove(index))
+        idle.iter()
+            .rposition(|session| *session.login == *login)
+            .map(|index| idle.remove(index))
     }
 
     /// Lets a new session return to this pool for [`LIFE`].
-    pub(super) fn adopt(&self, login: &Arc<str>, settings: Session, (client, pid): (Client, i32)) -> Borrowed {
+    pub(super) fn adopt(
+        &self,
+        login: &Arc<str>,
+        settings: Session,
+        (client, pid): (Client, i32),
+    ) -> Borrowed {
         let (pool, expires) = (Arc::downgrade(&self.0), Instant::now() + LIFE);
-        let session = Borrowed { client, pid, settings, login: Arc::clone(login), expires, pool: Weak::clone(&pool) };
+        let session = Borrowed {
+            client,
+            pid,
+            settings,
+            login: Arc::clone(login),
+            expires,
+            pool: Weak::clone(&pool),
+        };
         tokio::spawn(async move {
             tokio::time::sleep_until(expires).await;
-            pool.upgrade().inspect(|idle| idle.lock().retain(Borrowed::is_usable));
+            pool.upgrade()
+                .inspect(|idle| idle.lock().retain(Borrowed::is_usable));
         });
         session
     }

@@ -37,7 +37,10 @@ parameters! {
 pub(crate) type Parameters<'a> = &'a [&'a dyn Parameter];
 
 fn typed<'a>(parameters: Parameters<'a>) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
-    parameters.iter().map(|parameter| (*parameter as _, parameter.sql_type())).collect()
+    parameters
+        .iter()
+        .map(|parameter| (*parameter as _, parameter.sql_type()))
+        .collect()
 }
 
 /// The queries of a session.
@@ -51,8 +54,12 @@ pub(crate) trait Query {
     fn send(&self, sql: &str);
 
     /// Runs statements in their order, in one round trip. Returns the first error.
-    async fn run_all<const N: usize>(&self, statements: &[(&str, Parameters<'_>); N]) -> Result<(), Error> {
-        let answers = join_all(statements.map(|(sql, parameters)| self.rows(sql, parameters))).await;
+    async fn run_all<const N: usize>(
+        &self,
+        statements: &[(&str, Parameters<'_>); N],
+    ) -> Result<(), Error> {
+        let answers =
+            join_all(statements.map(|(sql, parameters)| self.rows(sql, parameters))).await;
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
@@ -61,13 +68,25 @@ pub(crate) trait Query {
     }
 
     /// Returns the first column of the only row.
-    async fn value<T: FromSqlOwned>(&self, sql: &str, parameters: Parameters<'_>) -> Result<T, Error> {
+    async fn value<T: FromSqlOwned>(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+    ) -> Result<T, Error> {
         self.row(sql, parameters).await?.try_get(0)
     }
 
     /// Returns the first column of each row.
-    async fn values<T: FromSqlOwned>(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<T>, Error> {
-        self.rows(sql, parameters).await?.iter().map(|row| row.try_get(0)).collect()
+    async fn values<T: FromSqlOwned>(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+    ) -> Result<Vec<T>, Error> {
+        self.rows(sql, parameters)
+            .await?
+            .iter()
+            .map(|row| row.try_get(0))
+            .collect()
     }
 }
 

@@ -92,7 +92,8 @@ impl ReplicationConn {
             self.stream.write_all(bytes).await?;
             self.stream.flush().await
         };
-        sent.await.map_err(|error| lost(&error, "send to PostgreSQL"))
+        sent.await
+            .map_err(|error| lost(&error, "send to PostgreSQL"))
     }
 
     /// Returns the next message of the server. Skips notices, and stores the parameters that the server reports.
@@ -117,7 +118,9 @@ impl ReplicationConn {
                 None => {
                     let read = self.stream.read_buf(&mut self.buf).await;
                     if read.map_err(|error| lost(&error, "read from PostgreSQL"))? == 0 {
-                        return Err(Error::transient("cannot read from PostgreSQL: the server closed the connection"));
+                        return Err(Error::transient(
+                            "cannot read from PostgreSQL: the server closed the connection",
+                        ));
                     }
                 }
             }
@@ -127,13 +130,16 @@ impl ReplicationConn {
     /// Runs one command, or several SQL statements, and returns all rows. Use it only for small answers.
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<TextRow>, QueryError> {
         let mut message = BytesMut::new();
-        frontend::query(sql, &mut message).map_err(|_| Error::bug("the command holds a zero byte"))?;
+        frontend::query(sql, &mut message)
+            .map_err(|_| Error::bug("the command holds a zero byte"))?;
         self.send(&message).await?;
         let (mut rows, mut refused) = (Vec::new(), None);
         loop {
             match self.receive().await? {
                 Message::DataRow(body) => rows.push(text_row(&body)?),
-                Message::RowDescription(_) | Message::CommandComplete(_) | Message::EmptyQueryResponse => {}
+                Message::RowDescription(_)
+                | Message::CommandComplete(_)
+                | Message::EmptyQueryResponse => {}
                 Message::ErrorResponse(body) => {
                     let error = ServerError::from_fields(body.fields());
                     // The server sends nothing after FATAL, not even ReadyForQuery.
@@ -142,7 +148,9 @@ impl ReplicationConn {
                     }
                     refused.get_or_insert(error);
                 }
-                Message::ReadyForQuery(_) => return refused.map_or(Ok(rows), |error| Err(QueryError::Server(error))),
+                Message::ReadyForQuery(_) => {
+                    return refused.map_or(Ok(rows), |error| Err(QueryError::Server(error)));
+                }
                 _ => return Err(protocol_violation().into()),
             }
         }
@@ -152,7 +160,14 @@ impl ReplicationConn {
 fn text_row(body: &DataRowBody) -> Result<TextRow> {
     let ranges: Vec<_> = body.ranges().collect().map_err(|_| protocol_violation())?;
     let text = |range: Range<usize>| String::from_utf8(body.buffer().get(range)?.to_vec()).ok();
-    ranges.into_iter().map(|range| range.map(|range| text(range).ok_or_else(protocol_violation)).transpose()).collect()
+    ranges
+        .into_iter()
+        .map(|range| {
+            range
+                .map(|range| text(range).ok_or_else(protocol_violation))
+                .transpose()
+        })
+        .collect()
 }
 
 pub(super) fn protocol_violation() -> Error {
@@ -164,7 +179,10 @@ pub(super) fn protocol_violation() -> Error {
 pub(super) fn version_num(text: &str) -> u32 {
     let number = |text: &str| {
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-        text.get(..digits).and_then(|d| d.parse::<u32>().ok()).filter(|n| *n < 10_000).unwrap_or(0)
+        text.get(..digits)
+            .and_then(|d| d.parse::<u32>().ok())
+            .filter(|n| *n < 10_000)
+            .unwrap_or(0)
     };
     let (major, minor) = text.split_once('.').unwrap_or((text, ""));
     number(major) * 10_000 + number(minor)

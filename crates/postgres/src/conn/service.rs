@@ -15,8 +15,12 @@ pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Resul
         .map(PathBuf::from)
         .or_else(|| env("HOME").map(|home| PathBuf::from(home).join(".pg_service.conf")));
     let system = env("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
-    let files = own.into_iter().chain([PathBuf::from(system).join("pg_service.conf")]);
-    let found = files.filter_map(|path| std::fs::read_to_string(path).ok()).find_map(|text| find(&text, name));
+    let files = own
+        .into_iter()
+        .chain([PathBuf::from(system).join("pg_service.conf")]);
+    let found = files
+        .filter_map(|path| std::fs::read_to_string(path).ok())
+        .find_map(|text| find(&text, name));
     found.ok_or_else(|| wrong(&format!("no pg_service.conf defines the service {name:?}")))
 }
 
@@ -24,8 +28,15 @@ pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Resul
 /// section.
 fn find(text: &str, name: &str) -> Option<Pairs> {
     let mut found = None;
-    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
+    for line in text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
+        if let Some(section) = line
+            .strip_prefix('[')
+            .and_then(|line| line.strip_suffix(']'))
+        {
             if found.is_some() {
                 break;
             }
@@ -44,7 +55,10 @@ mod tests {
     #[test]
     fn a_section_ends_where_the_next_begins() {
         let text = "# comment\n[a]\nhost=x\n port = 1 \n\n[b]\nhost=y\n";
-        assert_eq!(find(text, "a").unwrap(), [("host".into(), "x".into()), ("port".into(), "1".into())]);
+        assert_eq!(
+            find(text, "a").unwrap(),
+            [("host".into(), "x".into()), ("port".into(), "1".into())]
+        );
         assert_eq!(find(text, "b").unwrap(), [("host".into(), "y".into())]);
         assert_eq!(find(text, "c"), None);
     }

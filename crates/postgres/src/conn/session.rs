@@ -33,8 +33,12 @@ impl Session {
 
     /// Settings for reading large tables. Statements and idle transactions have no timeout, because the pipeline may
     /// pause for long between two pages.
-    pub const READ: Self =
-        Self { statement: None, lock: Some(Duration::from_secs(60)), idle_in_transaction: None, read_only: true };
+    pub const READ: Self = Self {
+        statement: None,
+        lock: Some(Duration::from_secs(60)),
+        idle_in_transaction: None,
+        read_only: true,
+    };
 
     /// Settings for writing changes.
     // LIMIT: a process that is suspended in a transaction holds its row locks until the idle timeout. If another

@@ -23,7 +23,10 @@ pub fn read(text: &str) -> Result<Pairs> {
     if text.len() > LENGTH_MAX {
         return Err(wrong("it is longer than 64 KiB"));
     }
-    let pairs = match ["postgresql://", "postgres://"].iter().find_map(|scheme| text.strip_prefix(scheme)) {
+    let pairs = match ["postgresql://", "postgres://"]
+        .iter()
+        .find_map(|scheme| text.strip_prefix(scheme))
+    {
         Some(rest) => read_url(rest),
         None if text.trim_start().contains("://") && !text.contains('=') => {
             Err(wrong("a URL must start with postgresql:// or postgres://"))
@@ -43,13 +46,18 @@ pub fn read(text: &str) -> Result<Pairs> {
 /// Whether a value that messages may show has swallowed a password, as in `host=h;password=p` or `user= password=p`.
 fn hides_password(key: &str, value: &str) -> bool {
     let has_login = key == "host" && !value.starts_with(['/', '@']) && value.contains('@');
-    let has_mark = ["password=", "pwd=", "://"].iter().any(|mark| value.to_ascii_lowercase().contains(mark));
+    let has_mark = ["password=", "pwd=", "://"]
+        .iter()
+        .any(|mark| value.to_ascii_lowercase().contains(mark));
     has_login || (has_mark && key != "options" && !key.ends_with("password"))
 }
 
 /// Fails if an unknown key follows a password. It may be the rest of that password, so the error does not name it.
 fn refuse_split_password(pairs: &[(String, String)]) -> Result<()> {
-    let mut after = pairs.iter().skip_while(|(key, _)| !key.ends_with("password")).skip(1);
+    let mut after = pairs
+        .iter()
+        .skip_while(|(key, _)| !key.ends_with("password"))
+        .skip(1);
     if after.any(|(key, _)| matches!(rule(key), Rule::Unknown)) {
         return Err(wrong(
             "a key `(not shown)` after the password is unknown; correct it, or put a password with spaces into single \
@@ -63,32 +71,63 @@ fn refuse_split_password(pairs: &[(String, String)]) -> Result<()> {
 /// empty string if `text` cannot be parsed.
 pub(crate) fn without_passwords(text: &str) -> String {
     let pair = |(key, value): (String, String)| {
-        let value = if key.ends_with("password") { "PASSWORD" } else { value.as_str() };
-        format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"))
+        let value = if key.ends_with("password") {
+            "PASSWORD"
+        } else {
+            value.as_str()
+        };
+        format!(
+            "{key}='{}'",
+            value.replace('\\', r"\\").replace('\'', r"\'")
+        )
     };
-    read(text).unwrap_or_default().into_iter().map(pair).collect::<Vec<_>>().join(" ")
+    read(text)
+        .unwrap_or_default()
+        .into_iter()
+        .map(pair)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Returns the connection string as a URL without any password; `None` if it cannot be read.
 pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
     let mut keys: BTreeMap<String, String> = read(text).ok()?.into_iter().collect();
     keys.retain(|key, _| !key.ends_with("password"));
-    let user = keys.remove("user").map(|user| encode(&user) + "@").unwrap_or_default();
+    let user = keys
+        .remove("user")
+        .map(|user| encode(&user) + "@")
+        .unwrap_or_default();
     let database = encode(&keys.remove("dbname").unwrap_or_default());
     // Sockets, IPv6 addresses and lists of servers go into the URL's query string.
     let mut server = String::new();
-    if keys.get("host").is_some_and(|host| !host.contains(['/', ':', ','])) {
-        let parts: Vec<String> = ["host", "port"].iter().filter_map(|key| Some(encode(&keys.remove(*key)?))).collect();
+    if keys
+        .get("host")
+        .is_some_and(|host| !host.contains(['/', ':', ',']))
+    {
+        let parts: Vec<String> = ["host", "port"]
+            .iter()
+            .filter_map(|key| Some(encode(&keys.remove(*key)?)))
+            .collect();
         server = parts.join(":");
     }
-    let query: Vec<String> = keys.iter().map(|(key, value)| format!("{}={}", encode(key), encode(value))).collect();
+    let query: Vec<String> = keys
+        .iter()
+        .map(|(key, value)| format!("{}={}", encode(key), encode(value)))
+        .collect();
     let mark = if query.is_empty() { "" } else { "?" };
-    Some(format!("postgresql://{user}{server}/{database}{mark}{}", query.join("&")))
+    Some(format!(
+        "postgresql://{user}{server}/{database}{mark}{}",
+        query.join("&")
+    ))
 }
 
 /// Percent-encodes a value for a URL or a form.
 pub(super) fn encode(text: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
@@ -97,13 +136,17 @@ const ENCODE: &str = "a user name, a password or a database in the URL holds a s
                       `?` as %3F, `#` as %23, `@` as %40 and `%` as %25";
 
 pub(super) fn wrong(why: &str) -> Error {
-    Error::config(format!("cannot read the PostgreSQL connection string: {why}"))
+    Error::config(format!(
+        "cannot read the PostgreSQL connection string: {why}"
+    ))
 }
 
 /// Returns `key` for use in an error message. If `key` does not look like the name of a key, returns a placeholder,
 /// because the text may be part of a password.
 pub fn shown(key: &str) -> &str {
-    let named = !key.is_empty() && key.len() <= 40 && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
+    let named = !key.is_empty()
+        && key.len() <= 40
+        && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
     if named { key } else { "(not shown)" }
 }
 
@@ -124,10 +167,13 @@ fn read_url(rest: &str) -> Result<Pairs> {
     push_decoded(&mut pairs, "dbname", path.strip_prefix('/').unwrap_or(path))?;
     let first_parameter = pairs.len();
     for parameter in query.split('&').filter(|p| !p.is_empty()) {
-        let (key, value) =
-            parameter.split_once('=').ok_or_else(|| wrong("a parameter after the question mark has no `=`"))?;
+        let (key, value) = parameter
+            .split_once('=')
+            .ok_or_else(|| wrong("a parameter after the question mark has no `=`"))?;
         if value.contains('=') {
-            return Err(wrong("a parameter after the question mark has a second `=`; write it as %3D"));
+            return Err(wrong(
+                "a parameter after the question mark has a second `=`; write it as %3D",
+            ));
         }
         let (key, value) = (decode(key)?, decode(value)?);
         // This is JDBC's form, which libpq also accepts.
@@ -144,16 +190,24 @@ fn read_url(rest: &str) -> Result<Pairs> {
 /// too early: `ss` becomes the host, and the last `@` lands in the path. So after the host, only the value of a known
 /// parameter may contain an `@`, as in `?user=name@project.iam`.
 fn is_cut_within_password(path: &str, query: &str) -> bool {
-    let is_known =
-        |parameter: &str| parameter.split_once('=').is_some_and(|(key, _)| !matches!(rule(key), Rule::Unknown));
-    path.contains('@') || query.split('&').any(|parameter| parameter.contains('@') && !is_known(parameter))
+    let is_known = |parameter: &str| {
+        parameter
+            .split_once('=')
+            .is_some_and(|(key, _)| !matches!(rule(key), Rule::Unknown))
+    };
+    path.contains('@')
+        || query
+            .split('&')
+            .any(|parameter| parameter.contains('@') && !is_known(parameter))
 }
 
 fn read_hosts(text: &str, pairs: &mut Pairs) -> Result<()> {
     let (mut hosts, mut ports) = (Vec::new(), Vec::new());
     for one in text.split(',') {
         let (host, port) = if let Some(rest) = one.strip_prefix('[') {
-            let (host, rest) = rest.split_once(']').ok_or_else(|| wrong("an IPv6 address has no closing `]`"))?;
+            let (host, rest) = rest
+                .split_once(']')
+                .ok_or_else(|| wrong("an IPv6 address has no closing `]`"))?;
             if host.is_empty() {
                 return Err(wrong("the IPv6 address between `[` and `]` is empty"));
             }
@@ -193,17 +247,25 @@ fn decode(text: &str) -> Result<String> {
             out.push(byte);
             continue;
         }
-        let mut digit = || bytes.next().and_then(|b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
+        let mut digit = || {
+            bytes
+                .next()
+                .and_then(|b| char::from(b).to_digit(16))
+                .and_then(|d| u8::try_from(d).ok())
+        };
         let (Some(high), Some(low)) = (digit(), digit()) else {
-            return Err(wrong("a `%` in the URL lacks its two hexadecimal digits; write a literal `%` as %25"));
+            return Err(wrong(
+                "a `%` in the URL lacks its two hexadecimal digits; write a literal `%` as %25",
+            ));
         };
         match high << 4 | low {
             0 => return Err(wrong("it contains %00")),
             byte => out.push(byte),
         }
     }
-    String::from_utf8(out)
-        .map_err(|_| wrong("a part of the URL is not UTF-8 after percent-decoding; write a literal `%` as %25"))
+    String::from_utf8(out).map_err(|_| {
+        wrong("a part of the URL is not UTF-8 after percent-decoding; write a literal `%` as %25")
+    })
 }
 
 fn read_words(text: &str) -> Result<Pairs> {
@@ -214,10 +276,9 @@ fn read_words(text: &str) -> Result<Pairs> {
             .find(|c: char| c == '=' || c.is_ascii_whitespace())
             .ok_or_else(|| wrong("it is neither a postgresql:// URL nor key=value pairs"))?;
         let (key, after) = rest.split_at(end);
-        let value = after
-            .trim_start()
-            .strip_prefix('=')
-            .ok_or_else(|| wrong("a word has no `=` after it; put a value with spaces into single quotes"))?;
+        let value = after.trim_start().strip_prefix('=').ok_or_else(|| {
+            wrong("a word has no `=` after it; put a value with spaces into single quotes")
+        })?;
         let (value, after) = read_value(value.trim_start())?;
         pairs.push((key.to_owned(), value));
         rest = after.trim_start();
@@ -235,7 +296,9 @@ fn read_value(text: &str) -> Result<(String, &str)> {
         match c {
             '\\' => value.extend(chars.next().map(|(_, c)| c)),
             '\'' if quoted => return Ok((value, text.get(at + 1..).unwrap_or_default())),
-            c if !quoted && c.is_ascii_whitespace() => return Ok((value, text.get(at..).unwrap_or_default())),
+            c if !quoted && c.is_ascii_whitespace() => {
+                return Ok((value, text.get(at..).unwrap_or_default()));
+            }
             c => value.push(c),
         }
     }
@@ -253,7 +316,11 @@ mod tests {
 
     fn pairs(text: &str) -> String {
         let pairs = read(text).unwrap();
-        pairs.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>().join(" | ")
+        pairs
+            .iter()
+            .map(|(k, v)| format!("{k}={v}"))
+            .collect::<Vec<_>>()
+            .join(" | ")
     }
 
     #[test]
@@ -266,13 +333,28 @@ mod tests {
                 "user=u | password=p@: | host=h | port=5433 | dbname=d | sslmode=disable | application_name=a b",
             ),
             ("postgresql://u@/d", "user=u | dbname=d"),
-            ("postgresql://u:p@q@h/d", "user=u | password=p@q | host=h | dbname=d"),
-            ("postgresql://a:1,b,[::1]:3/d", "host=a,b,::1 | port=1,,3 | dbname=d"),
-            ("postgresql://%2Frun%2Fpg:6000/d", "host=/run/pg | port=6000 | dbname=d"),
-            ("postgresql:///d?host=/run/pg&port=1", "dbname=d | host=/run/pg | port=1"),
+            (
+                "postgresql://u:p@q@h/d",
+                "user=u | password=p@q | host=h | dbname=d",
+            ),
+            (
+                "postgresql://a:1,b,[::1]:3/d",
+                "host=a,b,::1 | port=1,,3 | dbname=d",
+            ),
+            (
+                "postgresql://%2Frun%2Fpg:6000/d",
+                "host=/run/pg | port=6000 | dbname=d",
+            ),
+            (
+                "postgresql:///d?host=/run/pg&port=1",
+                "dbname=d | host=/run/pg | port=1",
+            ),
             ("postgresql://h?ssl=true", "host=h | sslmode=require"),
             ("postgresql://h:/d", "host=h | dbname=d"),
-            ("postgresql:///d?options=-c%20geqo%3Doff", "dbname=d | options=-c geqo=off"),
+            (
+                "postgresql:///d?options=-c%20geqo%3Doff",
+                "dbname=d | options=-c geqo=off",
+            ),
         ] {
             assert_eq!(pairs(text), expected, "{text}");
         }
@@ -282,8 +364,14 @@ mod tests {
     fn keyword_strings_are_parsed_as_in_libpq() {
         for (text, expected) in [
             ("", ""),
-            ("host=h port = 5433\n user='a b'", "host=h | port=5433 | user=a b"),
-            (r"password='it\'s \\ me' dbname=a\ b", r"password=it's \ me | dbname=a b"),
+            (
+                "host=h port = 5433\n user='a b'",
+                "host=h | port=5433 | user=a b",
+            ),
+            (
+                r"password='it\'s \\ me' dbname=a\ b",
+                r"password=it's \ me | dbname=a b",
+            ),
             ("password='' host=h", "password= | host=h"),
             ("options='-c search_path=x'", "options=-c search_path=x"),
             ("password= host=h", "password=host=h"),
@@ -323,13 +411,28 @@ mod tests {
             "postgresql://planted/x:p@h/d",
         ] {
             let error = read(text).unwrap_err().to_string();
-            assert!(error.contains("%2F") && !error.contains("planted"), "{text}: {error}");
+            assert!(
+                error.contains("%2F") && !error.contains("planted"),
+                "{text}: {error}"
+            );
         }
         for (text, expected) in [
-            ("postgresql://w:a#b@h/d", "user=w | password=a#b | host=h | dbname=d"),
-            ("postgresql://w:a%2Fb@h/d", "user=w | password=a/b | host=h | dbname=d"),
-            ("postgresql://h:1/d?user=a@b&sslrootcert=/ca", "host=h | port=1 | dbname=d | user=a@b | sslrootcert=/ca"),
-            ("postgresql://[::1]:1,h/d%40x?sslrootcert=/ca", "host=::1,h | port=1, | dbname=d@x | sslrootcert=/ca"),
+            (
+                "postgresql://w:a#b@h/d",
+                "user=w | password=a#b | host=h | dbname=d",
+            ),
+            (
+                "postgresql://w:a%2Fb@h/d",
+                "user=w | password=a/b | host=h | dbname=d",
+            ),
+            (
+                "postgresql://h:1/d?user=a@b&sslrootcert=/ca",
+                "host=h | port=1 | dbname=d | user=a@b | sslrootcert=/ca",
+            ),
+            (
+                "postgresql://[::1]:1,h/d%40x?sslrootcert=/ca",
+                "host=::1,h | port=1, | dbname=d@x | sslrootcert=/ca",
+            ),
             ("postgresql:///d?user=a@b", "dbname=d | user=a@b"),
         ] {
             assert_eq!(pairs(text), expected, "{text}");

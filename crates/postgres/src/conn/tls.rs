@@ -54,7 +54,10 @@ impl TlsSetup {
         };
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.enable_sni = options.sni;
-        Ok(Self { config: Arc::new(config), is_mode_explicit: options.is_mode_explicit })
+        Ok(Self {
+            config: Arc::new(config),
+            is_mode_explicit: options.is_mode_explicit,
+        })
     }
 
     /// Returns the error text for a server without TLS.
@@ -70,12 +73,21 @@ impl TlsSetup {
     /// Does the TLS handshake with the server `host` over `stream`.
     pub(crate) async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            Error::config(format!("cannot connect to PostgreSQL at {host}: this is not a valid TLS server name"))
+            Error::config(format!(
+                "cannot connect to PostgreSQL at {host}: this is not a valid TLS server name"
+            ))
         })?;
-        let connected = TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await;
+        let connected = TlsConnector::from(Arc::clone(&self.config))
+            .connect(name, stream)
+            .await;
         let stream = connected.map_err(|error| refused(host, error, self.is_mode_explicit))?;
-        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let end_point = certificate.and_then(|certificate| binding::tls_server_end_point(certificate));
+        let certificate = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(|chain| chain.first());
+        let end_point =
+            certificate.and_then(|certificate| binding::tls_server_end_point(certificate));
         Ok(Tls { stream, end_point })
     }
 
@@ -91,8 +103,13 @@ fn misconfigured(why: &str) -> Error {
 
 fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
     let attempt = format!("connect to PostgreSQL at {host} with TLS");
-    let Some(tls) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else {
-        return Error::transient(format!("cannot {attempt}: the handshake was interrupted: {error}"));
+    let Some(tls) = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<rustls::Error>())
+    else {
+        return Error::transient(format!(
+            "cannot {attempt}: the handshake was interrupted: {error}"
+        ));
     };
     let why = match tls {
         rustls::Error::InvalidCertificate(why) => why,
@@ -104,11 +121,14 @@ fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
         _ => return Error::config(format!("cannot {attempt}: the handshake failed: {tls}")),
     };
     let advice = match why {
-        rustls::CertificateError::UnknownIssuer if is_mode_explicit => "set sslrootcert to its root certificate",
+        rustls::CertificateError::UnknownIssuer if is_mode_explicit => {
+            "set sslrootcert to its root certificate"
+        }
         rustls::CertificateError::UnknownIssuer => {
             "set sslrootcert to its root certificate; without sslmode= driftless verifies servers on other machines"
         }
-        rustls::CertificateError::NotValidForName | rustls::CertificateError::NotValidForNameContext { .. } => {
+        rustls::CertificateError::NotValidForName
+        | rustls::CertificateError::NotValidForNameContext { .. } => {
             "use a host name from its subjectAltName (a common name does not count), or set sslmode=verify-ca"
         }
         rustls::CertificateError::Expired | rustls::CertificateError::ExpiredContext { .. } => {
@@ -116,12 +136,18 @@ fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
         }
         _ => "see the server's ssl_cert_file",
     };
-    Error::config(format!("cannot {attempt}: the server's certificate is not trusted: {why}; {advice}"))
+    Error::config(format!(
+        "cannot {attempt}: the server's certificate is not trusted: {why}; {advice}"
+    ))
 }
 
 fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Verifier> {
     let verifying = options.mode >= SslMode::VerifyCa;
-    let check = if options.mode == SslMode::VerifyFull { Check::ChainAndName } else { Check::Chain };
+    let check = if options.mode == SslMode::VerifyFull {
+        Check::ChainAndName
+    } else {
+        Check::Chain
+    };
     let path = match &options.roots {
         Roots::File(path) => path,
         Roots::DefaultFile(Some(path)) if path.exists() => path,
@@ -130,30 +156,45 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
         }
         Roots::DefaultFile(_) if !verifying => return Ok(Verifier::unchecked(provider)),
         Roots::DefaultFile(_) | Roots::System if options.crl.is_some() => {
-            return Err(misconfigured("sslcrl needs a file of root certificates; set sslrootcert to that file"));
+            return Err(misconfigured(
+                "sslcrl needs a file of root certificates; set sslrootcert to that file",
+            ));
         }
-        Roots::DefaultFile(_) | Roots::System => return Verifier::with_system_roots(check, "sslrootcert", provider),
+        Roots::DefaultFile(_) | Roots::System => {
+            return Verifier::with_system_roots(check, "sslrootcert", provider);
+        }
     };
     let revoked = match &options.crl {
         Some(crl) => CertificateRevocationListDer::pem_file_iter(crl)
             .and_then(Iterator::collect)
-            .map_err(|error| Error::config(format!("cannot read sslcrl {}", crl.display())).because(error))?,
+            .map_err(|error| {
+                Error::config(format!("cannot read sslcrl {}", crl.display())).because(error)
+            })?,
         None => Vec::new(),
     };
     let roots = certificates("sslrootcert", path)?;
-    Verifier::with_roots(check, &format!("sslrootcert {}", path.display()), roots, revoked, provider)
+    Verifier::with_roots(
+        check,
+        &format!("sslrootcert {}", path.display()),
+        roots,
+        revoked,
+        provider,
+    )
 }
 
 fn certificates(key: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let file = format!("{key} {}", path.display());
-    let text = std::fs::read(path).map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
+    let text = std::fs::read(path)
+        .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
     tls::certificates(&file, &text)
 }
 
 type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn client_certificate(options: &TlsOptions) -> Result<Option<ClientCertificate>> {
-    let Some((path, named)) = &options.cert else { return Ok(None) };
+    let Some((path, named)) = &options.cert else {
+        return Ok(None);
+    };
     if !named && !path.exists() {
         return Ok(None);
     }
@@ -163,7 +204,11 @@ fn client_certificate(options: &TlsOptions) -> Result<Option<ClientCertificate>>
     };
     let key = PrivateKeyDer::from_pem_file(key_path).map_err(|error| {
         let advice = "it must hold an unencrypted private key in PEM (PKCS#8, PKCS#1 or SEC1)";
-        Error::config(format!("cannot read sslkey {}: {advice}", key_path.display())).because(error)
+        Error::config(format!(
+            "cannot read sslkey {}: {advice}",
+            key_path.display()
+        ))
+        .because(error)
     })?;
     warn_if_readable_by_others(key_path);
     Ok(Some((chain, key)))

@@ -30,17 +30,33 @@ struct Answer {
 pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let (attempt, request) = match mode {
-        AuthMode::Azure => (AZURE_ATTEMPT, azure(&env, &|path| std::fs::read_to_string(path).ok())?),
+        AuthMode::Azure => (
+            AZURE_ATTEMPT,
+            azure(&env, &|path| std::fs::read_to_string(path).ok())?,
+        ),
         AuthMode::GcpCloudSql => (GOOGLE_ATTEMPT, google(&env)?),
-        AuthMode::Password => return Err(Error::bug("cannot fetch an access token: auth_mode must name a cloud")),
+        AuthMode::Password => {
+            return Err(Error::bug(
+                "cannot fetch an access token: auth_mode must name a cloud",
+            ));
+        }
     };
     let (status, body) = http::send(&request, attempt).await?;
     if status != 200 {
-        let error = format!("cannot {attempt}: HTTP status {status}; check that this machine has a cloud identity");
-        return Err(if status >= 500 || status == 429 { Error::transient(error) } else { Error::config(error) });
+        let error = format!(
+            "cannot {attempt}: HTTP status {status}; check that this machine has a cloud identity"
+        );
+        return Err(if status >= 500 || status == 429 {
+            Error::transient(error)
+        } else {
+            Error::config(error)
+        });
     }
-    let answer: Answer = serde_json::from_slice(&body)
-        .map_err(|_| Error::transient(format!("cannot {attempt}: the answer holds no access_token")))?;
+    let answer: Answer = serde_json::from_slice(&body).map_err(|_| {
+        Error::transient(format!(
+            "cannot {attempt}: the answer holds no access_token"
+        ))
+    })?;
     Ok(Secret::new(answer.access_token, None))
 }
 
@@ -54,8 +70,10 @@ fn google(env: Env<'_>) -> Result<http::Request> {
     }
     let host = env("GCE_METADATA_HOST").unwrap_or_else(|| "metadata.google.internal".into());
     let scope = encode(GOOGLE_SCOPE);
-    let path = format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
-    Ok(http::Request::get(&format!("http://{host}"), &path)?.with_header("Metadata-Flavor", "Google"))
+    let path =
+        format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
+    Ok(http::Request::get(&format!("http://{host}"), &path)?
+        .with_header("Metadata-Flavor", "Google"))
 }
 
 fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Request> {
@@ -64,29 +82,44 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Re
         let proof = if let Some(secret) = env("AZURE_CLIENT_SECRET") {
             Some(format!("client_secret={}", encode(&secret)))
         } else if let Some(file) = env("AZURE_FEDERATED_TOKEN_FILE") {
-            let token = read(&file)
-                .ok_or_else(|| Error::config(format!("cannot read {file}, which AZURE_FEDERATED_TOKEN_FILE names")))?;
+            let token = read(&file).ok_or_else(|| {
+                Error::config(format!(
+                    "cannot read {file}, which AZURE_FEDERATED_TOKEN_FILE names"
+                ))
+            })?;
             let kind = encode("urn:ietf:params:oauth:client-assertion-type:jwt-bearer");
-            Some(format!("client_assertion_type={kind}&client_assertion={}", encode(token.trim())))
+            Some(format!(
+                "client_assertion_type={kind}&client_assertion={}",
+                encode(token.trim())
+            ))
         } else {
             None
         };
         if let Some(proof) = proof {
-            let authority = env("AZURE_AUTHORITY_HOST").unwrap_or_else(|| "https://login.microsoftonline.com".into());
+            let authority = env("AZURE_AUTHORITY_HOST")
+                .unwrap_or_else(|| "https://login.microsoftonline.com".into());
             let scope = encode(&format!("{AZURE_RESOURCE}/.default"));
-            let body = format!("grant_type=client_credentials&client_id={}&scope={scope}&{proof}", encode(client));
+            let body = format!(
+                "grant_type=client_credentials&client_id={}&scope={scope}&{proof}",
+                encode(client)
+            );
             let path = format!("/{}/oauth2/v2.0/token", encode(&tenant));
             return http::Request::post(authority.trim_end_matches('/'), &path, body);
         }
     }
-    let identity = client.map_or_else(String::new, |client| format!("&client_id={}", encode(&client)));
+    let identity = client.map_or_else(String::new, |client| {
+        format!("&client_id={}", encode(&client))
+    });
     let resource = encode(AZURE_RESOURCE);
     if let (Some(url), Some(header)) = (env("IDENTITY_ENDPOINT"), env("IDENTITY_HEADER")) {
         let path = format!("?api-version=2019-08-01&resource={resource}{identity}");
         return Ok(http::Request::get(&url, &path)?.with_header("X-IDENTITY-HEADER", &header));
     }
-    let host = env("AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
-    let path = format!("/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}");
+    let host =
+        env("AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
+    let path = format!(
+        "/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}"
+    );
     Ok(http::Request::get(host.trim_end_matches('/'), &path)?.with_header("Metadata", "true"))
 }
 
@@ -100,7 +133,10 @@ mod tests {
     use super::*;
 
     fn env(pairs: &[(&str, &str)]) -> impl Fn(&str) -> Option<String> + Sync + use<> {
-        let map: HashMap<String, String> = pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
+        let map: HashMap<String, String> = pairs
+            .iter()
+            .map(|(k, v)| ((*k).into(), (*v).into()))
+            .collect();
         move |name| map.get(name).cloned()
     }
 
@@ -120,11 +156,18 @@ mod tests {
                 "client_assertion=jwt",
             ),
             (
-                &[("IDENTITY_ENDPOINT", "http://l:1/msi"), ("IDENTITY_HEADER", "h")],
+                &[
+                    ("IDENTITY_ENDPOINT", "http://l:1/msi"),
+                    ("IDENTITY_HEADER", "h"),
+                ],
                 "http://l:1/msi?api-version=2019-08-01",
                 "",
             ),
-            (&[], "http://169.254.169.254/metadata/identity/oauth2/token?api-version=2018-02-01", ""),
+            (
+                &[],
+                "http://169.254.169.254/metadata/identity/oauth2/token?api-version=2018-02-01",
+                "",
+            ),
         ] {
             let request = azure(&env(&[&identity[..], more].concat()), &read).unwrap();
             assert!(request.url().starts_with(url), "{}", request.url());
@@ -152,25 +195,45 @@ mod tests {
 
     #[tokio::test]
     async fn token_is_fetched_from_the_metadata_server() {
-        let (host, served) =
-            serve_once("HTTP/1.1 200 OK\r\nContent-Length: 27\r\n\r\n{\"access_token\":\"planted-1\"}").await;
+        let (host, served) = serve_once(
+            "HTTP/1.1 200 OK\r\nContent-Length: 27\r\n\r\n{\"access_token\":\"planted-1\"}",
+        )
+        .await;
         let env = env(&[("GCE_METADATA_HOST", &host)]);
-        assert!(fetch(AuthMode::GcpCloudSql, &env).await.is_err(), "an incomplete answer must be an error");
+        assert!(
+            fetch(AuthMode::GcpCloudSql, &env).await.is_err(),
+            "an incomplete answer must be an error"
+        );
         drop(served);
-        let (host, served) =
-            serve_once("HTTP/1.1 200 OK\r\nContent-Length: 28\r\n\r\n{\"access_token\":\"planted-1\"}").await;
+        let (host, served) = serve_once(
+            "HTTP/1.1 200 OK\r\nContent-Length: 28\r\n\r\n{\"access_token\":\"planted-1\"}",
+        )
+        .await;
         let env = self::env(&[("GCE_METADATA_HOST", &host)]);
-        assert_eq!(fetch(AuthMode::GcpCloudSql, &env).await.unwrap().reveal(), "planted-1");
+        assert_eq!(
+            fetch(AuthMode::GcpCloudSql, &env).await.unwrap().reveal(),
+            "planted-1"
+        );
         let request = served.await.unwrap().to_lowercase();
-        assert!(request.contains("metadata-flavor: google") && request.contains("sqlservice.login"), "{request}");
+        assert!(
+            request.contains("metadata-flavor: google") && request.contains("sqlservice.login"),
+            "{request}"
+        );
     }
 
     #[tokio::test]
     async fn token_refusal_is_a_config_error_without_the_answer() {
-        let (host, _served) = serve_once("HTTP/1.1 400 Bad\r\nContent-Length: 7\r\n\r\nplanted").await;
-        let env = env(&[("AZURE_POD_IDENTITY_AUTHORITY_HOST", &format!("http://{host}"))]);
+        let (host, _served) =
+            serve_once("HTTP/1.1 400 Bad\r\nContent-Length: 7\r\n\r\nplanted").await;
+        let env = env(&[(
+            "AZURE_POD_IDENTITY_AUTHORITY_HOST",
+            &format!("http://{host}"),
+        )]);
         let error = fetch(AuthMode::Azure, &env).await.unwrap_err();
         assert_eq!(error.fault(), Fault::Config);
-        assert!(error.to_string().contains("400") && !error.to_string().contains("planted"), "{error}");
+        assert!(
+            error.to_string().contains("400") && !error.to_string().contains("planted"),
+            "{error}"
+        );
     }
 }

@@ -32,7 +32,10 @@ pub(super) struct Archive {
 fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     // With a host, Debian's wrapper takes its newest version.
-    command.envs([("LC_ALL", "C"), ("PGHOST", "localhost")]).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .envs([("LC_ALL", "C"), ("PGHOST", "localhost")])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
@@ -48,16 +51,28 @@ async fn output(command: &mut Command) -> Result<String> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    let why =
-        said.lines().find(|line| line.contains("error: ")).map_or_else(|| output.status.to_string(), str::to_owned);
-    let fault = if why.contains("permission denied") { Fault::Refused } else { Fault::Transient };
-    Err(Error::new(fault, format!("cannot read the schema: {why}; correct that")))
+    let why = said
+        .lines()
+        .find(|line| line.contains("error: "))
+        .map_or_else(|| output.status.to_string(), str::to_owned);
+    let fault = if why.contains("permission denied") {
+        Fault::Refused
+    } else {
+        Fault::Transient
+    };
+    Err(Error::new(
+        fault,
+        format!("cannot read the schema: {why}; correct that"),
+    ))
 }
 
 /// Fails unless the programs can read a server of the version `major`.
 pub(super) async fn require_version(major: i32) -> Result<()> {
     let said = output(command("pg_dump").arg("--version")).await?;
-    match said.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse::<i32>().ok()) {
+    match said
+        .split(|c: char| !c.is_ascii_digit())
+        .find_map(|digits| digits.parse::<i32>().ok())
+    {
         Some(own) if own < major => Err(Error::config(format!(
             "cannot copy the schema: pg_dump has version {own}, and a server has {major}; put newer client programs on \
              the PATH"
@@ -83,10 +98,20 @@ async fn give_way(client: &Client, application: &str) -> Infallible {
 
 impl Archive {
     /// Dumps the schema of a database without these tables, which are not locked either. `client` is a session there.
-    pub(super) async fn dump(database: &Endpoint, client: &Client, without: &[TableName]) -> Result<Self> {
-        let (file, mut dump) = (NamedTempFile::new().map_err(cannot_run)?, command("pg_dump"));
+    pub(super) async fn dump(
+        database: &Endpoint,
+        client: &Client,
+        without: &[TableName],
+    ) -> Result<Self> {
+        let (file, mut dump) = (
+            NamedTempFile::new().map_err(cannot_run)?,
+            command("pg_dump"),
+        );
         database.configure(&mut dump).await?;
-        let application = format!("driftless pg_dump {}", file.path().file_name().unwrap_or_default().display());
+        let application = format!(
+            "driftless pg_dump {}",
+            file.path().file_name().unwrap_or_default().display()
+        );
         dump.env("PGAPPNAME", &application);
         dump.args([
             "--schema-only",
@@ -96,20 +121,33 @@ impl Archive {
             "--no-subscriptions",
             LOCK_TIMEOUT,
         ]);
-        dump.args(without.iter().map(|table| format!("--exclude-table={table}")));
-        let dumped = output(dump.args(["--exclude-schema=driftless", "--file"]).arg(file.path()));
+        dump.args(
+            without
+                .iter()
+                .map(|table| format!("--exclude-table={table}")),
+        );
+        let dumped = output(
+            dump.args(["--exclude-schema=driftless", "--file"])
+                .arg(file.path()),
+        );
         tokio::select! {
             dumped = driftless_core::telemetry::waits::waiting("pg_dump to read a schema", dumped) => dumped?,
             never = give_way(client, &application) => match never {},
         };
-        let mut archive = Self { file, entries: Vec::new(), others: Vec::new() };
+        let mut archive = Self {
+            file,
+            entries: Vec::new(),
+            others: Vec::new(),
+        };
         archive.entries = toc::parse(&output(archive.reader().arg("--file=-")).await?)?;
         Ok(archive)
     }
 
     fn reader(&self) -> Command {
         let mut restore = command("pg_restore");
-        restore.args(["--verbose", "--no-tablespaces"]).arg(self.file.path());
+        restore
+            .args(["--verbose", "--no-tablespaces"])
+            .arg(self.file.path());
         restore
     }
 
@@ -128,9 +166,21 @@ impl Archive {
         let (mut restore, _list) = self.reader_of(&[entry])?;
         let script = output(restore.args(["--clean", "--if-exists", "--file=-"])).await?;
         let first = script.split(toc::MARKER).next().unwrap_or_default().lines();
-        let sql: String = first.filter(|line| line.starts_with("DROP ") || line.starts_with("ALTER ")).collect();
-        let cascades = entry.is(&["CONSTRAINT", "FUNCTION", "INDEX", "MATERIALIZED VIEW", "VIEW"]);
-        Ok(sql.strip_suffix(';').filter(|_| cascades).map(|sql| format!("{sql} CASCADE;")).unwrap_or(sql))
+        let sql: String = first
+            .filter(|line| line.starts_with("DROP ") || line.starts_with("ALTER "))
+            .collect();
+        let cascades = entry.is(&[
+            "CONSTRAINT",
+            "FUNCTION",
+            "INDEX",
+            "MATERIALIZED VIEW",
+            "VIEW",
+        ]);
+        Ok(sql
+            .strip_suffix(';')
+            .filter(|_| cascades)
+            .map(|sql| format!("{sql} CASCADE;"))
+            .unwrap_or(sql))
     }
 
     /// Creates `entries` in `database`, and goes on after those that its server refuses. Returns the first lines of its
@@ -143,20 +193,36 @@ impl Archive {
     ) -> Result<Vec<String>> {
         let (mut restore, _list) = self.reader_of(entries)?;
         database.configure(&mut restore).await?;
-        let slow = entries.iter().filter(|entry| entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"])).count();
-        restore.args(options).arg(format!("--jobs={}", slow.clamp(1, JOBS)));
-        let mut child = restore.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().map_err(cannot_run)?;
+        let slow = entries
+            .iter()
+            .filter(|entry| entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"]))
+            .count();
+        restore
+            .args(options)
+            .arg(format!("--jobs={}", slow.clamp(1, JOBS)));
+        let mut child = restore
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(cannot_run)?;
         let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).split(b'\n');
         let (mut refused, mut done, mut failure) = (Vec::new(), 0, None);
         loop {
-            let _waits = Waiting::on(format!("pg_restore, which has finished {done} of {} objects", entries.len()));
-            let Some(line) = lines.next_segment().await.map_err(cannot_run)? else { break };
+            let _waits = Waiting::on(format!(
+                "pg_restore, which has finished {done} of {} objects",
+                entries.len()
+            ));
+            let Some(line) = lines.next_segment().await.map_err(cannot_run)? else {
+                break;
+            };
             let line = String::from_utf8_lossy(&line);
             match line.split_once("could not execute query: ") {
                 // A newer program sets what an older server does not know.
                 Some((_, why)) if why.contains("transaction_timeout") => {}
                 Some((_, why)) => refused.push(why.trim_start_matches("ERROR:").trim().to_owned()),
-                None if line.starts_with("pg_restore: error: ") => failure = failure.or(Some(line.into_owned())),
+                None if line.starts_with("pg_restore: error: ") => {
+                    failure = failure.or(Some(line.into_owned()))
+                }
                 None => done += usize::from(line.contains("finished item ")),
             }
         }
@@ -164,7 +230,9 @@ impl Archive {
         if let Some(why) = failure.or_else(|| status.code().is_none().then(|| status.to_string())) {
             return Err(Error::transient(format!("cannot copy the schema: {why}")));
         }
-        refused.iter().for_each(|error| tracing::warn!(error, "the destination refused a part of the schema"));
+        refused.iter().for_each(|error| {
+            tracing::warn!(error, "the destination refused a part of the schema")
+        });
         Ok(refused)
     }
 }

@@ -101,17 +101,30 @@ impl DumpCache {
         is_replicated: &(dyn Fn(&TableName) -> bool + Sync),
         patterns: &[Pattern],
     ) -> Result<(Arc<Archive>, i32)> {
-        let (with, without): (Vec<_>, Vec<_>) = own.iter().partition(|(name, _)| is_replicated(name));
-        let rows: Vec<_> = CATALOGS.split(' ').map(|name| format!("select xmin from pg_{name}")).collect();
+        let (with, without): (Vec<_>, Vec<_>) =
+            own.iter().partition(|(name, _)| is_replicated(name));
+        let rows: Vec<_> = CATALOGS
+            .split(' ')
+            .map(|name| format!("select xmin from pg_{name}"))
+            .collect();
         let rows = rows.join(" union all ");
         let sql = format!(
             "select sum(hashtext(xmin::text)), current_setting('server_version_num')::int / 10000 from ({rows}) r"
         );
         let row = client.row(&sql, &[]).await.map_err(failed)?;
-        let (names, oids): (Vec<_>, Vec<_>) = without.into_iter().map(|(name, one)| (name.clone(), one.oid)).unzip();
+        let (names, oids): (Vec<_>, Vec<_>) = without
+            .into_iter()
+            .map(|(name, one)| (name.clone(), one.oid))
+            .unzip();
         // The list of tables may be older than the catalog's state.
-        let listed: Vec<_> = with.iter().map(|(name, one)| (name.text(), one.oid)).collect();
-        let (state, major) = (format!("{} {oids:?} {listed:?}", get::<i64>(&row, 0)?), get(&row, 1)?);
+        let listed: Vec<_> = with
+            .iter()
+            .map(|(name, one)| (name.text(), one.oid))
+            .collect();
+        let (state, major) = (
+            format!("{} {oids:?} {listed:?}", get::<i64>(&row, 0)?),
+            get(&row, 1)?,
+        );
         if let Some((_, archive)) = self.1.lock().clone().filter(|(known, _)| *known == state) {
             return Ok((archive, major));
         }
@@ -119,11 +132,19 @@ impl DumpCache {
             Ok(archive) => archive,
             Err(error) => return archive::require_version(major).await.and(Err(error)),
         };
-        let dependents: BTreeSet<u32> =
-            client.values(DEPENDENTS, &[&oids]).await.map_err(failed)?.into_iter().collect();
+        let dependents: BTreeSet<u32> = client
+            .values(DEPENDENTS, &[&oids])
+            .await
+            .map_err(failed)?
+            .into_iter()
+            .collect();
         let tables: HashMap<_, _> = with.iter().map(|(name, one)| (one.oid, *name)).collect();
         // The table of contents has spaces for the line breaks in a name.
-        for entry in archive.entries.iter_mut().filter(|entry| entry.kind == "TABLE") {
+        for entry in archive
+            .entries
+            .iter_mut()
+            .filter(|entry| entry.kind == "TABLE")
+        {
             if let Some(table) = tables.get(&entry.oid) {
                 (entry.schema, entry.name) = (table.schema.clone(), table.name.clone());
             }
@@ -134,7 +155,10 @@ impl DumpCache {
             "FOREIGN TABLE" => true,
             _ => dependents.contains(&entry.oid),
         });
-        Ok((Arc::clone(&self.1.lock().insert((state, Arc::new(archive))).1), major))
+        Ok((
+            Arc::clone(&self.1.lock().insert((state, Arc::new(archive))).1),
+            major,
+        ))
     }
 }
 
@@ -148,12 +172,24 @@ struct Dumps {
 impl Dumps {
     /// Returns the source's entries with their counterparts, except those that must wait for [`Stage::Live`].
     fn pairs(&self, session: &Session, stage: Stage) -> Vec<(&Entry, Option<&Entry>)> {
-        let there: HashMap<_, _> =
-            self.sink.entries.iter().chain(&self.sink.others).map(|entry| (entry.key(), entry)).collect();
+        let there: HashMap<_, _> = self
+            .sink
+            .entries
+            .iter()
+            .chain(&self.sink.others)
+            .map(|entry| (entry.key(), entry))
+            .collect();
         let is_replica = !session.refused.contains(&"session_replication_role");
-        let later = toc::with_dependents(&self.source.entries, |entry| stage != Stage::Live && entry.fires(is_replica));
-        let due = self.source.entries.iter().filter(|entry| !later.contains(&entry.id));
-        due.map(|entry| (entry, there.get(&entry.key()).copied())).collect()
+        let later = toc::with_dependents(&self.source.entries, |entry| {
+            stage != Stage::Live && entry.fires(is_replica)
+        });
+        let due = self
+            .source
+            .entries
+            .iter()
+            .filter(|entry| !later.contains(&entry.id));
+        due.map(|entry| (entry, there.get(&entry.key()).copied()))
+            .collect()
     }
 }
 
@@ -161,7 +197,10 @@ impl Dumps {
 fn foreign(archive: &Archive, all: &Inventory) -> BTreeSet<u32> {
     let is_all = all.shapes.keys().all(|name| all.is_foreign(name));
     let is_foreign = |entry: &Entry| all.is_foreign(&TableName::new(&entry.schema, &entry.name));
-    let entries = archive.entries.iter().filter(|entry| entry.kind != "TABLE" || is_foreign(entry));
+    let entries = archive
+        .entries
+        .iter()
+        .filter(|entry| entry.kind != "TABLE" || is_foreign(entry));
     toc::with_dependents(entries, |entry| is_all || entry.kind == "TABLE")
 }
 
@@ -175,74 +214,149 @@ pub(crate) struct Schema {
 
 impl Schema {
     pub(crate) fn new(source: Endpoint, sink: Endpoint, patterns: Vec<Pattern>) -> Self {
-        Self { source: DumpCache(source, Mutex::default()), sink: DumpCache(sink, Mutex::default()), patterns }
+        Self {
+            source: DumpCache(source, Mutex::default()),
+            sink: DumpCache(sink, Mutex::default()),
+            patterns,
+        }
     }
 
     async fn inventory(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<Inventory> {
         let source = self.source.0.borrow().await?;
-        Inventory::read(&source, &session.client, shapes).await.inspect(|_| source.give_back())
+        Inventory::read(&source, &session.client, shapes)
+            .await
+            .inspect(|_| source.give_back())
     }
 
     async fn dump(&self, session: &Session, all: &Inventory) -> Result<Dumps> {
         let client = self.source.0.borrow().await?;
         let is_replicated = |name: &TableName| all.is_replicated(name);
         let ((source, from), (sink, to)) = tokio::try_join!(
-            Box::pin(self.source.get(&client, &all.source, &is_replicated, &self.patterns)),
-            Box::pin(self.sink.get(&session.client, &all.sink, &is_replicated, &self.patterns))
+            Box::pin(
+                self.source
+                    .get(&client, &all.source, &is_replicated, &self.patterns)
+            ),
+            Box::pin(
+                self.sink
+                    .get(&session.client, &all.sink, &is_replicated, &self.patterns)
+            )
         )
         .map_err(|error| Error::new(error.fault(), format!("{error}, or {MANUAL}")))?;
         client.give_back();
-        Ok(Dumps { source, sink, is_same_version: from == to })
+        Ok(Dumps {
+            source,
+            sink,
+            is_same_version: from == to,
+        })
     }
 
     /// Returns the tables from which [`Self::create_tables`] will drop partitions.
-    pub(crate) async fn regrouped(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<BTreeSet<String>> {
-        Ok(self.inventory(session, shapes).await?.stale().iter().map(|(_, one)| one.root.text()).collect())
+    pub(crate) async fn regrouped(
+        &self,
+        session: &Session,
+        shapes: &[Arc<Shape>],
+    ) -> Result<BTreeSet<String>> {
+        Ok(self
+            .inventory(session, shapes)
+            .await?
+            .stale()
+            .iter()
+            .map(|(_, one)| one.root.text())
+            .collect())
     }
 
     /// Renames the tables that the source has renamed. A resync must follow.
-    pub(crate) async fn rename_tables(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<()> {
-        self.inventory(session, shapes).await?.rename(&session.client).await
+    pub(crate) async fn rename_tables(
+        &self,
+        session: &Session,
+        shapes: &[Arc<Shape>],
+    ) -> Result<()> {
+        self.inventory(session, shapes)
+            .await?
+            .rename(&session.client)
+            .await
     }
 
     /// Returns what the destination lacks for the missing tables. Changes nothing.
-    pub(crate) async fn preflight(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<Vec<Finding>> {
+    pub(crate) async fn preflight(
+        &self,
+        session: &Session,
+        shapes: &[Arc<Shape>],
+    ) -> Result<Vec<Finding>> {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let foreign = foreign(&dumps.source, &all);
         let pairs = dumps.pairs(session, Stage::Live).into_iter();
-        let missing = pairs.filter(|(entry, there)| there.is_none() && !foreign.contains(&entry.id));
-        self.prerequisites(session, &missing.map(|(entry, _)| entry).collect::<Vec<_>>()).await
+        let missing =
+            pairs.filter(|(entry, there)| there.is_none() && !foreign.contains(&entry.id));
+        self.prerequisites(
+            session,
+            &missing.map(|(entry, _)| entry).collect::<Vec<_>>(),
+        )
+        .await
     }
 
     async fn prerequisites(&self, session: &Session, entries: &[&Entry]) -> Result<Vec<Finding>> {
-        let (source, oids) = (self.source.0.borrow().await?, entries.iter().map(|entry| entry.oid).collect::<Vec<_>>());
+        let (source, oids) = (
+            self.source.0.borrow().await?,
+            entries.iter().map(|entry| entry.oid).collect::<Vec<_>>(),
+        );
         let roles: Vec<String> = source.values(ROLES, &[&oids]).await.map_err(failed)?;
         source.give_back();
         let names = |name: fn(&Entry) -> Option<&str>| {
-            Vec::from_iter(entries.iter().filter_map(|entry| name(entry)).collect::<BTreeSet<_>>())
+            Vec::from_iter(
+                entries
+                    .iter()
+                    .filter_map(|entry| name(entry))
+                    .collect::<BTreeSet<_>>(),
+            )
         };
-        let owners =
-            names(|entry| (!entry.is_annotation() && !["", "-"].contains(&&*entry.owner)).then_some(&entry.owner));
+        let owners = names(|entry| {
+            (!entry.is_annotation() && !["", "-"].contains(&&*entry.owner)).then_some(&entry.owner)
+        });
         let extensions = names(|entry| (entry.kind == "EXTENSION").then_some(&entry.name));
         let schemas = names(|entry| (entry.kind == "TABLE").then_some(&entry.schema));
-        let rows =
-            session.client.rows(PREREQUISITES, &[&roles, &owners, &extensions, &schemas]).await.map_err(failed)?;
-        rows.iter().map(|row| Ok(Finding::error(get::<String>(row, 0)?, get::<String>(row, 1)?))).collect()
+        let rows = session
+            .client
+            .rows(PREREQUISITES, &[&roles, &owners, &extensions, &schemas])
+            .await
+            .map_err(failed)?;
+        rows.iter()
+            .map(|row| {
+                Ok(Finding::error(
+                    get::<String>(row, 0)?,
+                    get::<String>(row, 1)?,
+                ))
+            })
+            .collect()
     }
 
     /// Creates the missing tables and partitions. With `may_drop`, first drops the partitions that the source has lost.
     /// Returns whether anything has changed.
-    pub(crate) async fn create_tables(&self, session: &Session, shapes: &[Arc<Shape>], may_drop: bool) -> Result<bool> {
+    pub(crate) async fn create_tables(
+        &self,
+        session: &Session,
+        shapes: &[Arc<Shape>],
+        may_drop: bool,
+    ) -> Result<bool> {
         let (sink, mut all) = (&*session.client, self.inventory(session, shapes).await?);
         all.refuse_repartitioned()?;
-        let stale: Vec<_> = all.stale().iter().map(|(name, _)| name.to_string()).collect();
+        let stale: Vec<_> = all
+            .stale()
+            .iter()
+            .map(|(name, _)| name.to_string())
+            .collect();
         if !stale.is_empty() {
             if !may_drop {
                 return Ok(false);
             }
-            sink.batch_execute(&format!("drop table {} cascade", stale.join(", "))).await.map_err(failed)?;
-            tracing::info!(partitions = stale.join(", "), "dropped partitions that the source no longer has");
+            sink.batch_execute(&format!("drop table {} cascade", stale.join(", ")))
+                .await
+                .map_err(failed)?;
+            tracing::info!(
+                partitions = stale.join(", "),
+                "dropped partitions that the source no longer has"
+            );
             all.sink = tables::relations(sink).await?;
         }
         all.refuse_moved()?;
@@ -252,19 +366,38 @@ impl Schema {
         refuse(&self.preflight(session, shapes).await?)?;
         let record = "insert into driftless.made_table select name, name <> all($2) from unnest($1) name \
             on conflict (name) do update set settled = excluded.settled";
-        let (names, roots): (Vec<_>, Vec<_>) =
-            all.missing().iter().map(|(name, one)| (name.text(), one.root.text())).unzip();
+        let (names, roots): (Vec<_>, Vec<_>) = all
+            .missing()
+            .iter()
+            .map(|(name, one)| (name.text(), one.root.text()))
+            .unzip();
         sink.rows(record, &[&names, &roots]).await.map_err(failed)?;
-        let refused = self.restore(session, shapes, Stage::Tables).await?.unwrap_or_default();
-        let (all, source) = (self.inventory(session, shapes).await?, self.source.0.borrow().await?);
-        if let Some((name, _)) = all.missing().iter().find(|(name, _)| !all.sink.contains_key(name)) {
+        let refused = self
+            .restore(session, shapes, Stage::Tables)
+            .await?
+            .unwrap_or_default();
+        let (all, source) = (
+            self.inventory(session, shapes).await?,
+            self.source.0.borrow().await?,
+        );
+        if let Some((name, _)) = all
+            .missing()
+            .iter()
+            .find(|(name, _)| !all.sink.contains_key(name))
+        {
             let attempt = format!("cannot create table {name} in the destination");
             return Err(match refused.first() {
-                Some(why) => Error::refused(format!("{attempt}: {why}; correct that there, or {MANUAL}")),
-                None => Error::transient(format!("{attempt}: pg_dump has left it out; if this lasts, {MANUAL}")),
+                Some(why) => {
+                    Error::refused(format!("{attempt}: {why}; correct that there, or {MANUAL}"))
+                }
+                None => Error::transient(format!(
+                    "{attempt}: pg_dump has left it out; if this lasts, {MANUAL}"
+                )),
             });
         }
-        all.attach(&source, sink).await.inspect(|()| source.give_back())?;
+        all.attach(&source, sink)
+            .await
+            .inspect(|()| source.give_back())?;
         tracing::info!(tables = names.len(), "created tables in the destination");
         Ok(true)
     }
@@ -281,18 +414,29 @@ impl Schema {
         let dumps = self.dump(session, &all).await?;
         let mut skipped = foreign(&dumps.source, &all);
         // A table must be recorded before it is created.
-        let is_unrecorded =
-            |entry: &Entry| entry.kind == "TABLE" && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage);
+        let is_unrecorded = |entry: &Entry| {
+            entry.kind == "TABLE"
+                && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage)
+        };
         skipped.extend(toc::with_dependents(&dumps.source.entries, is_unrecorded));
         let is_due = |entry: &Entry| match stage {
             // No role may read rows before their policies are there.
             Stage::Tables => {
-                let is_grant = entry.kind == "ACL" && ["TABLE ", "COLUMN "].iter().any(|on| entry.name.starts_with(on));
+                let is_grant = entry.kind == "ACL"
+                    && ["TABLE ", "COLUMN "]
+                        .iter()
+                        .any(|on| entry.name.starts_with(on));
                 !is_grant && !entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"])
             }
             Stage::Types => {
-                entry.is(&["SCHEMA", "EXTENSION", "COLLATION", "TYPE", "DOMAIN", "FUNCTION"])
-                    || entry.kind == "ACL" && entry.name.starts_with("FUNCTION ")
+                entry.is(&[
+                    "SCHEMA",
+                    "EXTENSION",
+                    "COLLATION",
+                    "TYPE",
+                    "DOMAIN",
+                    "FUNCTION",
+                ]) || entry.kind == "ACL" && entry.name.starts_with("FUNCTION ")
             }
             Stage::Keys => entry.is(&["CONSTRAINT", "INDEX", "INDEX ATTACH"]),
             Stage::Consistent | Stage::Live => true,
@@ -301,15 +445,25 @@ impl Schema {
         let lacking = pairs.filter(|(entry, there)| {
             there.is_none_or(|there| entry.is_annotation() && !diff::is_alike(entry, there, true))
         });
-        let due: Vec<_> =
-            lacking.map(|(entry, _)| entry).filter(|entry| is_due(entry) && !skipped.contains(&entry.id)).collect();
+        let due: Vec<_> = lacking
+            .map(|(entry, _)| entry)
+            .filter(|entry| is_due(entry) && !skipped.contains(&entry.id))
+            .collect();
         if due.is_empty() {
             return Ok(None);
         }
         // Otherwise a function would belong to driftless's role, and might run with its rights.
         refuse(&self.prerequisites(session, &due).await?)?;
-        let options: &[_] = if stage == Stage::Tables { &["--section=pre-data"] } else { &[] };
-        dumps.source.restore(&self.sink.0, &due, options).await.map(Some)
+        let options: &[_] = if stage == Stage::Tables {
+            &["--section=pre-data"]
+        } else {
+            &[]
+        };
+        dumps
+            .source
+            .restore(&self.sink.0, &due, options)
+            .await
+            .map(Some)
     }
 
     /// Returns how the destination differs from what it should have at `stage`, with statements. These are errors,
@@ -328,43 +482,91 @@ impl Schema {
         let mut found = all.take_replaced(&counterparts);
         let dumps = self.dump(session, &all).await?;
         let level = |foreign: &BTreeSet<u32>, entry: &Entry| {
-            if foreign.contains(&entry.id) { Level::Warning } else { Level::Error }
+            if foreign.contains(&entry.id) {
+                Level::Warning
+            } else {
+                Level::Error
+            }
         };
         let [ours, theirs] = [&dumps.source, &dumps.sink].map(|archive| foreign(archive, &all));
-        let known: BTreeSet<_> = dumps.source.entries.iter().chain(&dumps.source.others).map(Entry::key).collect();
-        for (name, _) in all.orphans().filter(|(name, _)| catalog::covers(&self.patterns, &name.schema, &name.name)) {
-            let what = format!("only the destination has table {name}; drop it if the source has lost it on purpose");
-            found.push(Finding::warning(what, format!("drop table {name} cascade;")));
+        let known: BTreeSet<_> = dumps
+            .source
+            .entries
+            .iter()
+            .chain(&dumps.source.others)
+            .map(Entry::key)
+            .collect();
+        for (name, _) in all
+            .orphans()
+            .filter(|(name, _)| catalog::covers(&self.patterns, &name.schema, &name.name))
+        {
+            let what = format!(
+                "only the destination has table {name}; drop it if the source has lost it on purpose"
+            );
+            found.push(Finding::warning(
+                what,
+                format!("drop table {name} cascade;"),
+            ));
         }
         let mut last = Vec::new();
-        for extra in dumps.sink.entries.iter().rev().filter(|entry| !known.contains(&entry.key())) {
+        for extra in dumps
+            .sink
+            .entries
+            .iter()
+            .rev()
+            .filter(|entry| !known.contains(&entry.key()))
+        {
             let advice = match &*extra.kind {
                 "COMMENT" | "TABLE ATTACH" | "INDEX ATTACH" | "SEQUENCE OWNED BY" => continue,
-                "ACL" => diff::in_place(&Entry { sql: String::new(), ..extra.clone() }, extra).unwrap_or_default(),
+                "ACL" => diff::in_place(
+                    &Entry {
+                        sql: String::new(),
+                        ..extra.clone()
+                    },
+                    extra,
+                )
+                .unwrap_or_default(),
                 "ROW SECURITY" => extra.sql.replace(" ENABLE ROW ", " DISABLE ROW "),
                 _ => dumps.sink.removal(extra).await?,
             };
             // A further view or function hinders no application.
-            let level =
-                if extra.is_part() && extra.kind != "SEQUENCE" { level(&theirs, extra) } else { Level::Warning };
+            let level = if extra.is_part() && extra.kind != "SEQUENCE" {
+                level(&theirs, extra)
+            } else {
+                Level::Warning
+            };
             // Rows may be found by it until the table has its new primary key.
             let list = if extra.is(&["CONSTRAINT", "INDEX"]) && extra.sql.contains(" UNIQUE ") {
                 &mut last
             } else {
                 &mut found
             };
-            list.push(Finding::new(level, format!("only the destination has {extra}"), advice));
+            list.push(Finding::new(
+                level,
+                format!("only the destination has {extra}"),
+                advice,
+            ));
         }
         let pairs = dumps.pairs(session, stage).into_iter();
-        for (entry, there) in pairs.filter(|(entry, there)| counts_additions || !diff::is_addition(entry, *there)) {
+        for (entry, there) in
+            pairs.filter(|(entry, there)| counts_additions || !diff::is_addition(entry, *there))
+        {
             let Some(there) = there else {
-                found.push(Finding::new(level(&ours, entry), format!("the destination lacks {entry}"), &entry.sql));
+                found.push(Finding::new(
+                    level(&ours, entry),
+                    format!("the destination lacks {entry}"),
+                    &entry.sql,
+                ));
                 continue;
             };
             let name = TableName::new(&entry.schema, &entry.name);
             let shape = all.shapes.get(&name).filter(|_| entry.kind == "TABLE");
-            let altered = shape
-                .and_then(|shape| diff::alterations(shape, counterparts.iter().find(|one| one.table_name() == name)?));
+            let altered = shape.and_then(|shape| {
+                diff::alterations(
+                    shape,
+                    counterparts.iter().find(|one| one.table_name() == name)?,
+                )
+            });
             let is_alike = diff::is_alike(entry, there, dumps.is_same_version);
             if is_alike && (dumps.is_same_version || altered.is_none()) {
                 continue;
@@ -373,9 +575,20 @@ impl Schema {
                 Some(statements) => statements,
                 None => format!("{} {}", dumps.sink.removal(there).await?, entry.sql),
             };
-            found.push(Finding::new(level(&ours, entry), format!("the destination differs in {entry}"), advice));
+            found.push(Finding::new(
+                level(&ours, entry),
+                format!("the destination differs in {entry}"),
+                advice,
+            ));
         }
-        Ok(found.into_iter().chain(last).map(|one| Finding { advice: diff::one_line(&one.advice), ..one }).collect())
+        Ok(found
+            .into_iter()
+            .chain(last)
+            .map(|one| Finding {
+                advice: diff::one_line(&one.advice),
+                ..one
+            })
+            .collect())
     }
 }
 
@@ -384,7 +597,9 @@ fn refuse(findings: &[Finding]) -> Result<()> {
         return Ok(());
     }
     let what = crate::sink::build::join_findings(findings);
-    Err(Error::config(format!("cannot copy the schema to the destination: {what}; or {MANUAL}")))
+    Err(Error::config(format!(
+        "cannot copy the schema to the destination: {what}; or {MANUAL}"
+    )))
 }
 
 /// Refreshes the materialized views that `patterns` cover. Returns a warning for each that fails.
@@ -392,7 +607,10 @@ pub(crate) async fn refresh_views(sink: &Client, patterns: &[Pattern]) -> Result
     let mut found = Vec::new();
     sink.send("reset row_security");
     for row in sink.rows(MATERIALIZED, &[]).await.map_err(failed)? {
-        let name = TableName { schema: get(&row, 0)?, name: get(&row, 1)? };
+        let name = TableName {
+            schema: get(&row, 0)?,
+            name: get(&row, 1)?,
+        };
         let sql = format!("refresh materialized view {name}");
         if catalog::covers(patterns, &name.schema, &name.name)
             && let Err(error) = sink.batch_execute(&sql).await

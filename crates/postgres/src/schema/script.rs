@@ -18,8 +18,7 @@ use crate::{Endpoint, fingerprint};
 
 /// LIMIT: how often a dump is tried. It gives way to each migration.
 const ATTEMPTS: usize = 3;
-const UNRECORDED: &str =
-    "the schema is not recorded, so an applier of the topic or a `restore` cannot create the tables";
+const UNRECORDED: &str = "the schema is not recorded, so an applier of the topic or a `restore` cannot create the tables";
 
 /// The scripts of one source.
 pub(crate) struct Scripts {
@@ -35,7 +34,12 @@ pub(crate) struct Scripts {
 impl Scripts {
     pub(crate) fn new(source: Endpoint) -> Self {
         let (known, redefined, failure) = Default::default();
-        Self { dump: DumpCache(source, Mutex::default()), known, redefined, failure }
+        Self {
+            dump: DumpCache(source, Mutex::default()),
+            known,
+            redefined,
+            failure,
+        }
     }
 
     /// Gives each of `shapes` its current script. `client` is a session at the source.
@@ -43,7 +47,10 @@ impl Scripts {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
             failure = Box::pin(self.refresh(client, shapes)).await.err();
-            if failure.as_ref().is_none_or(|error| !error.fault().is_transient()) {
+            if failure
+                .as_ref()
+                .is_none_or(|error| !error.fault().is_transient())
+            {
                 break;
             }
         }
@@ -54,13 +61,21 @@ impl Scripts {
         }
         let known = self.known.lock();
         for shape in shapes {
-            shape.script = known.get(&shape.oid).map(|known| known.script.clone()).unwrap_or_default();
+            shape.script = known
+                .get(&shape.oid)
+                .map(|known| known.script.clone())
+                .unwrap_or_default();
         }
     }
 
     /// The same for one table of the stream. Asks the source only if the columns have changed.
     pub(crate) async fn attach_known(&self, client: &Client, shape: &mut Shape) {
-        let known = self.known.lock().get(&shape.oid).filter(|known| known.columns == shape.columns).cloned();
+        let known = self
+            .known
+            .lock()
+            .get(&shape.oid)
+            .filter(|known| known.columns == shape.columns)
+            .cloned();
         match known {
             Some(known) => shape.script = known.script,
             None => self.attach(client, std::slice::from_mut(shape)).await,
@@ -70,18 +85,29 @@ impl Scripts {
     /// Returns the tables for which a dump has found another definition since the last call.
     pub(crate) fn take_redefined(&self) -> Vec<Shape> {
         let oids = std::mem::take(&mut *self.redefined.lock());
-        oids.iter().filter_map(|oid| self.known.lock().get(oid).cloned()).collect()
+        oids.iter()
+            .filter_map(|oid| self.known.lock().get(oid).cloned())
+            .collect()
     }
 
     async fn refresh(&self, client: &Client, shapes: &[Shape]) -> Result<()> {
         let all = tables::relations(client).await?;
         let exists: BTreeSet<u32> = all.values().map(|one| one.oid).collect();
         self.known.lock().retain(|oid, _| exists.contains(oid));
-        let wanted: BTreeSet<u32> = self.known.lock().keys().copied().chain(shapes.iter().map(|one| one.oid)).collect();
+        let wanted: BTreeSet<u32> = self
+            .known
+            .lock()
+            .keys()
+            .copied()
+            .chain(shapes.iter().map(|one| one.oid))
+            .collect();
         let is_wanted = |name: &TableName| wanted.contains(&all[name].oid);
         let (archive, _) = self.dump.get(client, &all, &is_wanted, &[]).await?;
         for shape in shapes {
-            let now = Shape { script: script(&archive.entries, shape.oid), ..shape.clone() };
+            let now = Shape {
+                script: script(&archive.entries, shape.oid),
+                ..shape.clone()
+            };
             let definition = fingerprint::definition(&now);
             let before = self.known.lock().insert(shape.oid, now);
             if before.as_ref().and_then(fingerprint::definition) != definition {
@@ -101,12 +127,21 @@ pub(crate) async fn finding(client: &Client) -> Result<Option<Finding>> {
 
 /// Returns the script of the table `oid`. Keys and indexes are built later, so it has only what they need.
 fn script(all: &[Entry], oid: u32) -> Script {
-    let Some(table) = all.iter().find(|entry| entry.kind == "TABLE" && entry.oid == oid) else {
+    let Some(table) = all
+        .iter()
+        .find(|entry| entry.kind == "TABLE" && entry.oid == oid)
+    else {
         return Script::default();
     };
     let mut chosen = BTreeSet::from([table.id]);
     for entry in all {
-        let is_part = entry.is(&["CHECK CONSTRAINT", "CONSTRAINT", "DEFAULT", "INDEX", "SEQUENCE"]);
+        let is_part = entry.is(&[
+            "CHECK CONSTRAINT",
+            "CONSTRAINT",
+            "DEFAULT",
+            "INDEX",
+            "SEQUENCE",
+        ]);
         if is_part && entry.needs.contains(&table.id)
             || entry.kind == "SEQUENCE OWNED BY" && entry.needs.iter().any(|id| chosen.contains(id))
         {
@@ -121,23 +156,38 @@ fn script(all: &[Entry], oid: u32) -> Script {
     let due = all.iter().filter(|entry| chosen.contains(&entry.id));
     let due = due.filter(|entry| !entry.is(&["CHECK CONSTRAINT", "CONSTRAINT", "INDEX"]));
     let own = toc::with_dependents(due.clone(), |entry| entry.id == table.id);
-    let statements = |is_own| due.clone().filter(|entry| own.contains(&entry.id) == is_own).map(statement).collect();
-    Script { needs: statements(false), table: statements(true) }
+    let statements = |is_own| {
+        due.clone()
+            .filter(|entry| own.contains(&entry.id) == is_own)
+            .map(statement)
+            .collect()
+    };
+    Script {
+        needs: statements(false),
+        table: statements(true),
+    }
 }
 
 fn statement(entry: &Entry) -> String {
     let sql = match entry.sql.rsplit_once("\nALTER ") {
         // The roles may be gone with the source. But such a function must not get the rights of driftless's role.
-        Some((sql, last)) if last.contains(" OWNER TO ") && !sql.contains(" SECURITY DEFINER") => sql.trim_end(),
+        Some((sql, last)) if last.contains(" OWNER TO ") && !sql.contains(" SECURITY DEFINER") => {
+            sql.trim_end()
+        }
         _ => &entry.sql,
     };
     match (&*entry.kind, sql.split_once("\nPARTITION BY ")) {
         // Neither a topic nor a journal brings new partitions.
-        ("TABLE", Some((columns, rest))) => format!("{columns};{}", rest.split_once(";\n").unwrap_or_default().1),
+        ("TABLE", Some((columns, rest))) => {
+            format!("{columns};{}", rest.split_once(";\n").unwrap_or_default().1)
+        }
         // The server checks the right to create a schema before it sees that there is one.
         ("SCHEMA", _) => {
             let (name, sql) = (literal(&quoted(&entry.name)), literal(sql));
-            unless(&format!("to_regnamespace({name}) is not null"), &format!("execute {sql}"))
+            unless(
+                &format!("to_regnamespace({name}) is not null"),
+                &format!("execute {sql}"),
+            )
         }
         _ => sql.to_owned(),
     }

@@ -46,28 +46,54 @@ impl Schema {
         how: Alignment,
         with_missing: bool,
     ) -> Result<Vec<Finding>> {
-        let (source, oids) = (self.source.0.borrow().await?, shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>());
-        let all = catalog::sequences(&source, &oids, &self.patterns).await.inspect(|_| source.give_back())?;
-        let (schemas, names): (Vec<_>, Vec<_>) = all.values.iter().map(|one| (&*one.schema, &*one.name)).unzip();
+        let (source, oids) = (
+            self.source.0.borrow().await?,
+            shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>(),
+        );
+        let all = catalog::sequences(&source, &oids, &self.patterns)
+            .await
+            .inspect(|_| source.give_back())?;
+        let (schemas, names): (Vec<_>, Vec<_>) = all
+            .values
+            .iter()
+            .map(|one| (&*one.schema, &*one.name))
+            .unzip();
         let ask = async |sql: &str, value: fn(&SequenceValue) -> Option<i64>| {
-            let values: Vec<_> = all.values.iter().map(|one| Some(value(one)?.to_string())).collect();
-            session.client.rows(sql, &[&schemas, &names, &values]).await.map_err(failed)
+            let values: Vec<_> = all
+                .values
+                .iter()
+                .map(|one| Some(value(one)?.to_string()))
+                .collect();
+            session
+                .client
+                .rows(sql, &[&schemas, &names, &values])
+                .await
+                .map_err(failed)
         };
         let mut found = Vec::new();
         match how {
             Alignment::Compare | Alignment::DryRun => {}
-            Alignment::Replica => drop(ask(&format!("{} and {BEHIND}", sql::sequences(true)), |one| one.last).await?),
+            Alignment::Replica => drop(
+                ask(&format!("{} and {BEHIND}", sql::sequences(true)), |one| {
+                    one.last
+                })
+                .await?,
+            ),
             Alignment::Live => {
                 ask(&sql::sequences(true), |one| one.last).await?;
                 ask(&sql::sequences(false), |one| one.first).await?;
                 // The comparison has refused those that were unreadable before.
                 found.extend(all.refused.iter().map(|name| {
-                    Finding::error(format!("the role may not read the source's sequence {name}"), "set it by hand")
+                    Finding::error(
+                        format!("the role may not read the source's sequence {name}"),
+                        "set it by hand",
+                    )
                 }));
             }
         }
         for row in ask(OBSTACLES, |one| one.last).await? {
-            let (what, advice, exists): (String, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+            let (what, advice, exists): (String, String, bool) =
+                (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
             let level = if exists { Level::Error } else { Level::Warning };
             found.extend((exists || with_missing).then(|| Finding::new(level, what, advice)));
         }

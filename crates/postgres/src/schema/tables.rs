@@ -44,7 +44,12 @@ pub(super) type Relations = BTreeMap<TableName, Relation>;
 
 pub(super) async fn relations(client: &Client) -> Result<Relations> {
     let one = |row| {
-        let name = |at| Result::Ok(TableName { schema: get(row, at)?, name: get(row, at + 1)? });
+        let name = |at| {
+            Result::Ok(TableName {
+                schema: get(row, at)?,
+                name: get(row, at + 1)?,
+            })
+        };
         Ok((
             name(1)?,
             Relation {
@@ -71,21 +76,43 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    pub(super) async fn read(source: &Client, sink: &Client, shapes: &[Arc<Shape>]) -> Result<Self> {
-        let has_records = sink.value("select to_regclass('driftless.made_table') is not null", &[]).await;
+    pub(super) async fn read(
+        source: &Client,
+        sink: &Client,
+        shapes: &[Arc<Shape>],
+    ) -> Result<Self> {
+        let has_records = sink
+            .value(
+                "select to_regclass('driftless.made_table') is not null",
+                &[],
+            )
+            .await;
         let made = match has_records.map_err(failed)? {
-            true => sink.values("select name from driftless.made_table", &[]).await.map_err(failed)?,
+            true => sink
+                .values("select name from driftless.made_table", &[])
+                .await
+                .map_err(failed)?,
             false => Vec::new(),
         };
         let (source, sink) = tokio::try_join!(relations(source), relations(sink))?;
-        let shapes = shapes.iter().map(|shape| (shape.table_name(), Arc::clone(shape))).collect();
-        Ok(Self { shapes, source, sink, made: made.into_iter().collect() })
+        let shapes = shapes
+            .iter()
+            .map(|shape| (shape.table_name(), Arc::clone(shape)))
+            .collect();
+        Ok(Self {
+            shapes,
+            source,
+            sink,
+            made: made.into_iter().collect(),
+        })
     }
 
     /// Whether the destination has a table of this name that driftless did not create, and so does not alter.
     pub(super) fn is_foreign(&self, name: &TableName) -> bool {
         let root = self.source.get(name).map_or(name, |one| &one.root);
-        [name, root].iter().any(|name| self.sink.contains_key(name) && !self.made.contains(&name.text()))
+        [name, root]
+            .iter()
+            .any(|name| self.sink.contains_key(name) && !self.made.contains(&name.text()))
     }
 
     /// Whether the destination has this table, or may get it at `stage`.
@@ -95,30 +122,50 @@ impl Inventory {
 
     /// Whether a table of either side is replicated, or is a partition of such a table.
     pub(super) fn is_replicated(&self, name: &TableName) -> bool {
-        self.source.get(name).or_else(|| self.sink.get(name)).is_some_and(|one| self.shapes.contains_key(&one.root))
+        self.source
+            .get(name)
+            .or_else(|| self.sink.get(name))
+            .is_some_and(|one| self.shapes.contains_key(&one.root))
     }
 
     /// The source's tables that driftless must create, and its partitions that it must attach.
     pub(super) fn missing(&self) -> Vec<(&TableName, &Relation)> {
-        let own = self.source.iter().filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name));
-        own.filter(|(name, one)| self.sink.get(name).is_none_or(|there| there.place.is_none() && one.place.is_some()))
-            .collect()
+        let own = self
+            .source
+            .iter()
+            .filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name));
+        own.filter(|(name, one)| {
+            self.sink
+                .get(name)
+                .is_none_or(|there| there.place.is_none() && one.place.is_some())
+        })
+        .collect()
     }
 
     /// The destination's partitions that the source no longer has in that place.
     pub(super) fn stale(&self) -> Vec<(&TableName, &Relation)> {
-        let own = self.sink.iter().filter(|(name, one)| one.place.is_some() && self.made.contains(&name.text()));
-        let own = own.filter(|(_, one)| self.shapes.contains_key(&one.root) && self.source.contains_key(&one.root));
-        own.filter(|(name, one)| self.source.get(name).is_none_or(|now| now.place != one.place)).collect()
+        let own = self
+            .sink
+            .iter()
+            .filter(|(name, one)| one.place.is_some() && self.made.contains(&name.text()));
+        let own = own.filter(|(_, one)| {
+            self.shapes.contains_key(&one.root) && self.source.contains_key(&one.root)
+        });
+        own.filter(|(name, one)| {
+            self.source
+                .get(name)
+                .is_none_or(|now| now.place != one.place)
+        })
+        .collect()
     }
 
     /// Whether the sides divide a table, or one of its partitions, by different keys.
     fn is_repartitioned(&self, root: &TableName) -> bool {
         let mut tree = self.source.iter().filter(|(_, one)| one.root == *root);
         tree.any(|(name, one)| {
-            self.sink
-                .get(name)
-                .is_some_and(|other| one.place == other.place && one.partition_key != other.partition_key)
+            self.sink.get(name).is_some_and(|other| {
+                one.place == other.place && one.partition_key != other.partition_key
+            })
         })
     }
 
@@ -130,7 +177,8 @@ impl Inventory {
             let name = there.table_name();
             let is_replaced = self.shapes.get(&name).is_some_and(|shape| {
                 // A column of the partition key may only have been renamed.
-                diff::is_unrelated(shape, there) || self.is_repartitioned(&name) && diff::to_fit(shape, there).is_none()
+                diff::is_unrelated(shape, there)
+                    || self.is_repartitioned(&name) && diff::to_fit(shape, there).is_none()
             });
             if is_replaced && !self.is_foreign(&name) {
                 self.shapes.remove(&name);
@@ -144,9 +192,13 @@ impl Inventory {
     /// Fails if a table that driftless has created is partitioned in another way at the source.
     pub(super) fn refuse_repartitioned(&self) -> Result<()> {
         let differs = |name: &&TableName| !self.is_foreign(name) && self.is_repartitioned(name);
-        let Some(name) = self.shapes.keys().find(differs) else { return Ok(()) };
-        let what =
-            format!("cannot copy table {name}: the two sides are not partitioned alike; {}", diff::replacement(name));
+        let Some(name) = self.shapes.keys().find(differs) else {
+            return Ok(());
+        };
+        let what = format!(
+            "cannot copy table {name}: the two sides are not partitioned alike; {}",
+            diff::replacement(name)
+        );
         Err(Error::config(what).in_tables([name.text()]))
     }
 
@@ -155,7 +207,10 @@ impl Inventory {
         for root in self.shapes.keys().filter(|root| !self.is_foreign(root)) {
             let own = self.source.iter().filter(|(_, one)| one.root == *root);
             let statement = |(name, one): (&TableName, &Relation)| {
-                let ((new, _), (old, _)) = one.place.as_ref().zip(self.sink.get(name)?.place.as_ref())?;
+                let ((new, _), (old, _)) = one
+                    .place
+                    .as_ref()
+                    .zip(self.sink.get(name)?.place.as_ref())?;
                 (new != old).then(|| format!("alter table {old} detach partition {name}"))
             };
             let statements = own.filter_map(statement).collect::<Vec<_>>().join("; ");
@@ -172,24 +227,43 @@ impl Inventory {
 
     /// The tables that driftless has created, and that the source no longer has.
     pub(super) fn orphans(&self) -> impl Iterator<Item = (&TableName, &Relation)> {
-        let own = self.sink.iter().filter(|(name, one)| one.place.is_none() && self.made.contains(&name.text()));
+        let own = self
+            .sink
+            .iter()
+            .filter(|(name, one)| one.place.is_none() && self.made.contains(&name.text()));
         own.filter(|(name, _)| !self.source.contains_key(name))
     }
 
     /// Gives an orphan the name of a missing table, if it has the index of that table's key: a rename keeps it.
     pub(super) async fn rename(&self, sink: &Client) -> Result<()> {
-        for (name, shape) in self.shapes.iter().filter(|(name, _)| !self.sink.contains_key(name)) {
+        for (name, shape) in self
+            .shapes
+            .iter()
+            .filter(|(name, _)| !self.sink.contains_key(name))
+        {
             let index = TableName::new(&name.schema, &shape.key_index).to_string();
-            let owner =
-                sink.values("select indrelid from pg_index where indexrelid = to_regclass($1)", &[&index]).await;
+            let owner = sink
+                .values(
+                    "select indrelid from pg_index where indexrelid = to_regclass($1)",
+                    &[&index],
+                )
+                .await;
             let owner: Vec<u32> = owner.map_err(failed)?;
             if let Some((old, _)) = self.orphans().find(|(_, one)| owner.contains(&one.oid)) {
-                let record = "insert into driftless.made_table values ($1, true) on conflict do nothing";
+                let record =
+                    "insert into driftless.made_table values ($1, true) on conflict do nothing";
                 sink.rows(record, &[&name.text()]).await.map_err(failed)?;
-                sink.batch_execute(&format!("alter table {old} rename to {}", quoted(&name.name)))
-                    .await
-                    .map_err(failed)?;
-                tracing::info!(from = old.text(), to = name.text(), "renamed a table in the destination");
+                sink.batch_execute(&format!(
+                    "alter table {old} rename to {}",
+                    quoted(&name.name)
+                ))
+                .await
+                .map_err(failed)?;
+                tracing::info!(
+                    from = old.text(),
+                    to = name.text(),
+                    "renamed a table in the destination"
+                );
             }
         }
         Ok(())
@@ -199,16 +273,37 @@ impl Inventory {
     pub(super) async fn attach(&self, source: &Client, sink: &Client) -> Result<()> {
         // The dump may be newer than the check that refuses unlogged partitions.
         let is_partition = |name| self.source.get(name).is_some_and(|one| one.place.is_some());
-        let unlogged = self.sink.iter().filter(|(name, one)| one.is_unlogged && is_partition(*name));
-        for (name, _) in unlogged.filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name)) {
-            sink.batch_execute(&format!("alter table {name} set logged")).await.map_err(failed)?;
+        let unlogged = self
+            .sink
+            .iter()
+            .filter(|(name, one)| one.is_unlogged && is_partition(*name));
+        for (name, _) in
+            unlogged.filter(|(name, _)| self.is_replicated(name) && !self.is_foreign(name))
+        {
+            sink.batch_execute(&format!("alter table {name} set logged"))
+                .await
+                .map_err(failed)?;
         }
-        for (name, one) in self.missing().into_iter().filter(|(name, _)| self.sink.contains_key(name)) {
-            let Some((parent, bounds)) = &one.place else { continue };
-            let within =
-                source.value("select coalesce(pg_get_partition_constraintdef($1), 'false')", &[&one.oid]).await;
+        for (name, one) in self
+            .missing()
+            .into_iter()
+            .filter(|(name, _)| self.sink.contains_key(name))
+        {
+            let Some((parent, bounds)) = &one.place else {
+                continue;
+            };
+            let within = source
+                .value(
+                    "select coalesce(pg_get_partition_constraintdef($1), 'false')",
+                    &[&one.oid],
+                )
+                .await;
             let within: String = within.map_err(failed)?;
-            let columns: Vec<_> = self.shapes[&one.root].columns.iter().map(|column| quoted(&column.name)).collect();
+            let columns: Vec<_> = self.shapes[&one.root]
+                .columns
+                .iter()
+                .map(|column| quoted(&column.name))
+                .collect();
             let columns = columns.join(", ");
             let sql = format!(
                 "delete from {name}; with moved as (delete from {parent} where {within} returning {columns}) \

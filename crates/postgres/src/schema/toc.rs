@@ -57,18 +57,36 @@ impl Entry {
         let (name, rest) = rest.rsplit_once("; Type: ")?;
         let (kind, rest) = rest.split_once("; Schema: ")?;
         let (schema, owner) = rest.lines().next()?.split_once("; Owner: ")?;
-        let body = body.rsplit_once("\n-- Completed on ").map_or(body, |(body, _)| body);
-        let sql = body.lines().filter(|line| !line.starts_with("SET default_table")).collect::<Vec<_>>().join("\n");
-        let [kind, schema, name, owner, sql] = [kind, schema, name, owner, sql.trim()].map(str::to_owned);
+        let body = body
+            .rsplit_once("\n-- Completed on ")
+            .map_or(body, |(body, _)| body);
+        let sql = body
+            .lines()
+            .filter(|line| !line.starts_with("SET default_table"))
+            .collect::<Vec<_>>()
+            .join("\n");
+        let [kind, schema, name, owner, sql] =
+            [kind, schema, name, owner, sql.trim()].map(str::to_owned);
         let needs = needs.split_whitespace().flat_map(str::parse).collect();
-        Some(Self { id: id.parse().ok()?, oid: oid.parse().ok()?, kind, schema, name, owner, needs, sql })
+        Some(Self {
+            id: id.parse().ok()?,
+            oid: oid.parse().ok()?,
+            kind,
+            schema,
+            name,
+            owner,
+            needs,
+            sql,
+        })
     }
 
     /// What the same object has in the other side's archive.
     pub(super) fn key(&self) -> [&str; 4] {
         let overload = match &*self.kind {
             "DEFAULT ACL" => &self.owner,
-            "OPERATOR" | "OPERATOR CLASS" | "OPERATOR FAMILY" => self.sql.lines().last().unwrap_or_default(),
+            "OPERATOR" | "OPERATOR CLASS" | "OPERATOR FAMILY" => {
+                self.sql.lines().last().unwrap_or_default()
+            }
             _ => "",
         };
         [&self.kind, &self.schema, &self.name, overload]
@@ -90,7 +108,9 @@ impl Entry {
     /// Whether it would act on the rows that driftless writes. `is_replica` says whether that happens under
     /// `session_replication_role = replica`.
     pub(super) fn fires(&self, is_replica: bool) -> bool {
-        let always = [" ENABLE ALWAYS ", " ENABLE REPLICA "].iter().any(|words| self.sql.contains(words));
+        let always = [" ENABLE ALWAYS ", " ENABLE REPLICA "]
+            .iter()
+            .any(|words| self.sql.contains(words));
         self.is(&["FK CONSTRAINT", "RULE", "TRIGGER"])
             && self.name.split(' ').next_back() != Some("_RETURN")
             && (always || !is_replica)
@@ -100,15 +120,23 @@ impl Entry {
 impl std::fmt::Display for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {:?}", self.kind, self.name)?;
-        if self.schema == "-" { Ok(()) } else { write!(f, " in schema {}", self.schema) }
+        if self.schema == "-" {
+            Ok(())
+        } else {
+            write!(f, " in schema {}", self.schema)
+        }
     }
 }
 
 /// Returns the entries of a script, each after those that it needs.
 pub(super) fn parse(script: &str) -> Result<Vec<Entry>> {
     let mut seen = BTreeSet::new();
-    let all = script.split(MARKER).skip(1).map(|text| Entry::parse(text).filter(|entry| seen.insert(entry.id)));
-    let malformed = || Error::config("cannot read the output of pg_restore: the head of an entry is malformed");
+    let all = script
+        .split(MARKER)
+        .skip(1)
+        .map(|text| Entry::parse(text).filter(|entry| seen.insert(entry.id)));
+    let malformed =
+        || Error::config("cannot read the output of pg_restore: the head of an entry is malformed");
     all.collect::<Option<_>>().ok_or_else(malformed)
 }
 
@@ -128,7 +156,11 @@ pub(super) fn with_dependents<'e>(
 
 /// Keeps the tables, the other objects whose names `patterns` cover, their parts, and all that these need. Leaves out
 /// what `is_left_out` accepts, and what depends on that. Returns the entries that it has removed.
-pub(super) fn select(all: &mut Vec<Entry>, patterns: &[Pattern], is_left_out: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+pub(super) fn select(
+    all: &mut Vec<Entry>,
+    patterns: &[Pattern],
+    is_left_out: impl Fn(&Entry) -> bool,
+) -> Vec<Entry> {
     let left_out = with_dependents(&*all, is_left_out);
     let by_id: HashMap<_, _> = all.iter().map(|entry| (entry.id, entry)).collect();
     // Only `*` matches the empty name. The catalog does not know which extensions the bodies of functions need.
@@ -136,7 +168,11 @@ pub(super) fn select(all: &mut Vec<Entry>, patterns: &[Pattern], is_left_out: im
     let (mut chosen, mut count) = (BTreeSet::<u32>::new(), None);
     while count.replace(chosen.len()) != Some(chosen.len()) {
         for entry in all.iter().filter(|entry| !left_out.contains(&entry.id)) {
-            let mut parents = entry.needs.iter().filter(|id| chosen.contains(*id)).filter_map(|id| by_id.get(id));
+            let mut parents = entry
+                .needs
+                .iter()
+                .filter(|id| chosen.contains(*id))
+                .filter_map(|id| by_id.get(id));
             let is_named = || entry.schema != "-" && covers(patterns, &entry.schema, &entry.name);
             let is_chosen = match &*entry.kind {
                 "TABLE" => true,
@@ -144,12 +180,14 @@ pub(super) fn select(all: &mut Vec<Entry>, patterns: &[Pattern], is_left_out: im
                 "SCHEMA" => covers(patterns, &entry.name, ""),
                 "SEQUENCE" if is_named() => true,
                 _ if entry.is_annotation() => match entry.name.strip_prefix("SCHEMA ") {
-                    Some(schema) => parents.next().is_some() || covers(patterns, schema.trim_matches('"'), ""),
+                    Some(schema) => {
+                        parents.next().is_some() || covers(patterns, schema.trim_matches('"'), "")
+                    }
                     None => parents.next().is_some(),
                 },
-                _ if entry.is_part() => {
-                    parents.any(|one| one.is_part() || one.is(&["TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN"]))
-                }
+                _ if entry.is_part() => parents.any(|one| {
+                    one.is_part() || one.is(&["TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN"])
+                }),
                 _ => is_named(),
             };
             if is_chosen || chosen.contains(&entry.id) {
@@ -157,7 +195,8 @@ pub(super) fn select(all: &mut Vec<Entry>, patterns: &[Pattern], is_left_out: im
             }
         }
     }
-    all.extract_if(.., |entry| !chosen.contains(&entry.id)).collect()
+    all.extract_if(.., |entry| !chosen.contains(&entry.id))
+        .collect()
 }
 
 #[cfg(test)]

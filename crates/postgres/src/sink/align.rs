@@ -15,29 +15,60 @@ use crate::writer::session::Session;
 use crate::writer::target::Target;
 use crate::writer::{types, widen};
 
-pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how: Alignment) -> Result<Vec<Finding>> {
-    let Some(schema) = destination.source_schema() else { return Ok(Vec::new()) };
-    let (session, mut shapes) = (Session::for_schema(destination).await?, build::shapes(tables)?);
+pub(crate) async fn align(
+    destination: &Destination,
+    tables: &[Arc<Table>],
+    how: Alignment,
+) -> Result<Vec<Finding>> {
+    let Some(schema) = destination.source_schema() else {
+        return Ok(Vec::new());
+    };
+    let (session, mut shapes) = (
+        Session::for_schema(destination).await?,
+        build::shapes(tables)?,
+    );
     if destination.is_schema_manual {
         return schema.align_sequences(&session, &shapes, how, true).await;
     }
-    let there =
-        catalog::counterparts(&session.client, &shapes.iter().map(|shape| Shape::clone(shape)).collect::<Vec<_>>())
-            .await?;
-    let counterpart = |shape: &Shape| there.iter().find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name));
+    let there = catalog::counterparts(
+        &session.client,
+        &shapes
+            .iter()
+            .map(|shape| Shape::clone(shape))
+            .collect::<Vec<_>>(),
+    )
+    .await?;
+    let counterpart = |shape: &Shape| {
+        there
+            .iter()
+            .find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name))
+    };
     // Only the engine may create a table, because it then copies the rows.
     shapes.retain(|shape| counterpart(shape).is_some());
     if how == Alignment::DryRun {
         shapes.retain(|shape| {
-            counterpart(shape).is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
+            counterpart(shape)
+                .is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
         });
     }
     if shapes.is_empty() {
         return Ok(Vec::new());
     }
-    let (stage, mut found) = (if how == Alignment::Live { Stage::Live } else { Stage::Consistent }, Vec::new());
+    let (stage, mut found) = (
+        if how == Alignment::Live {
+            Stage::Live
+        } else {
+            Stage::Consistent
+        },
+        Vec::new(),
+    );
     let mut note = |result: Result<bool>| match result {
-        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused | Fault::PositionLost) => {
+        Err(error)
+            if matches!(
+                error.fault(),
+                Fault::Config | Fault::Refused | Fault::PositionLost
+            ) =>
+        {
             found.push(Finding::of_error(&error));
             Ok(())
         }
@@ -50,7 +81,10 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
     if matches!(how, Alignment::Replica | Alignment::Live) {
         build::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
-        for (shape, other) in shapes.iter().filter_map(|shape| Some((shape, counterpart(shape)?))) {
+        for (shape, other) in shapes
+            .iter()
+            .filter_map(|shape| Some((shape, counterpart(shape)?)))
+        {
             if has_new_column(shape, other)
                 && let Some(target) = Target::find(&session, &shape.schema, &shape.name).await?
             {
@@ -63,20 +97,38 @@ pub(crate) async fn align(destination: &Destination, tables: &[Arc<Table>], how:
         note(schema.create_tables(&session, &shapes, false).await)?;
         let mut restored = schema.restore(&session, &shapes, stage).await;
         // A foreign key locks two tables, which a commit may lock in the other order.
-        if restored.as_ref().is_ok_and(|refused| refused.iter().flatten().any(|why| why.contains("deadlock"))) {
+        if restored
+            .as_ref()
+            .is_ok_and(|refused| refused.iter().flatten().any(|why| why.contains("deadlock")))
+        {
             restored = schema.restore(&session, &shapes, stage).await;
         }
         note(restored.map(|refused| refused.is_some()))?;
     }
-    found.extend(schema.differences(&session, &shapes, stage, how != Alignment::DryRun).await?);
-    found.extend(schema.align_sequences(&session, &shapes, how, false).await?);
+    found.extend(
+        schema
+            .differences(&session, &shapes, stage, how != Alignment::DryRun)
+            .await?,
+    );
+    found.extend(
+        schema
+            .align_sequences(&session, &shapes, how, false)
+            .await?,
+    );
     Ok(found)
 }
 
 fn has_new_column(source: &Shape, sink: &Shape) -> bool {
-    source.columns.iter().any(|column| sink.column(&column.name).is_none())
+    source
+        .columns
+        .iter()
+        .any(|column| sink.column(&column.name).is_none())
 }
 
 fn has_other_type(source: &Shape, sink: &Shape) -> bool {
-    source.types.iter().any(|one| sink.types.iter().any(|known| known.name == one.name && known.kind != one.kind))
+    source.types.iter().any(|one| {
+        sink.types
+            .iter()
+            .any(|known| known.name == one.name && known.kind != one.kind)
+    })
 }

@@ -43,36 +43,66 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
     let shapes = shapes(tables)?;
     destination.load_fits(&session.client).await?;
     for (shape, target) in shapes.iter().zip(targets(&session, &shapes).await) {
-        let (target, before) =
-            (target.map_err(|error| error.in_tables([shape.full_name()]))?, destination.fitted(&shape.full_name()));
-        let is_unfilled = |target: &Target| before.is_some_and(|before| !unfilled(target, shape, &before).is_empty());
+        let (target, before) = (
+            target.map_err(|error| error.in_tables([shape.full_name()]))?,
+            destination.fitted(&shape.full_name()),
+        );
+        let is_unfilled = |target: &Target| {
+            before.is_some_and(|before| !unfilled(target, shape, &before).is_empty())
+        };
         if target.as_ref().is_none_or(is_unfilled) {
             lost.push(shape.full_name());
         }
     }
-    if let Some(schema) = destination.schema().filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some())) {
+    if let Some(schema) = destination
+        .schema()
+        .filter(|_| shapes.iter().any(|shape| shape.partition_key.is_some()))
+    {
         lost.extend(schema.regrouped(&session, &shapes).await?);
     }
     Ok(lost)
 }
 
 pub(super) fn shapes(tables: &[Arc<Table>]) -> Result<Vec<Arc<Shape>>> {
-    tables.iter().filter(|table| !table.is_pseudo()).map(|table| Shape::of(table)).collect()
+    tables
+        .iter()
+        .filter(|table| !table.is_pseudo())
+        .map(|table| Shape::of(table))
+        .collect()
 }
 
 /// Looks up the destination's tables side by side, so that their number adds no round trips.
-pub(super) async fn targets(session: &Session, shapes: &[Arc<Shape>]) -> Vec<Result<Option<Target>>> {
-    join_all(shapes.iter().map(|shape| Target::find(session, &shape.schema, &shape.name))).await
+pub(super) async fn targets(
+    session: &Session,
+    shapes: &[Arc<Shape>],
+) -> Vec<Result<Option<Target>>> {
+    join_all(
+        shapes
+            .iter()
+            .map(|shape| Target::find(session, &shape.schema, &shape.name)),
+    )
+    .await
 }
 
 /// Waits until no other session of driftless creates tables or their parts. The lock ends with the session.
 pub(super) async fn lock_tables(session: &Session) -> Result<()> {
-    let locked = session.client.batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
-    locked.await.map_err(|error| translate(&error, "wait for another session to create tables or indexes"))
+    let locked = session
+        .client
+        .batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
+    locked.await.map_err(|error| {
+        translate(
+            &error,
+            "wait for another session to create tables or indexes",
+        )
+    })
 }
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
-pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], next: Next) -> Result<()> {
+pub(super) async fn prepare(
+    destination: &Destination,
+    tables: &[Arc<Table>],
+    next: Next,
+) -> Result<()> {
     // In the Teleport layout, the claim has created the tables.
     if destination.layout == Layout::Cluster {
         return Ok(());
@@ -84,8 +114,11 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
-    let next =
-        if next == Next::Load && (destination.has_siblings || destination.is_audit) { Next::Stream } else { next };
+    let next = if next == Next::Load && (destination.has_siblings || destination.is_audit) {
+        Next::Stream
+    } else {
+        next
+    };
     let (load, shapes) = (next == Next::Load, shapes(tables)?);
     if let Some(schema) = destination.schema().filter(|_| next == Next::Resync) {
         Box::pin(schema.rename_tables(&session, &shapes)).await?;
@@ -94,10 +127,15 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_tables` builds them at once.
     if load && destination.schema().is_none() {
-        survey.findings.extend(dry_run(&session, &survey.missing).await?);
+        survey
+            .findings
+            .extend(dry_run(&session, &survey.missing).await?);
     }
     if !survey.findings.is_empty() {
-        let what = format!("cannot prepare the destination: {}", join_findings(&survey.findings));
+        let what = format!(
+            "cannot prepare the destination: {}",
+            join_findings(&survey.findings)
+        );
         return Err(Error::config(what).in_tables(survey.unfit));
     }
     let is_any_missing = !survey.missing.is_empty();
@@ -113,7 +151,10 @@ pub(super) async fn prepare(destination: &Destination, tables: &[Arc<Table>], ne
     }
     destination.save_fits(&session.client, &shapes).await?;
     if let Some(schema) = destination.schema() {
-        if is_any_missing || next == Next::Resync || shapes.iter().any(|shape| shape.partition_key.is_some()) {
+        if is_any_missing
+            || next == Next::Resync
+            || shapes.iter().any(|shape| shape.partition_key.is_some())
+        {
             lock_tables(&session).await?;
             Box::pin(schema.create_tables(&session, &shapes, true)).await?;
             destination.tables_changed();
@@ -146,8 +187,16 @@ async fn create_audit_version(session: &Session) -> Result<()> {
     if found.is_some_and(|found| !found.was_empty) {
         return Ok(());
     }
-    let done = session.client.batch_execute(&teleport::version_table(audit::VERSIONS, 1)).await;
-    done.map_err(|error| translate(&error, format!("create table {} in the destination", audit::VERSIONS)))
+    let done = session
+        .client
+        .batch_execute(&teleport::version_table(audit::VERSIONS, 1))
+        .await;
+    done.map_err(|error| {
+        translate(
+            &error,
+            format!("create table {} in the destination", audit::VERSIONS),
+        )
+    })
 }
 
 /// Finds everything that [`prepare`] would refuse, and differences that only deserve a warning. Changes nothing.
@@ -160,11 +209,14 @@ pub(crate) async fn refusals(
     tables: &[Arc<Table>],
     load: bool,
 ) -> Result<Vec<Finding>> {
-    let mut survey = Survey::of(session, destination, &shapes(tables)?, Next::of(load), true).await?;
-    survey.findings.extend(match destination.schema().filter(|_| !survey.missing.is_empty()) {
-        Some(schema) => Box::pin(schema.preflight(session, &shapes(tables)?)).await?,
-        None => dry_run(session, &survey.missing).await?,
-    });
+    let mut survey =
+        Survey::of(session, destination, &shapes(tables)?, Next::of(load), true).await?;
+    survey.findings.extend(
+        match destination.schema().filter(|_| !survey.missing.is_empty()) {
+            Some(schema) => Box::pin(schema.preflight(session, &shapes(tables)?)).await?,
+            None => dry_run(session, &survey.missing).await?,
+        },
+    );
     Ok(survey.findings)
 }
 
@@ -172,9 +224,18 @@ pub(crate) async fn refusals(
 pub(crate) fn join_findings(findings: &[Finding]) -> String {
     let same = findings.chunk_by(|one, next| one.advice == next.advice);
     let clauses = same.map(|findings| {
-        let what: Vec<&str> = findings.iter().map(|finding| finding.what.as_str()).collect();
-        let advice = findings.first().map_or("", |finding| finding.advice.as_str());
-        if advice.is_empty() { what.join("; ") } else { format!("{}: {advice}", what.join("; ")) }
+        let what: Vec<&str> = findings
+            .iter()
+            .map(|finding| finding.what.as_str())
+            .collect();
+        let advice = findings
+            .first()
+            .map_or("", |finding| finding.advice.as_str());
+        if advice.is_empty() {
+            what.join("; ")
+        } else {
+            format!("{}: {advice}", what.join("; "))
+        }
     });
     clauses.collect::<Vec<_>>().join("; ")
 }
@@ -183,17 +244,36 @@ pub(crate) fn join_findings(findings: &[Finding]) -> String {
 async fn create_tables(session: &Session, shapes: &[Arc<Shape>], load: bool) -> Result<()> {
     const RECORD: &str = "insert into driftless.made_table select unnest($1), $2 \
         on conflict (name) do update set settled = excluded.settled";
-    let scripts = shapes.iter().map(|shape| create::table(shape, !load)).collect::<Result<Vec<_>>>()?;
+    let scripts = shapes
+        .iter()
+        .map(|shape| create::table(shape, !load))
+        .collect::<Result<Vec<_>>>()?;
     let names: Vec<_> = shapes.iter().map(|shape| shape.full_name()).collect();
     for (index, (name, script)) in names.iter().zip(scripts).enumerate() {
         let broken = |error| translate(&error, format!("create table {name:?} in the destination"));
-        session.client.batch_execute(&format!("begin; {script}")).await.map_err(broken)?;
+        session
+            .client
+            .batch_execute(&format!("begin; {script}"))
+            .await
+            .map_err(broken)?;
         if index == 0 {
             // A script also creates the tables from which its own inherits.
-            session.client.rows(RECORD, &[&names, &false]).await.map_err(broken)?;
+            session
+                .client
+                .rows(RECORD, &[&names, &false])
+                .await
+                .map_err(broken)?;
         }
-        session.client.rows(RECORD, &[&vec![name.as_str()], &!load]).await.map_err(broken)?;
-        session.client.batch_execute("commit").await.map_err(broken)?;
+        session
+            .client
+            .rows(RECORD, &[&vec![name.as_str()], &!load])
+            .await
+            .map_err(broken)?;
+        session
+            .client
+            .batch_execute("commit")
+            .await
+            .map_err(broken)?;
         tracing::info!(table = name, "created the table in the destination");
     }
     Ok(())
@@ -205,13 +285,25 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
         return Ok(());
     }
     let session = Session::for_schema(destination).await?;
-    let waiting = session.client.values("select name from driftless.made_table where not settled", &[]).await;
-    let waiting: Vec<String> =
-        waiting.map_err(|error| translate(&error, "look up which tables of the destination still need their keys"))?;
+    let waiting = session
+        .client
+        .values(
+            "select name from driftless.made_table where not settled",
+            &[],
+        )
+        .await;
+    let waiting: Vec<String> = waiting.map_err(|error| {
+        translate(
+            &error,
+            "look up which tables of the destination still need their keys",
+        )
+    })?;
     let shapes = shapes(tables)?;
-    if let Some(schema) =
-        destination.schema().filter(|_| shapes.iter().any(|shape| waiting.contains(&shape.full_name())))
-    {
+    if let Some(schema) = destination.schema().filter(|_| {
+        shapes
+            .iter()
+            .any(|shape| waiting.contains(&shape.full_name()))
+    }) {
         Box::pin(schema.restore(&session, &shapes, Stage::Keys)).await?;
     }
     // After a restore, these statements find out what is still missing, and why.
@@ -221,19 +313,31 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
         }
         let shape = names::free(&session, shape).await?;
         let broken = |error| {
-            translate(&error, format!("build keys and indexes of table {:?}", shape.full_name()))
-                .in_tables([shape.full_name()])
+            translate(
+                &error,
+                format!("build keys and indexes of table {:?}", shape.full_name()),
+            )
+            .in_tables([shape.full_name()])
         };
         let (mut refused, table_sql) = (Vec::new(), shape.table_name().to_string());
-        for statement in create::keys(&shape).into_iter().chain([format!("analyze {table_sql}")]) {
-            if let Err(error) = locks::run_exclusive(&session, destination, &table_sql, &statement).await {
+        for statement in create::keys(&shape)
+            .into_iter()
+            .chain([format!("analyze {table_sql}")])
+        {
+            if let Err(error) =
+                locks::run_exclusive(&session, destination, &table_sql, &statement).await
+            {
                 refused.push(refused_by_rows(&shape, &error).ok_or_else(|| broken(error))?);
             }
         }
         destination.tables_changed();
         if refused.is_empty() {
             let text = "update driftless.made_table set settled = true where name = $1";
-            session.client.rows(text, &[&shape.full_name()]).await.map_err(broken)?;
+            session
+                .client
+                .rows(text, &[&shape.full_name()])
+                .await
+                .map_err(broken)?;
         } else {
             tracing::warn!(
                 table = %shape.full_name(),
@@ -255,6 +359,10 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
 /// The conflict ends when the pipeline brings the change of row A.
 fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
-    let db = error.as_db_error().filter(|db| excluded.contains(db.code()))?;
-    db.constraint().filter(|name| *name != shape.key_index).map(str::to_owned)
+    let db = error
+        .as_db_error()
+        .filter(|db| excluded.contains(db.code()))?;
+    db.constraint()
+        .filter(|name| *name != shape.key_index)
+        .map(str::to_owned)
 }

@@ -30,7 +30,8 @@ use crate::writer::session::{Session, refuse_standby};
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
 /// Takes the lock for creating or dropping Teleport's tables and driftless' own.
-pub(super) const LOCK_TABLES: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
+pub(super) const LOCK_TABLES: &str =
+    "select pg_advisory_xact_lock(hashtext('driftless'), hashtext(''))";
 /// LIMIT: timeouts of the transaction in which a claim holds its locks. They are short, so that a suspended process
 /// does not keep the locks for long.
 pub(super) const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
@@ -39,10 +40,16 @@ pub(super) const BEGIN: &str = "begin isolation level read committed; set local 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
-pub(crate) async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Result<(LaneRecord, PgLane)> {
+pub(crate) async fn claim(
+    destination: &Arc<Destination>,
+    claim: &Claim,
+) -> Result<(LaneRecord, PgLane)> {
     let session = Session::open(destination).await?;
-    let Takeover { lane: record, record: PipelineRecord { foreign, .. }, .. } =
-        raise_epoch(&session, destination.layout, claim).await?;
+    let Takeover {
+        lane: record,
+        record: PipelineRecord { foreign, .. },
+        ..
+    } = raise_epoch(&session, destination.layout, claim).await?;
     tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
     warn_about_settings(&session, destination.layout);
     if !destination.has_secrets
@@ -59,8 +66,12 @@ pub(crate) async fn claim(destination: &Arc<Destination>, claim: &Claim) -> Resu
 /// Logs a warning if driftless' database role may not change server settings that driftless needs.
 fn warn_about_settings(session: &Session, layout: Layout) {
     // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
-    let settings = session.refused.iter().filter(|name| **name != "log_parameter_max_length");
-    let (triggers, log): (Vec<&str>, Vec<&str>) = settings.partition(|name| **name == "session_replication_role");
+    let settings = session
+        .refused
+        .iter()
+        .filter(|name| **name != "log_parameter_max_length");
+    let (triggers, log): (Vec<&str>, Vec<&str>) =
+        settings.partition(|name| **name == "session_replication_role");
     if !triggers.is_empty() {
         tracing::warn!(
             "the destination's role may not set session_replication_role: triggers may fire, and foreign keys may \
@@ -91,9 +102,17 @@ fn warn_about_settings(session: &Session, layout: Layout) {
 /// tables.
 async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
     let client = &session.client;
-    let broken = |error| translate(&error, "create the schema `driftless` and its tables in the destination");
+    let broken = |error| {
+        translate(
+            &error,
+            "create the schema `driftless` and its tables in the destination",
+        )
+    };
     if !ledger::is_complete(client).await? {
-        client.batch_execute(&format!("begin; {LOCK_TABLES}; {}; commit", ledger::CREATE)).await.map_err(broken)?;
+        client
+            .batch_execute(&format!("begin; {LOCK_TABLES}; {}; commit", ledger::CREATE))
+            .await
+            .map_err(broken)?;
     }
     if layout == Layout::Cluster {
         super::teleport::create_tables(session).await?;
@@ -111,15 +130,34 @@ pub(crate) async fn decide(
     claim: &Claim,
     known: Option<&PipelineRecord>,
 ) -> Result<Takeover> {
-    let target = if layout == Layout::Raw { String::new() } else { crate::name::qualified(&session.schema, "kv") };
+    let target = if layout == Layout::Raw {
+        String::new()
+    } else {
+        crate::name::qualified(&session.schema, "kv")
+    };
     if layout != Layout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
         let text = "select name from driftless.pipeline where manifest->>'target' = $1";
-        let writers: Vec<String> =
-            session.client.values(text, &[&target]).await.map_err(|error| translate(&error, claim))?;
-        refuse_neighbours(claim, &format!("table {target} of the destination"), writers)?;
+        let writers: Vec<String> = session
+            .client
+            .values(text, &[&target])
+            .await
+            .map_err(|error| translate(&error, claim))?;
+        refuse_neighbours(
+            claim,
+            &format!("table {target} of the destination"),
+            writers,
+        )?;
     }
     // A later claim may have the flag only because of another pipeline, which need not stay; see `ledger::inspect`.
-    Takeover::of(&Claim { foreign: claim.foreign && known.is_none(), ..claim.clone() }, &target, known, false)
+    Takeover::of(
+        &Claim {
+            foreign: claim.foreign && known.is_none(),
+            ..claim.clone()
+        },
+        &target,
+        known,
+        false,
+    )
 }
 
 async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
@@ -136,14 +174,22 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
             Ok(taken) => {
                 let (pipeline, lane) = (claim.pipeline.as_str(), i32::from(claim.lane));
                 client
-                    .run_all(&[("commit", &[]), (keepalive::DELETE_OLDER, &[&pipeline, &lane])])
+                    .run_all(&[
+                        ("commit", &[]),
+                        (keepalive::DELETE_OLDER, &[&pipeline, &lane]),
+                    ])
                     .await
                     .map_err(broken)?;
                 return Ok(taken);
             }
-            Err(error) if error.code() != Some(SqlState::LOCK_NOT_AVAILABLE.code()) => return Err(error),
+            Err(error) if error.code() != Some(SqlState::LOCK_NOT_AVAILABLE.code()) => {
+                return Err(error);
+            }
             Err(_) if begun.elapsed() > TIMEOUT => {
-                return Err(Error::transient("another session keeps the lane's record locked").during(claim));
+                return Err(
+                    Error::transient("another session keeps the lane's record locked")
+                        .during(claim),
+                );
             }
             Err(_) => {}
         }
@@ -152,7 +198,12 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
 
 /// Ends the sessions of the writers that `takeover` fences.
 async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<()> {
-    let lane = (!takeover.resets).then(|| (i32::from(claim.lane), (takeover.lane.epoch - 1).cast_signed()));
+    let lane = (!takeover.resets).then(|| {
+        (
+            i32::from(claim.lane),
+            (takeover.lane.epoch - 1).cast_signed(),
+        )
+    });
     if takeover.creates && !takeover.resets {
         Ok(())
     } else {
@@ -165,8 +216,19 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
     let (client, pipeline) = (&session.client, claim.pipeline.as_str());
     let broken = |error| translate(&error, claim);
     let text = "select from driftless.lane where pipeline = $1 and lane = $2 for update";
-    let lock = async { client.run_all(&[(LOCK, &[&pipeline]), (text, &[&pipeline, &i32::from(claim.lane)])]).await };
-    let (begun, locked, known) = tokio::join!(client.batch_execute(BEGIN), lock, ledger::read(client, &claim.pipeline));
+    let lock = async {
+        client
+            .run_all(&[
+                (LOCK, &[&pipeline]),
+                (text, &[&pipeline, &i32::from(claim.lane)]),
+            ])
+            .await
+    };
+    let (begun, locked, known) = tokio::join!(
+        client.batch_execute(BEGIN),
+        lock,
+        ledger::read(client, &claim.pipeline)
+    );
     let known = begun.and(locked).map_err(broken).and(known)?;
     if known.is_none() {
         // Of two new pipelines for one table, the second must see the first.
@@ -178,13 +240,23 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
     let takeover = decide(session, layout, claim, known.as_ref()).await?;
     // The previous owner may have opened a new session in the meantime.
     end_previous_sessions(client, claim, &takeover).await?;
-    record_claim(client, claim, &takeover).await.map_err(broken)?;
+    record_claim(client, claim, &takeover)
+        .await
+        .map_err(broken)?;
     Ok(takeover)
 }
 
 /// Stores `takeover`, and registers this session as the lane's writer.
-async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<(), tokio_postgres::Error> {
-    let (pipeline, lane, epoch) = (claim.pipeline.as_str(), i32::from(claim.lane), takeover.lane.epoch.cast_signed());
+async fn record_claim(
+    client: &Client,
+    claim: &Claim,
+    takeover: &Takeover,
+) -> Result<(), tokio_postgres::Error> {
+    let (pipeline, lane, epoch) = (
+        claim.pipeline.as_str(),
+        i32::from(claim.lane),
+        takeover.lane.epoch.cast_signed(),
+    );
     if takeover.resets {
         ledger::delete_lanes(client, pipeline).await?;
     }
@@ -197,21 +269,36 @@ async fn record_claim(client: &Client, claim: &Claim, takeover: &Takeover) -> Re
         on conflict (name) do update set manifest = excluded.manifest";
     let key: Parameters<'_> = &[&pipeline, &lane, &epoch];
     client
-        .run_all(&[(keepalive::INSERT, key), (&hold, key), (manifest, &[&pipeline, &takeover.record.manifest()])])
+        .run_all(&[
+            (keepalive::INSERT, key),
+            (&hold, key),
+            (manifest, &[&pipeline, &takeover.record.manifest()]),
+        ])
         .await?;
     if takeover.creates {
         for (partition, position) in takeover.lane.checkpoint.iter() {
             let text = "insert into driftless.position (pipeline, lane, partition, position) values ($1, $2, $3, $4)";
-            client.rows(text, &[&pipeline, &lane, &partition.as_str(), &position.to_string()]).await?;
+            client
+                .rows(
+                    text,
+                    &[&pipeline, &lane, &partition.as_str(), &position.to_string()],
+                )
+                .await?;
         }
     }
     Ok(())
 }
 
 /// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
-pub(crate) async fn swap_control(destination: &Destination, seen: Option<&str>, new: &str) -> Result<bool> {
+pub(crate) async fn swap_control(
+    destination: &Destination,
+    seen: Option<&str>,
+    new: &str,
+) -> Result<bool> {
     let session = destination.endpoint.borrow().await?;
-    let (client, broken) = (&*session, |error| translate(&error, "write the control record"));
+    let (client, broken) = (&*session, |error| {
+        translate(&error, "write the control record")
+    });
     // With this lock, `forget` cannot drop the schema in the meantime.
     let (primary, begun, locked, is_complete) = tokio::join!(
         refuse_standby(client),
@@ -219,21 +306,33 @@ pub(crate) async fn swap_control(destination: &Destination, seen: Option<&str>, 
         client.batch_execute(LOCK_TABLES),
         ledger::is_complete(client)
     );
-    if !primary.and(begun.and(locked).map_err(broken)).and(is_complete)? {
+    if !primary
+        .and(begun.and(locked).map_err(broken))
+        .and(is_complete)?
+    {
         client.batch_execute(ledger::CREATE).await.map_err(broken)?;
     }
     let written = match seen {
         Some(seen) => {
-            client.rows("update driftless.control set record = $1 where record = $2 returning id", &[&new, &seen]).await
-        }
-        None => {
             client
-                .rows("insert into driftless.control values (1, $1) on conflict do nothing returning id", &[&new])
+                .rows(
+                    "update driftless.control set record = $1 where record = $2 returning id",
+                    &[&new, &seen],
+                )
                 .await
         }
+        None => client
+            .rows(
+                "insert into driftless.control values (1, $1) on conflict do nothing returning id",
+                &[&new],
+            )
+            .await,
     };
     let is_written = !written.map_err(broken)?.is_empty();
-    client.batch_execute(if is_written { "commit" } else { "rollback" }).await.map_err(broken)?;
+    client
+        .batch_execute(if is_written { "commit" } else { "rollback" })
+        .await
+        .map_err(broken)?;
     session.give_back();
     Ok(is_written)
 }

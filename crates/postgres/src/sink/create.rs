@@ -25,9 +25,15 @@ const ADVICE: &str = "create what is missing in the destination, or load the sou
 /// Returns SQL that runs `statement`, unless what it creates exists.
 pub(crate) fn unless_there(statement: &str) -> String {
     let exists = "duplicate_object or duplicate_table or duplicate_function";
-    let block = format!("begin execute {}; exception when {exists} then null; end", literal(statement));
+    let block = format!(
+        "begin execute {}; exception when {exists} then null; end",
+        literal(statement)
+    );
     // The body of a function may name what comes later.
-    format!("set local check_function_bodies = off; do {}", literal(&block))
+    format!(
+        "set local check_function_bodies = off; do {}",
+        literal(&block)
+    )
 }
 
 /// Returns the SQL that creates a table and what it needs, and if it `has_keys`, its keys and indexes.
@@ -41,8 +47,16 @@ pub(crate) fn table(shape: &Shape, has_keys: bool) -> Result<String> {
             shape.full_name()
         )));
     }
-    let script = shape.script.needs.iter().chain(&shape.script.table).map(|statement| unless_there(statement));
-    Ok(script.chain(keys(shape).into_iter().filter(|_| has_keys)).collect::<Vec<_>>().join("; "))
+    let script = shape
+        .script
+        .needs
+        .iter()
+        .chain(&shape.script.table)
+        .map(|statement| unless_there(statement));
+    Ok(script
+        .chain(keys(shape).into_iter().filter(|_| has_keys))
+        .collect::<Vec<_>>()
+        .join("; "))
 }
 
 /// Returns the statements that add a table's constraints and indexes, as the source's server has printed them.
@@ -50,13 +64,18 @@ pub(crate) fn keys(shape: &Shape) -> Vec<String> {
     let table = shape.table_name();
     let oid = format!("{}::regclass", literal(&table.to_string()));
     let constraints = shape.constraints.iter().map(|one| {
-        let there = format!("select from pg_constraint where conrelid = {oid} and conname = {}", literal(&one.name));
+        let there = format!(
+            "select from pg_constraint where conrelid = {oid} and conname = {}",
+            literal(&one.name)
+        );
         unless(&format!("exists ({there})"), &one.addition(&table))
     });
     // Unlike a failed `create index`, this does not wait for the table's writers.
     let indexes = shape.indexes.iter().map(|one| {
         let name = literal(&qualified(&shape.schema, &one.name));
-        let there = format!("select from pg_index where indrelid = {oid} and indexrelid = to_regclass({name})");
+        let there = format!(
+            "select from pg_index where indrelid = {oid} and indexrelid = to_regclass({name})"
+        );
         unless(&format!("exists ({there})"), &one.definition)
     });
     let identity = match (shape.identity, &shape.identity_index) {
@@ -91,13 +110,23 @@ pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<
                 Err(error) if error.fault().is_transient() => return Err(error),
                 Err(error) => {
                     run(session, "rollback to driftless", &attempt).await?;
-                    let lacks_privilege = error.code() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code());
-                    let advice = if lacks_privilege { grant(session, shape).await? } else { ADVICE.to_owned() };
+                    let lacks_privilege =
+                        error.code() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code());
+                    let advice = if lacks_privilege {
+                        grant(session, shape).await?
+                    } else {
+                        ADVICE.to_owned()
+                    };
                     refused.push(Finding::error(error.to_string(), advice));
                 }
             }
         }
-        run(session, "rollback", "roll back the dry run of creating tables").await?;
+        run(
+            session,
+            "rollback",
+            "roll back the dry run of creating tables",
+        )
+        .await?;
     }
     Ok(refused)
 }
@@ -112,5 +141,9 @@ async fn grant(session: &Session, shape: &Shape) -> Result<String> {
 }
 
 async fn run(session: &Session, sql: &str, attempt: &str) -> Result<()> {
-    session.client.batch_execute(sql).await.map_err(|error| translate(&error, attempt))
+    session
+        .client
+        .batch_execute(sql)
+        .await
+        .map_err(|error| translate(&error, attempt))
 }

@@ -21,7 +21,11 @@ const MAY_DROP_SCHEMA: &str = "\
     and exists (select from pg_namespace where nspname = 'driftless' and pg_has_role(nspowner, 'usage'))";
 
 /// Removes the records of a pipeline: see [`driftless_core::sink::Sink::forget`].
-pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+pub async fn forget(
+    destination: &Destination,
+    pipeline: &PipelineId,
+    seen: &PipelineRecord,
+) -> Result<()> {
     let session = destination.endpoint.borrow().await?;
     let client = &*session;
     let (primary, is_complete) = tokio::join!(refuse_standby(client), ledger::is_complete(client));
@@ -30,7 +34,11 @@ pub async fn forget(destination: &Destination, pipeline: &PipelineId, seen: &Pip
     }
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     let removed = remove(client, pipeline, seen).await;
-    let end = if removed.is_ok() { "commit" } else { "rollback" };
+    let end = if removed.is_ok() {
+        "commit"
+    } else {
+        "rollback"
+    };
     client.batch_execute(end).await.map_err(broken)?;
     session.give_back();
     removed
@@ -40,18 +48,39 @@ async fn remove(client: &Client, pipeline: &PipelineId, seen: &PipelineRecord) -
     let broken = |error| translate(&error, format!("forget pipeline {pipeline}"));
     // Take the locks in the same order as a claim, to avoid a deadlock: first the pipeline's lock, then the lock for
     // creating records.
-    let lock = async { client.run_all(&[(claim::LOCK, &[&pipeline.as_str()]), (claim::LOCK_TABLES, &[])]).await };
-    let (begun, locked, known) = tokio::join!(client.batch_execute(claim::BEGIN), lock, ledger::read(client, pipeline));
+    let lock = async {
+        client
+            .run_all(&[
+                (claim::LOCK, &[&pipeline.as_str()]),
+                (claim::LOCK_TABLES, &[]),
+            ])
+            .await
+    };
+    let (begun, locked, known) = tokio::join!(
+        client.batch_execute(claim::BEGIN),
+        lock,
+        ledger::read(client, pipeline)
+    );
     if let Some(record) = begun.and(locked).map_err(broken).and(known)? {
         refuse_if_claimed(pipeline, seen, &record)?;
     }
     let (lanes, manifest, is_last) = tokio::join!(
         ledger::delete_lanes(client, pipeline.as_str()),
-        async { client.rows("delete from driftless.pipeline where name = $1", &[&pipeline.as_str()]).await },
+        async {
+            client
+                .rows(
+                    "delete from driftless.pipeline where name = $1",
+                    &[&pipeline.as_str()],
+                )
+                .await
+        },
         client.value::<bool>(MAY_DROP_SCHEMA, &[])
     );
     if lanes.and(manifest).and(is_last).map_err(broken)? {
-        client.batch_execute("drop schema driftless cascade").await.map_err(broken)?;
+        client
+            .batch_execute("drop schema driftless cascade")
+            .await
+            .map_err(broken)?;
     }
     Ok(())
 }

@@ -23,18 +23,39 @@ const INDEXES: &str = "\
 ///
 /// # Errors
 /// Connection errors.
-pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shape) -> Result<Vec<Finding>> {
+pub(crate) async fn differences(
+    session: &Session,
+    target: &Target,
+    shape: &Shape,
+) -> Result<Vec<Finding>> {
     let found = session.client.rows(INDEXES, &[&target.oid]).await;
-    let found = found.map_err(|error| translate(&error, format!("look up the indexes of table {:?}", target.name)))?;
-    let found = found.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?, get(row, 2)?)));
+    let found = found.map_err(|error| {
+        translate(
+            &error,
+            format!("look up the indexes of table {:?}", target.name),
+        )
+    })?;
+    let found = found
+        .iter()
+        .map(|row| Ok((get(row, 0)?, get(row, 1)?, get(row, 2)?)));
     let found: Vec<(String, String, bool)> = found.collect::<Result<_>>()?;
 
-    let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c');
+    let constraints = shape
+        .constraints
+        .iter()
+        .filter(|constraint| constraint.kind != 'c');
     let constraints = constraints.map(|constraint| constraint.definition.as_str());
-    let unique = shape.indexes.iter().filter(|index| index.unique).map(|index| index.definition.as_str());
+    let unique = shape
+        .indexes
+        .iter()
+        .filter(|index| index.unique)
+        .map(|index| index.definition.as_str());
     let at_source: Vec<&str> = constraints.chain(unique).map(elements).collect();
     let mut findings = Vec::new();
-    for (name, _, _) in found.iter().filter(|(_, text, is_unique)| *is_unique && !at_source.contains(&elements(text))) {
+    for (name, _, _) in found
+        .iter()
+        .filter(|(_, text, is_unique)| *is_unique && !at_source.contains(&elements(text)))
+    {
         let what = format!(
             "table {:?} has the unique constraint or index {name:?}, which the source's table lacks: if two rows of \
              the source violate it, the pipeline stops",
@@ -44,8 +65,14 @@ pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shap
         findings.push(Finding::warning(what, advice));
     }
     if let Some((names, statements)) = lacking(shape, &found) {
-        let what = format!("table {:?} lacks indexes that the source's table has: {names}", target.name);
-        findings.push(Finding::warning(what, format!("create them before a failover: {statements}")));
+        let what = format!(
+            "table {:?} lacks indexes that the source's table has: {names}",
+            target.name
+        );
+        findings.push(Finding::warning(
+            what,
+            format!("create them before a failover: {statements}"),
+        ));
     }
     Ok(findings)
 }
@@ -54,21 +81,44 @@ pub(crate) async fn differences(session: &Session, target: &Target, shape: &Shap
 /// create them. `None` if it lacks none.
 fn lacking(shape: &Shape, found: &[(String, String, bool)]) -> Option<(String, String)> {
     let table = shape.table_name();
-    let constraints = shape.constraints.iter().filter(|constraint| matches!(constraint.kind, 'u' | 'x'));
-    let constraints =
-        constraints.map(|constraint| (&constraint.name, &constraint.definition, constraint.addition(&table)));
-    let indexes = shape.indexes.iter().map(|index| (&index.name, &index.definition, index.definition.clone()));
-    let is_there = |definition: &str| found.iter().any(|(_, text, _)| elements(text) == elements(definition));
-    let lacking = constraints.chain(indexes).filter(|(_, definition, _)| !is_there(definition));
-    let (names, statements): (Vec<_>, Vec<_>) = lacking.map(|(name, _, sql)| (format!("{name:?}"), sql)).unzip();
+    let constraints = shape
+        .constraints
+        .iter()
+        .filter(|constraint| matches!(constraint.kind, 'u' | 'x'));
+    let constraints = constraints.map(|constraint| {
+        (
+            &constraint.name,
+            &constraint.definition,
+            constraint.addition(&table),
+        )
+    });
+    let indexes = shape
+        .indexes
+        .iter()
+        .map(|index| (&index.name, &index.definition, index.definition.clone()));
+    let is_there = |definition: &str| {
+        found
+            .iter()
+            .any(|(_, text, _)| elements(text) == elements(definition))
+    };
+    let lacking = constraints
+        .chain(indexes)
+        .filter(|(_, definition, _)| !is_there(definition));
+    let (names, statements): (Vec<_>, Vec<_>) = lacking
+        .map(|(name, _, sql)| (format!("{name:?}"), sql))
+        .unzip();
     (!names.is_empty()).then(|| (names.join(", "), statements.join("; ")))
 }
 
 /// Returns a definition's column list and any text after it: `(email)` for `UNIQUE (email)`. This part is the same for
 /// a constraint and its index.
 fn elements(definition: &str) -> &str {
-    let rest = definition.split_once(" USING ").map_or(definition, |(_, rest)| rest);
-    rest.find('(').and_then(|begin| rest.get(begin..)).unwrap_or(rest)
+    let rest = definition
+        .split_once(" USING ")
+        .map_or(definition, |(_, rest)| rest);
+    rest.find('(')
+        .and_then(|begin| rest.get(begin..))
+        .unwrap_or(rest)
 }
 
 #[cfg(test)]
@@ -79,7 +129,10 @@ mod tests {
     fn constraint_and_index_on_the_same_columns_are_equal() {
         for (definition, expected) in [
             ("UNIQUE (v)", "(v)"),
-            ("CREATE UNIQUE INDEX \"t(v)\" ON public.t USING btree (v)", "(v)"),
+            (
+                "CREATE UNIQUE INDEX \"t(v)\" ON public.t USING btree (v)",
+                "(v)",
+            ),
             (
                 "CREATE UNIQUE INDEX i ON public.t USING btree (lower(v)) WHERE (v > 'a'::text)",
                 "(lower(v)) WHERE (v > 'a'::text)",

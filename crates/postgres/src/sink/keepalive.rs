@@ -19,7 +19,8 @@ use crate::writer::destination::Destination;
 
 /// Makes keepalives wait for neither the disk nor a synchronous standby, because a lost keepalive does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";
-const INCREMENT: &str = "update driftless.beat set beat = beat + 1 where pipeline = $1 and lane = $2 and epoch = $3";
+const INCREMENT: &str =
+    "update driftless.beat set beat = beat + 1 where pipeline = $1 and lane = $2 and epoch = $3";
 /// Inserts the keepalive row of a lane's new epoch, in the claim's transaction. Parameters: pipeline, lane, epoch.
 pub(super) const INSERT: &str =
     "insert into driftless.beat (pipeline, lane, epoch) values ($1, $2, $3) on conflict do nothing";
@@ -44,7 +45,12 @@ impl Keepalives {
         lane: u16,
         epoch: u64,
     ) -> Result<()> {
-        let broken = |error| translate(&error, format!("send a keepalive for lane {lane} of pipeline {pipeline}"));
+        let broken = |error| {
+            translate(
+                &error,
+                format!("send a keepalive for lane {lane} of pipeline {pipeline}"),
+            )
+        };
         let mut held = self.0.lock().await;
         // The client goes back into `held` only after the server has answered. So a cancelled keepalive closes its
         // session.
@@ -52,7 +58,12 @@ impl Keepalives {
             Some(client) => client,
             None => {
                 let limit = Some(destination.endpoint.limits().keepalive);
-                let session = Session { statement: limit, lock: limit, idle_in_transaction: limit, read_only: false };
+                let session = Session {
+                    statement: limit,
+                    lock: limit,
+                    idle_in_transaction: limit,
+                    read_only: false,
+                };
                 let client = destination.endpoint.session(&session).await?;
                 client.batch_execute(SETTINGS).await.map_err(broken)?;
                 client
@@ -60,7 +71,14 @@ impl Keepalives {
         };
         let (name, lane, epoch) = (pipeline.as_str(), i32::from(lane), epoch.cast_signed());
         client
-            .query_typed(INCREMENT, &[(&name, Type::TEXT), (&lane, Type::INT4), (&epoch, Type::INT8)])
+            .query_typed(
+                INCREMENT,
+                &[
+                    (&name, Type::TEXT),
+                    (&lane, Type::INT4),
+                    (&epoch, Type::INT8),
+                ],
+            )
             .await
             .map_err(broken)?;
         *held = Some(client);

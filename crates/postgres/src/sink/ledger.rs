@@ -41,13 +41,15 @@ const PRESENT: &str = "\
 
 /// Begins a transaction that reads the records. LIMIT: the transaction fails if another session, such as a `vacuum
 /// full`, keeps our tables locked for longer than this `lock_timeout`.
-const BEGIN_READ: &str = "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
+const BEGIN_READ: &str =
+    "begin isolation level repeatable read read only; set local lock_timeout = '5s'";
 
 /// Returns two flags: whether the tables with the pipelines' records exist, and whether the others do. A replica is
 /// whole without those, and the next claim creates them again.
 async fn present(client: &Client) -> Result<(bool, bool)> {
     let row = client.row(PRESENT, &[]).await;
-    let row = row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
+    let row =
+        row.map_err(|error| translate(&error, "look for driftless' records in the destination"))?;
     Ok((get(&row, 0)?, get(&row, 1)?))
 }
 
@@ -78,7 +80,10 @@ pub(crate) async fn feeder(client: &Client, prefix: &str) -> Result<Option<Strin
     match client.first_row(FEEDER, &[&prefix]).await {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
-        Err(error) => Err(translate(&error, "look for a pipeline that writes into the source")),
+        Err(error) => Err(translate(
+            &error,
+            "look for a pipeline that writes into the source",
+        )),
     }
 }
 
@@ -95,15 +100,26 @@ pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<Pi
     client.send(BEGIN_READ);
     let keepalives = async {
         let text = "select lane, epoch, beat from driftless.beat where pipeline = $1";
-        if has_keepalives { client.rows(text, &[&pipeline.as_str()]).await } else { Ok(Vec::new()) }
+        if has_keepalives {
+            client.rows(text, &[&pipeline.as_str()]).await
+        } else {
+            Ok(Vec::new())
+        }
     };
-    let forced = client.rows("select from driftless.pipeline where manifest->>'foreign' = 'true'", &[]);
+    let forced = client.rows(
+        "select from driftless.pipeline where manifest->>'foreign' = 'true'",
+        &[],
+    );
     let (record, keepalives, forced) = tokio::join!(read(client, pipeline), keepalives, forced);
     client.send("rollback");
-    let Some(mut record) = record? else { return Ok(None) };
+    let Some(mut record) = record? else {
+        return Ok(None);
+    };
     for row in keepalives.map_err(broken)? {
         let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
-        let lane = usize::try_from(lane).ok().and_then(|lane| record.lanes.get_mut(lane));
+        let lane = usize::try_from(lane)
+            .ok()
+            .and_then(|lane| record.lanes.get_mut(lane));
         if let Some(lane) = lane.filter(|lane| i64::try_from(lane.epoch) == Ok(epoch)) {
             lane.keepalive = unsigned(get(&row, 2)?)?;
         }
@@ -119,31 +135,59 @@ pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<Pipel
     let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
     let name: Parameters<'_> = &[&pipeline.as_str()];
     let (manifest, lanes, positions) = tokio::join!(
-        client.first_row("select manifest::text from driftless.pipeline where name = $1", name),
-        client.rows("select lane, epoch, number from driftless.lane where pipeline = $1", name),
-        client.rows("select lane, partition, position from driftless.position where pipeline = $1", name),
+        client.first_row(
+            "select manifest::text from driftless.pipeline where name = $1",
+            name
+        ),
+        client.rows(
+            "select lane, epoch, number from driftless.lane where pipeline = $1",
+            name
+        ),
+        client.rows(
+            "select lane, partition, position from driftless.position where pipeline = $1",
+            name
+        ),
     );
-    let (manifest, lanes, positions) = (manifest.map_err(broken)?, lanes.map_err(broken)?, positions.map_err(broken)?);
+    let (manifest, lanes, positions) = (
+        manifest.map_err(broken)?,
+        lanes.map_err(broken)?,
+        positions.map_err(broken)?,
+    );
     let Some(row) = manifest else { return Ok(None) };
     let record = PipelineRecord::from_manifest(get::<String>(&row, 0)?.as_bytes());
-    let mut record = record.map_err(|error| error.during(format!("read the record of pipeline {pipeline}")))?;
+    let mut record =
+        record.map_err(|error| error.during(format!("read the record of pipeline {pipeline}")))?;
     for row in lanes {
         let (epoch, number) = (unsigned(get(&row, 1)?)?, unsigned(get(&row, 2)?)?);
-        *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord { epoch, number, ..LaneRecord::default() };
+        *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord {
+            epoch,
+            number,
+            ..LaneRecord::default()
+        };
     }
     for row in positions {
-        let (lane, partition, position): (i32, String, String) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
-        record.lane_mut(lane)?.checkpoint.advance(&PartitionId::new(partition), &position.parse()?);
+        let (lane, partition, position): (i32, String, String) =
+            (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        record
+            .lane_mut(lane)?
+            .checkpoint
+            .advance(&PartitionId::new(partition), &position.parse()?);
     }
     Ok(Some(record))
 }
 
 /// Deletes the records of all lanes of a pipeline, in the caller's transaction.
-pub(crate) async fn delete_lanes(client: &Client, pipeline: &str) -> Result<(), tokio_postgres::Error> {
+pub(crate) async fn delete_lanes(
+    client: &Client,
+    pipeline: &str,
+) -> Result<(), tokio_postgres::Error> {
     // The lanes come first: a commit locks its lane before its positions.
-    let texts = ["lane", "position", "beat"].map(|table| format!("delete from driftless.{table} where pipeline = $1"));
+    let texts = ["lane", "position", "beat"]
+        .map(|table| format!("delete from driftless.{table} where pipeline = $1"));
     let name: Parameters<'_> = &[&pipeline];
-    client.run_all(&texts.each_ref().map(|text| (text.as_str(), name))).await
+    client
+        .run_all(&texts.each_ref().map(|text| (text.as_str(), name)))
+        .await
 }
 
 /// Reads the control record: see [`driftless_core::control::ControlStore::load`].
@@ -155,8 +199,13 @@ pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
          if to_regclass('driftless.control') is null then open answer for select where false; \
          else open answer for select record from driftless.control; end if; end $read$; fetch control; commit"
     );
-    Ok(client.simple_query(&text).await.map_err(broken)?.iter().find_map(|message| match message {
-        tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-        _ => None,
-    }))
+    Ok(client
+        .simple_query(&text)
+        .await
+        .map_err(broken)?
+        .iter()
+        .find_map(|message| match message {
+            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        }))
 }

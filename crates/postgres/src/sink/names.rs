@@ -30,11 +30,25 @@ const TAKEN: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
-    let constraints = shape.constraints.iter().filter(|constraint| constraint.kind != 'c').map(|one| &*one.name);
-    let names: Vec<&str> = constraints.chain(shape.indexes.iter().map(|index| &*index.name)).collect();
+    let constraints = shape
+        .constraints
+        .iter()
+        .filter(|constraint| constraint.kind != 'c')
+        .map(|one| &*one.name);
+    let names: Vec<&str> = constraints
+        .chain(shape.indexes.iter().map(|index| &*index.name))
+        .collect();
     let table = name::qualified(&shape.schema, &shape.name);
-    let taken = session.client.values::<String>(TAKEN, &[&shape.schema, &names, &table]).await;
-    let taken = taken.map_err(|error| translate(&error, "look up which index names are taken in the destination"))?;
+    let taken = session
+        .client
+        .values::<String>(TAKEN, &[&shape.schema, &names, &table])
+        .await;
+    let taken = taken.map_err(|error| {
+        translate(
+            &error,
+            "look up which index names are taken in the destination",
+        )
+    })?;
     if taken.is_empty() {
         return Ok(shape);
     }
@@ -47,25 +61,45 @@ pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Sha
 
 /// Renames the index `name` in `shape`. The new name contains a hash of the table's name, so no other table gets it.
 fn rename(shape: &mut Shape, name: &str) {
-    let suffix = format!("_{:08x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, shape.full_name().as_bytes()).as_fields().0);
-    let other = format!("{}{suffix}", &name[..name.floor_char_boundary(NAME_MAX - suffix.len())]);
-    for constraint in shape.constraints.iter_mut().filter(|constraint| constraint.name == name) {
+    let suffix = format!(
+        "_{:08x}",
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, shape.full_name().as_bytes())
+            .as_fields()
+            .0
+    );
+    let other = format!(
+        "{}{suffix}",
+        &name[..name.floor_char_boundary(NAME_MAX - suffix.len())]
+    );
+    for constraint in shape
+        .constraints
+        .iter_mut()
+        .filter(|constraint| constraint.name == name)
+    {
         constraint.name.clone_from(&other);
     }
     for index in shape.indexes.iter_mut().filter(|index| index.name == name) {
         index.definition = with_name(&index.definition, name, &other);
         index.name.clone_from(&other);
     }
-    for used in std::iter::once(&mut shape.key_index).chain(&mut shape.identity_index).filter(|used| *used == name) {
+    for used in std::iter::once(&mut shape.key_index)
+        .chain(&mut shape.identity_index)
+        .filter(|used| *used == name)
+    {
         used.clone_from(&other);
     }
 }
 
 /// Replaces the index's name in its `CREATE INDEX … ON …`, where the old name may be quoted or not.
 fn with_name(definition: &str, name: &str, other: &str) -> String {
-    let Some((create, rest)) = definition.split_once("INDEX ") else { return definition.to_owned() };
+    let Some((create, rest)) = definition.split_once("INDEX ") else {
+        return definition.to_owned();
+    };
     let quoted = name::quoted(name);
-    let rest = rest.strip_prefix(&*quoted).or_else(|| rest.strip_prefix(name)).unwrap_or(rest);
+    let rest = rest
+        .strip_prefix(&*quoted)
+        .or_else(|| rest.strip_prefix(name))
+        .unwrap_or(rest);
     format!("{create}INDEX {}{rest}", name::quoted(other))
 }
 
@@ -77,14 +111,37 @@ mod tests {
     #[test]
     fn renamed_index_has_the_new_name_in_its_definition() {
         for (name, definition, expected) in [
-            ("i", "CREATE INDEX i ON public.t USING btree (i)", "CREATE INDEX \"NEW\" ON public.t USING btree (i)"),
-            ("A i", "CREATE UNIQUE INDEX \"A i\" ON public.t (v)", "CREATE UNIQUE INDEX \"NEW\" ON public.t (v)"),
+            (
+                "i",
+                "CREATE INDEX i ON public.t USING btree (i)",
+                "CREATE INDEX \"NEW\" ON public.t USING btree (i)",
+            ),
+            (
+                "A i",
+                "CREATE UNIQUE INDEX \"A i\" ON public.t (v)",
+                "CREATE UNIQUE INDEX \"NEW\" ON public.t (v)",
+            ),
         ] {
-            let index = Index { name: name.into(), unique: false, definition: definition.into() };
-            let mut shape = Shape { indexes: vec![index], key_index: name.into(), ..Shape::default() };
+            let index = Index {
+                name: name.into(),
+                unique: false,
+                definition: definition.into(),
+            };
+            let mut shape = Shape {
+                indexes: vec![index],
+                key_index: name.into(),
+                ..Shape::default()
+            };
             rename(&mut shape, name);
-            assert!(shape.key_index.starts_with(&format!("{name}_")), "{}", shape.key_index);
-            assert_eq!(shape.indexes[0].definition, expected.replace("NEW", &shape.key_index));
+            assert!(
+                shape.key_index.starts_with(&format!("{name}_")),
+                "{}",
+                shape.key_index
+            );
+            assert_eq!(
+                shape.indexes[0].definition,
+                expected.replace("NEW", &shape.key_index)
+            );
         }
     }
 }

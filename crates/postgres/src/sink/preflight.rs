@@ -25,7 +25,8 @@ pub async fn preflight(
     let mut refused = Vec::new();
     let known = ledger::inspect(&session.client, &claim.pipeline).await?;
     // Only a claim cares whether the owner has restarted in the meantime.
-    if let Err(error) = super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
+    if let Err(error) =
+        super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
         && error.fault() != Fault::Fenced
     {
         refused.push(Finding::of_error(&error));
@@ -37,8 +38,12 @@ pub async fn preflight(
     match teleport::is_complete(&session).await {
         Err(error) => refused.push(Finding::of_error(&error)),
         Ok(true) => {}
-        Ok(false) if Target::find(&session, &session.schema, "kv").await?.is_some() => {}
-        Ok(false) => refused.extend(create::dry_run(&session, &[Arc::new(teleport::kv(&session.schema))]).await?),
+        Ok(false)
+            if Target::find(&session, &session.schema, "kv")
+                .await?
+                .is_some() => {}
+        Ok(false) => refused
+            .extend(create::dry_run(&session, &[Arc::new(teleport::kv(&session.schema))]).await?),
     }
     Ok(refused)
 }

@@ -66,10 +66,19 @@ impl<'a> Survey<'a> {
         is_dry: bool,
     ) -> Result<Self> {
         let (missing, findings, unfit) = Default::default();
-        let mut this = Self { session, destination, next, is_dry, missing, findings, unfit };
+        let mut this = Self {
+            session,
+            destination,
+            next,
+            is_dry,
+            missing,
+            findings,
+            unfit,
+        };
         for (shape, target) in shapes.iter().zip(build::targets(session, shapes).await) {
             let before = this.findings.len();
-            this.findings.extend(needs_total_order(shape).filter(|_| destination.has_siblings));
+            this.findings
+                .extend(needs_total_order(shape).filter(|_| destination.has_siblings));
             let checked = match target {
                 Ok(Some(target)) => Box::pin(this.check(shape, target)).await,
                 Ok(None) => this.add_missing(shape).await,
@@ -81,7 +90,8 @@ impl<'a> Survey<'a> {
                 }
                 checked => checked.map_err(|error: Error| error.in_tables([shape.full_name()]))?,
             }
-            this.unfit.extend((this.findings.len() > before).then(|| shape.full_name()));
+            this.unfit
+                .extend((this.findings.len() > before).then(|| shape.full_name()));
         }
         Ok(this)
     }
@@ -89,24 +99,39 @@ impl<'a> Survey<'a> {
     async fn add_missing(&mut self, shape: &Arc<Shape>) -> Result<()> {
         if self.destination.is_schema_manual {
             let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
-            self.findings.push(Finding::error(format!("table {:?} does not exist", shape.full_name()), advice));
+            self.findings.push(Finding::error(
+                format!("table {:?} does not exist", shape.full_name()),
+                advice,
+            ));
         } else {
-            let shape =
-                if self.destination.is_audit { Arc::new(teleport::audit_table(shape)) } else { Arc::clone(shape) };
+            let shape = if self.destination.is_audit {
+                Arc::new(teleport::audit_table(shape))
+            } else {
+                Arc::clone(shape)
+            };
             self.missing.push(names::free(self.session, shape).await?);
         }
         Ok(())
     }
 
     async fn check(&mut self, shape: &Arc<Shape>, mut target: Target) -> Result<()> {
-        let Self { session, destination, next, is_dry, .. } = *self;
+        let Self {
+            session,
+            destination,
+            next,
+            is_dry,
+            ..
+        } = *self;
         if is_dry {
             self.findings.extend(stricter_not_null(&target, shape));
-            self.findings.extend(indexes::differences(session, &target, shape).await?);
+            self.findings
+                .extend(indexes::differences(session, &target, shape).await?);
         }
         match widen::renamed(&target, shape, destination.fitted(&target.name).as_deref()) {
             Some(why) if next == Next::Stream && !is_dry => {
-                tracing::warn!("driftless will reach a schema change that it cannot replicate: {why}");
+                tracing::warn!(
+                    "driftless will reach a schema change that it cannot replicate: {why}"
+                );
                 return Ok(());
             }
             None if next != Next::Load => {
@@ -115,7 +140,9 @@ impl<'a> Survey<'a> {
                     return Ok(());
                 }
                 if widen::add_columns(session, destination, &target, shape, new).await? {
-                    target = Target::find(session, &shape.schema, &shape.name).await?.unwrap_or(target);
+                    target = Target::find(session, &shape.schema, &shape.name)
+                        .await?
+                        .unwrap_or(target);
                     destination.tables_changed();
                 }
             }
@@ -127,20 +154,33 @@ impl<'a> Survey<'a> {
         } else if !ordinary.is_empty() {
             // A pipeline continues without the values of generated columns. `verify` counts the rows that differ in
             // them.
-            let what = format!("the destination's table {:?} {}", target.name, ordinary.join(", "));
+            let what = format!(
+                "the destination's table {:?} {}",
+                target.name,
+                ordinary.join(", ")
+            );
             if is_dry {
-                self.findings
-                    .push(Finding::warning(what, "make each such column a generated column in the destination too"));
+                self.findings.push(Finding::warning(
+                    what,
+                    "make each such column a generated column in the destination too",
+                ));
             } else {
                 tracing::error!("{what}");
             }
         }
-        let key: Vec<&str> = shape.key.iter().map(|&column| shape.columns[column].name.as_str()).collect();
+        let key: Vec<&str> = shape
+            .key
+            .iter()
+            .map(|&column| shape.columns[column].name.as_str())
+            .collect();
         let lacks_key = !target.has_key(&key) && settled(session, shape).await? != Some(false);
         misfits.extend(lacks_key.then(|| format!("has no unique index on ({})", key.join(", "))));
         if !misfits.is_empty() {
             let advice = self.remedy(shape, lacks_key).await?;
-            self.findings.push(Finding::error(format!("table {:?} {}", target.name, misfits.join(", ")), advice));
+            self.findings.push(Finding::error(
+                format!("table {:?} {}", target.name, misfits.join(", ")),
+                advice,
+            ));
             return Ok(());
         }
         if next == Next::Resync {
@@ -153,67 +193,122 @@ impl<'a> Survey<'a> {
 
     /// Whether a row of the destination's table `there` is null in a column of the source's key.
     async fn has_null_key(&self, shape: &Shape, there: &Shape) -> Result<bool> {
-        let key = shape.key.iter().filter_map(|&at| Some(&there.columns[there.column(&shape.columns[at].name)?]));
-        let nulls: Vec<_> =
-            key.filter(|one| !one.not_null).map(|one| format!("{} is null or ", quoted(&one.name))).collect();
-        let sql = format!("select exists(select from {} where {}false)", there.table_name(), nulls.concat());
-        self.session.client.value(&sql, &[]).await.map_err(|error| translate(&error, "look for rows without a key"))
+        let key = shape
+            .key
+            .iter()
+            .filter_map(|&at| Some(&there.columns[there.column(&shape.columns[at].name)?]));
+        let nulls: Vec<_> = key
+            .filter(|one| !one.not_null)
+            .map(|one| format!("{} is null or ", quoted(&one.name)))
+            .collect();
+        let sql = format!(
+            "select exists(select from {} where {}false)",
+            there.table_name(),
+            nulls.concat()
+        );
+        self.session
+            .client
+            .value(&sql, &[])
+            .await
+            .map_err(|error| translate(&error, "look for rows without a key"))
     }
 
     /// Returns the statements that make a table fit.
     async fn remedy(&self, shape: &Arc<Shape>, lacks_key: bool) -> Result<String> {
-        const ALTER: &str =
-            "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
-        let there = catalog::counterparts(&self.session.client, std::slice::from_ref(shape)).await?.pop();
-        let Some(there) = there else { return Ok(ALTER.to_owned()) };
+        const ALTER: &str = "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
+        let there = catalog::counterparts(&self.session.client, std::slice::from_ref(shape))
+            .await?
+            .pop();
+        let Some(there) = there else {
+            return Ok(ALTER.to_owned());
+        };
         // A restore has no source from which to copy the table again.
         if (self.next == Next::Resync || self.destination.source().is_some())
-            && (diff::is_unrelated(shape, &there) || lacks_key && self.has_null_key(shape, &there).await?)
+            && (diff::is_unrelated(shape, &there)
+                || lacks_key && self.has_null_key(shape, &there).await?)
             && settled(self.session, shape).await?.is_some()
         {
             return Ok(diff::replacement(&shape.table_name()));
         }
         let Some(statements) = diff::to_fit(shape, &there) else {
-            return Ok(diff::rekey(shape, &there).filter(|_| lacks_key).unwrap_or_else(|| ALTER.to_owned()));
+            return Ok(diff::rekey(shape, &there)
+                .filter(|_| lacks_key)
+                .unwrap_or_else(|| ALTER.to_owned()));
         };
         if self.next == Next::Resync && shape.columns.iter().any(widen::needs_objects) {
             // The statements may name them.
             widen::create_types(self.session, self.destination, shape).await?;
         }
-        let is_retyped =
-            |one: &&Column| shape.column(&one.name).is_some_and(|at| shape.columns[at].type_name != one.type_name);
+        let is_retyped = |one: &&Column| {
+            shape
+                .column(&one.name)
+                .is_some_and(|at| shape.columns[at].type_name != one.type_name)
+        };
         // Only a schema that driftless follows gets these objects back.
-        let retyped = there.columns.iter().filter(|one| is_retyped(one) && self.destination.schema().is_some());
+        let retyped = there
+            .columns
+            .iter()
+            .filter(|one| is_retyped(one) && self.destination.schema().is_some());
         let names: Vec<_> = retyped.map(|column| &*column.name).collect();
-        let blockers = self.session.client.values::<String>(BLOCKERS, &[&there.oid, &names]).await;
-        Ok(blockers.map_err(|error| translate(&error, "look up what depends on a column"))?.concat() + &statements)
+        let blockers = self
+            .session
+            .client
+            .values::<String>(BLOCKERS, &[&there.oid, &names])
+            .await;
+        Ok(blockers
+            .map_err(|error| translate(&error, "look up what depends on a column"))?
+            .concat()
+            + &statements)
     }
 }
 
 /// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The pipeline
 /// does not carry their values.
 fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
-    let is_ordinary = |name: &str| target.column(name).is_some_and(|existing| !existing.generated);
+    let is_ordinary = |name: &str| {
+        target
+            .column(name)
+            .is_some_and(|existing| !existing.generated)
+    };
     let columns = shape.generated.iter().map(|generated| &generated.column);
     let clause = |column: &Column| {
         let expression = column.default.as_deref().unwrap_or_default();
-        format!("has column {:?} as an ordinary column, but the source generates it as {expression}", column.name)
+        format!(
+            "has column {:?} as an ordinary column, but the source generates it as {expression}",
+            column.name
+        )
     };
-    columns.filter(|column| is_ordinary(&column.name)).map(clause).collect()
+    columns
+        .filter(|column| is_ordinary(&column.name))
+        .map(clause)
+        .collect()
 }
 
 /// Returns a warning that names the columns that allow NULL in the source but not in the destination.
 fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
-    let is_not_null = |name: &str| target.column(name).is_some_and(|existing| existing.not_null);
-    let columns = shape.columns.iter().enumerate().filter(|(index, _)| !shape.key.contains(index));
+    let is_not_null = |name: &str| {
+        target
+            .column(name)
+            .is_some_and(|existing| existing.not_null)
+    };
+    let columns = shape
+        .columns
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| !shape.key.contains(index));
     let columns = columns.filter(|(_, column)| !column.not_null && is_not_null(&column.name));
-    let columns: Vec<String> = columns.map(|(_, column)| name::quoted(&column.name)).collect();
+    let columns: Vec<String> = columns
+        .map(|(_, column)| name::quoted(&column.name))
+        .collect();
     let names = columns.join(", ");
     let what = format!(
         "table {:?} does not allow NULL in {names}, but the source does: a row with NULL there stops the pipeline",
         target.name
     );
-    let drop: Vec<String> = columns.iter().map(|column| format!("alter column {column} drop not null")).collect();
+    let drop: Vec<String> = columns
+        .iter()
+        .map(|column| format!("alter column {column} drop not null"))
+        .collect();
     let advice = format!("alter table {} {}", target.sql, drop.join(", "));
     (!columns.is_empty()).then(|| Finding::warning(what, advice))
 }
@@ -222,22 +317,42 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
 /// but a source with several partitions (a topic) orders them only per key. If a unique value moves from row A to row
 /// B, the change of B could arrive first and violate the index.
 fn needs_total_order(shape: &Shape) -> Option<Finding> {
-    let constraints = shape.constraints.iter().filter(|one| one.kind != 'c').map(|one| &one.name);
-    let indexes = shape.indexes.iter().filter(|one| one.unique).map(|one| &one.name);
-    let name = constraints.chain(indexes).find(|name| **name != shape.key_index)?;
-    let what =
-        format!("table {:?} has the unique index {name:?}, which needs all its changes in order", shape.full_name());
-    let advice = "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
+    let constraints = shape
+        .constraints
+        .iter()
+        .filter(|one| one.kind != 'c')
+        .map(|one| &one.name);
+    let indexes = shape
+        .indexes
+        .iter()
+        .filter(|one| one.unique)
+        .map(|one| &one.name);
+    let name = constraints
+        .chain(indexes)
+        .find(|name| **name != shape.key_index)?;
+    let what = format!(
+        "table {:?} has the unique index {name:?}, which needs all its changes in order",
+        shape.full_name()
+    );
+    let advice =
+        "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
     Some(Finding::error(what, advice))
 }
 
 /// Returns whether driftless has built the keys of a table; `None` if it did not create the table.
 async fn settled(session: &Session, shape: &Shape) -> Result<Option<bool>> {
     let text = "select settled from driftless.made_table where name = $1";
-    match session.client.query_opt_scalar(text, &[&shape.full_name()]).await {
+    match session
+        .client
+        .query_opt_scalar(text, &[&shape.full_name()])
+        .await
+    {
         Ok(settled) => Ok(settled),
         // No pipeline was ever claimed in this database.
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(None),
-        Err(error) => Err(translate(&error, "look up which tables of the destination driftless created")),
+        Err(error) => Err(translate(
+            &error,
+            "look up which tables of the destination driftless created",
+        )),
     }
 }

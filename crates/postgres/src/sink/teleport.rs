@@ -23,13 +23,20 @@ const REPLACED: &str = "insert into driftless.position (pipeline, lane, partitio
     on conflict do nothing";
 
 /// The columns of a table in which Teleport records the version of a schema.
-const VERSIONS: &str = "version integer primary key check (version > 0), created timestamptz not null default now()";
+const VERSIONS: &str =
+    "version integer primary key check (version > 0), created timestamptz not null default now()";
 const EVENTS: &str = "event_time timestamptz not null, event_id uuid not null, event_type text not null, \
     session_id uuid not null, event_data json not null, creation_time timestamptz not null default now()";
 
 fn with_script(shape: Shape, columns: &str) -> Shape {
     let table = vec![format!("create table {} ({columns})", shape.table_name())];
-    Shape { script: Script { needs: Vec::new(), table }, ..shape }
+    Shape {
+        script: Script {
+            needs: Vec::new(),
+            table,
+        },
+        ..shape
+    }
 }
 
 /// Returns the definition from which `kv` is created.
@@ -42,7 +49,14 @@ pub(super) fn kv(schema: &str) -> Shape {
 
 /// Returns the definition from which one of the two tables of an audit database is created.
 pub(super) fn audit_table(shape: &Shape) -> Shape {
-    with_script(shape.clone(), if shape.full_name() == audit::EVENTS { EVENTS } else { VERSIONS })
+    with_script(
+        shape.clone(),
+        if shape.full_name() == audit::EVENTS {
+            EVENTS
+        } else {
+            VERSIONS
+        },
+    )
 }
 
 /// Returns the SQL that creates `table`, and records the `version` of a schema there. Teleport does not start if it finds
@@ -67,14 +81,26 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
     }
     let broken = |error| translate(&error, "create Teleport's tables in the destination");
     let client = &session.client;
-    client.run_all(&[("begin", &[]), (super::claim::LOCK_TABLES, &[])]).await.map_err(broken)?;
+    client
+        .run_all(&[("begin", &[]), (super::claim::LOCK_TABLES, &[])])
+        .await
+        .map_err(broken)?;
     if Target::find(session, schema, "kv").await?.is_none() {
-        client.batch_execute(&create::table(&kv(schema), true)?).await.map_err(broken)?;
+        client
+            .batch_execute(&create::table(&kv(schema), true)?)
+            .await
+            .map_err(broken)?;
         let (entry, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
-        client.rows(REPLACED, &[&qualified(schema, "kv"), &entry.as_str(), &end]).await.map_err(broken)?;
+        client
+            .rows(REPLACED, &[&qualified(schema, "kv"), &entry.as_str(), &end])
+            .await
+            .map_err(broken)?;
     }
     client
-        .batch_execute(&format!("{}; commit", version_table(&qualified(schema, "backend_version"), VERSION)))
+        .batch_execute(&format!(
+            "{}; commit",
+            version_table(&qualified(schema, "backend_version"), VERSION)
+        ))
         .await
         .map_err(broken)
 }
@@ -90,8 +116,10 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
             "cannot open the destination: no schema in its search_path exists; create one, or change search_path",
         ));
     }
-    let (kv, versions) =
-        tokio::join!(Target::find(session, schema, "kv"), Target::find(session, schema, "backend_version"));
+    let (kv, versions) = tokio::join!(
+        Target::find(session, schema, "kv"),
+        Target::find(session, schema, "backend_version")
+    );
     let Some(kv) = kv? else { return Ok(false) };
     let mut misfits = kv.misfits(&kvrow::shape(schema), &[]);
     if !kv.has_key(&["key"]) {
@@ -104,11 +132,19 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
             misfits.join(", ")
         )));
     }
-    let broken = |error| translate(&error, "read the version of Teleport's tables in the destination");
+    let broken = |error| {
+        translate(
+            &error,
+            "read the version of Teleport's tables in the destination",
+        )
+    };
     if versions?.is_none() {
         return Ok(false);
     }
-    let text = format!("select max(version) from {}", qualified(schema, "backend_version"));
+    let text = format!(
+        "select max(version) from {}",
+        qualified(schema, "backend_version")
+    );
     let version: Option<i32> = session.client.value(&text, &[]).await.map_err(broken)?;
     match version {
         Some(version) if version > VERSION => Err(Error::config(format!(

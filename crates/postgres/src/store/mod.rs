@@ -97,7 +97,11 @@ struct Stream {
 impl Stream {
     /// Returns the next row. After the last one, the session is idle.
     async fn next(&mut self) -> Result<Option<Row>> {
-        let row = self.rows.try_next().await.map_err(|error| translate(&error, "read a table"))?;
+        let row = self
+            .rows
+            .try_next()
+            .await
+            .map_err(|error| translate(&error, "read a table"))?;
         if row.is_none() {
             self.lease.idle();
         }
@@ -131,7 +135,13 @@ impl PgStore {
     /// determines each table's key, and whether rows are encoded as text or binary. A table that the sink lacks is
     /// skipped until it has been created.
     pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
-        Self::new(endpoint, View::RawSink { source: source.clone(), scope })
+        Self::new(
+            endpoint,
+            View::RawSink {
+                source: source.clone(),
+                scope,
+            },
+        )
     }
 
     /// Creates a store that reads a sink's copies of `tables`. Uses the given definitions, and does not connect to the
@@ -141,7 +151,9 @@ impl PgStore {
     /// Corrupt, for a table whose shape cannot be read.
     pub(crate) fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
         let tables = tables.iter().filter(|table| !table.is_pseudo());
-        let shapes = tables.map(|table| Shape::decode(&table.shape)).collect::<Result<_>>()?;
+        let shapes = tables
+            .map(|table| Shape::decode(&table.shape))
+            .collect::<Result<_>>()?;
         Ok(Self::new(endpoint, View::Copy(shapes)))
     }
 
@@ -168,11 +180,17 @@ impl PgStore {
     /// Gives the store's definitions the same scripts as those of the stream of `source`.
     #[must_use]
     pub fn with_scripts_of(self, source: &PostgresSource) -> Self {
-        Self { scripts: source.scripts.clone(), ..self }
+        Self {
+            scripts: source.scripts.clone(),
+            ..self
+        }
     }
 
     fn is_teleport(&self) -> bool {
-        matches!(self.view, View::TeleportSink | View::Source(Scope::Teleport, _))
+        matches!(
+            self.view,
+            View::TeleportSink | View::Source(Scope::Teleport, _)
+        )
     }
 
     /// Reads the table definitions from the catalog, and returns a [`Plan`] for reading each table. Reuses the cached
@@ -181,7 +199,8 @@ impl PgStore {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
             View::Source(scope, need) => {
-                let mut found = tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
+                let mut found =
+                    tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
                 if let Some(scripts) = &self.scripts {
                     scripts.attach(&client, &mut found.tables).await;
                 }
@@ -190,10 +209,15 @@ impl PgStore {
                 }
                 found.tables
             }
-            View::TeleportSink => catalog::teleport_counterpart(&client).await?.into_iter().collect(),
+            View::TeleportSink => catalog::teleport_counterpart(&client)
+                .await?
+                .into_iter()
+                .collect(),
             View::RawSink { source, scope } => {
                 let source = source.borrow().await?;
-                let found = tables::readable(&source, scope, Need::Scan, self.publication.as_deref()).await?;
+                let found =
+                    tables::readable(&source, scope, Need::Scan, self.publication.as_deref())
+                        .await?;
                 source.give_back();
                 catalog::counterparts(&client, &found.tables).await?
             }
@@ -209,7 +233,10 @@ impl PgStore {
                 _ => Arc::new(Plan::new(shape)?),
             });
         }
-        *plans = loaded.iter().map(|plan| (plan.table.name.clone(), Arc::clone(plan))).collect();
+        *plans = loaded
+            .iter()
+            .map(|plan| (plan.table.name.clone(), Arc::clone(plan)))
+            .collect();
         Ok(loaded)
     }
 
@@ -231,9 +258,15 @@ impl PgStore {
 
     /// Fails if a table that the configuration names cannot be replicated.
     async fn require_all_tables(&self) -> Result<()> {
-        let View::Source(scope, need) = &self.view else { return Ok(()) };
+        let View::Source(scope, need) = &self.view else {
+            return Ok(());
+        };
         let client = self.sessions.endpoint().borrow().await?;
-        let need = if self.publication.is_some() { Need::Tail } else { *need };
+        let need = if self.publication.is_some() {
+            Need::Tail
+        } else {
+            *need
+        };
         let found = catalog::find(&client, scope, need).await?;
         client.give_back();
         found.all().map(drop)
@@ -260,7 +293,8 @@ impl PgStore {
         let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
         let (mut stream, mut cursors) = (self.select(&plan.sample(percent)).await?, Vec::new());
         while let Some(row) = stream.next().await? {
-            plan.order.cursor_of_all(|index| field(&row, index), cursors.push_mut(Vec::new()))?;
+            plan.order
+                .cursor_of_all(|index| field(&row, index), cursors.push_mut(Vec::new()))?;
         }
         Ok(Bounds::cut(&cursors, count))
     }
@@ -276,7 +310,10 @@ impl PgStore {
         let rows = client.rows(sql, &[&oids]).await.map_err(failed)?;
         client.give_back();
         // The size is null if the table was dropped in the meantime.
-        let sizes = rows.iter().map(|row| row.try_get(0).map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs()));
+        let sizes = rows.iter().map(|row| {
+            row.try_get(0)
+                .map(|size: Option<i64>| size.unwrap_or(0).unsigned_abs())
+        });
         sizes.collect::<Result<_, _>>().map_err(failed)
     }
 
@@ -291,9 +328,16 @@ impl PgStore {
             let sizes = self.sizes(&plans).await?;
             let total: u64 = sizes.iter().sum();
             for (plan, size) in plans.iter().zip(sizes) {
-                let share = (count as u64 * size).div_ceil(total.max(1)).min(size / SMALLEST_RANGE);
+                let share = (count as u64 * size)
+                    .div_ceil(total.max(1))
+                    .min(size / SMALLEST_RANGE);
                 let share = usize::try_from(share).unwrap_or(1);
-                ranges.extend(self.cut(plan, size / 8192, share).await?.iter().map(|bounds| range(plan, bounds)));
+                ranges.extend(
+                    self.cut(plan, size / 8192, share)
+                        .await?
+                        .iter()
+                        .map(|bounds| range(plan, bounds)),
+                );
             }
         } else {
             ranges.extend(plans.iter().map(|plan| range(plan, &Bounds::default())));
@@ -302,12 +346,20 @@ impl PgStore {
         Ok(ranges)
     }
 
-    async fn page(&self, range: &Range, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
+    async fn page(
+        &self,
+        range: &Range,
+        after: &Position,
+        mut batch: Batch,
+        fill: usize,
+    ) -> Result<Batch> {
         if range.table.is_pseudo() {
             return self.scan_sequences(after, batch).await;
         }
         let (table, bounds) = Bounds::parse(&range.name, self.is_teleport())?;
-        let Some(plan) = self.plan(table).await? else { return Err(missing(table)) };
+        let Some(plan) = self.plan(table).await? else {
+            return Err(missing(table));
+        };
         if !plan.shape.flat_key {
             batch.steps = Steps::Cursor;
         }
@@ -315,7 +367,9 @@ impl PgStore {
         if *after == Position::Start {
             self.runs.end(&range.name);
         } else if !frozen && !plan.order.is_indexed() {
-            return self.page_of_run(range, &plan, &bounds, after, batch, fill).await;
+            return self
+                .page_of_run(range, &plan, &bounds, after, batch, fill)
+                .await;
         }
         let limit = (!frozen).then(|| plan.page_rows(fill));
         let mut stream = match self.streams.take(&range.name, after) {
@@ -340,7 +394,10 @@ impl PgStore {
             batch.resume_at(Position::End);
             return Ok(batch);
         }
-        let at = batch.len().checked_sub(1).map_or_else(|| after.clone(), |last| batch.position(last));
+        let at = batch
+            .len()
+            .checked_sub(1)
+            .map_or_else(|| after.clone(), |last| batch.position(last));
         batch.resume_at(at.clone());
         if frozen && !ended {
             self.streams.keep(&range.name, at, stream);
@@ -350,11 +407,19 @@ impl PgStore {
         Ok(batch)
     }
 
-    async fn open(&self, plan: &Plan, bounds: &Bounds, after: &Position, limit: Option<usize>) -> Result<Stream> {
+    async fn open(
+        &self,
+        plan: &Plan,
+        bounds: &Bounds,
+        after: &Position,
+        limit: Option<usize>,
+    ) -> Result<Stream> {
         let after = match after {
             Position::Start => None,
             Position::At { at, .. } => Some(&at[..]),
-            Position::End => return Err(Error::bug("cannot continue a scan: it has already ended")),
+            Position::End => {
+                return Err(Error::bug("cannot continue a scan: it has already ended"));
+            }
         };
         self.select(&plan.scan(bounds, after, limit)?).await
     }
@@ -362,8 +427,14 @@ impl PgStore {
     async fn select(&self, sql: &str) -> Result<Stream> {
         let mut lease = self.sessions.take().await?;
         lease.busy();
-        let rows = lease.client().query_typed_raw(sql, Vec::<(i32, _)>::new()).await;
-        Ok(Stream { rows: Box::pin(rows.map_err(|error| self.read_failed(&error, "read a table"))?), lease })
+        let rows = lease
+            .client()
+            .query_typed_raw(sql, Vec::<(i32, _)>::new())
+            .await;
+        Ok(Stream {
+            rows: Box::pin(rows.map_err(|error| self.read_failed(&error, "read a table"))?),
+            lease,
+        })
     }
 
     async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
@@ -372,21 +443,32 @@ impl PgStore {
         }
         let Some(mut plan) = self.plan(&table.name).await? else {
             // At a sink, a missing table simply has no rows.
-            return if matches!(self.view, View::Source(..)) { Err(missing(&table.name)) } else { Ok(batch) };
+            return if matches!(self.view, View::Source(..)) {
+                Err(missing(&table.name))
+            } else {
+                Ok(batch)
+            };
         };
         if !plan.serves(table)? {
             self.load().await?;
-            plan = self.cached_plan(&table.name).ok_or_else(|| missing(&table.name))?;
+            plan = self
+                .cached_plan(&table.name)
+                .ok_or_else(|| missing(&table.name))?;
         }
         if keys.is_empty() {
             return Ok(batch);
         }
         let (sql, types) = plan.get(false);
         let arrays = plan.key_arrays(keys)?;
-        let failed = |error| self.read_failed(&error, format_args!("get rows of table {:?}", table.name));
+        let failed =
+            |error| self.read_failed(&error, format_args!("get rows of table {:?}", table.name));
         let mut lease = self.sessions.take().await?;
         lease.busy();
-        let rows = lease.client().query_typed_raw(&sql, arrays.iter().zip(types)).await.map_err(failed)?;
+        let rows = lease
+            .client()
+            .query_typed_raw(&sql, arrays.iter().zip(types))
+            .await
+            .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let index = batch.table(&plan.table);
         let mut scratch = Scratch::default();
@@ -400,11 +482,17 @@ impl PgStore {
 
     /// Translates the error of a read. A table that was altered since [`Self::load`] can be read with a new plan.
     fn read_failed(&self, error: &tokio_postgres::Error, attempt: impl Display) -> Error {
-        if !matches!(error.code(), Some(&SqlState::UNDEFINED_COLUMN | &SqlState::UNDEFINED_TABLE)) {
+        if !matches!(
+            error.code(),
+            Some(&SqlState::UNDEFINED_COLUMN | &SqlState::UNDEFINED_TABLE)
+        ) {
             return translate(error, attempt);
         }
         self.plans.lock().clear();
-        Error::transient(format!("{}; the table was altered meanwhile", translate(error, attempt)))
+        Error::transient(format!(
+            "{}; the table was altered meanwhile",
+            translate(error, attempt)
+        ))
     }
 
     async fn freeze(&self) -> Result<Box<dyn Store>> {
@@ -436,16 +524,28 @@ impl Store for PgStore {
         Box::pin(async {
             let plans = self.load().await?;
             let sequences = self.sequences(&plans).await?;
-            Ok(plans.iter().map(|plan| Arc::clone(&plan.table)).chain(sequences).collect())
+            Ok(plans
+                .iter()
+                .map(|plan| Arc::clone(&plan.table))
+                .chain(sequences)
+                .collect())
         })
     }
 
     fn stamp(&self, table: &Table) -> Option<Stamp> {
         let id = tables::id(table)?;
         let plan = self.cached_plan(&table.name);
-        let fingerprint = plan.as_ref().map(|plan| fingerprint::of(&plan.shape)).unwrap_or_default();
+        let fingerprint = plan
+            .as_ref()
+            .map(|plan| fingerprint::of(&plan.shape))
+            .unwrap_or_default();
         let definition = plan.and_then(|plan| fingerprint::definition(&plan.shape));
-        Some(Stamp { id, fingerprint, is_continuous: fingerprint::is_gapless, definition })
+        Some(Stamp {
+            id,
+            fingerprint,
+            is_continuous: fingerprint::is_gapless,
+            definition,
+        })
     }
 
     fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
@@ -462,21 +562,39 @@ impl Store for PgStore {
             // An abandoned scan of this range may have left its sorted keys. Drop them, because they lack the keys that
             // were added since.
             self.runs.end(name);
-            Ok(Range { name: name.to_owned(), table: Arc::clone(&plan.table) })
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::clone(&plan.table),
+            })
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.page(range, after, batch, fill_bytes))
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(self.rows_of(table, keys, batch))
     }
 
     fn visible(&self) -> Fut<'_, ()> {
         Box::pin(async {
-            if self.sessions.is_frozen() { Ok(()) } else { wait_for_open_transactions(self.sessions.endpoint()).await }
+            if self.sessions.is_frozen() {
+                Ok(())
+            } else {
+                wait_for_open_transactions(self.sessions.endpoint()).await
+            }
         })
     }
 

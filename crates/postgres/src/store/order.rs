@@ -91,9 +91,17 @@ impl Order {
             // The cursor needs binary values. If rows are read as text, only text types have the same bytes in both
             // forms.
             let extra = form == Form::AsText || (!column.binary && form != Form::Text);
-            Ok(Part { column: index, oid: column.base_oid, form, expression, extra })
+            Ok(Part {
+                column: index,
+                oid: column.base_oid,
+                form,
+                expression,
+                extra,
+            })
         };
-        Ok(Self { parts: shape.key.iter().map(part).collect::<Result<_>>()? })
+        Ok(Self {
+            parts: shape.key.iter().map(part).collect::<Result<_>>()?,
+        })
     }
 
     /// Whether an index can deliver rows in this order. Otherwise the server sorts.
@@ -104,13 +112,20 @@ impl Order {
     /// Returns the SQL expressions for `order by`, separated by commas. A query can also select these expressions, to
     /// get the values from which [`Order::cursor_of_all`] builds a cursor.
     pub(crate) fn by(&self) -> String {
-        let expressions: Vec<_> = self.parts.iter().map(|part| part.expression.as_str()).collect();
+        let expressions: Vec<_> = self
+            .parts
+            .iter()
+            .map(|part| part.expression.as_str())
+            .collect();
         expressions.join(", ")
     }
 
     /// Returns the extra expressions that a scan needs for the cursor. The scan selects them after the body's columns.
     pub(crate) fn extras(&self) -> impl Iterator<Item = &str> {
-        self.parts.iter().filter(|part| part.extra).map(|part| part.expression.as_str())
+        self.parts
+            .iter()
+            .filter(|part| part.extra)
+            .map(|part| part.expression.as_str())
     }
 
     /// Returns an SQL condition that compares a row's key with `cursor`. `operator` is `>` or `<=`.
@@ -118,7 +133,11 @@ impl Order {
     /// # Errors
     /// Corrupt if the cursor does not belong to this table.
     pub(crate) fn compare(&self, operator: &str, cursor: &[u8]) -> Result<String> {
-        Ok(format!("({}) {operator} ({})", self.by(), self.literals(cursor)?.join(", ")))
+        Ok(format!(
+            "({}) {operator} ({})",
+            self.by(),
+            self.literals(cursor)?.join(", ")
+        ))
     }
 
     /// Appends the cursor of a row to `out`. `field(i)` returns field `i` of the row. The first `columns` fields are
@@ -133,25 +152,42 @@ impl Order {
         out: &mut Vec<u8>,
     ) -> Result<()> {
         let mut extras = columns..;
-        self.write(out, |part| field(if part.extra { extras.next().unwrap_or_default() } else { part.column }))
+        self.write(out, |part| {
+            field(if part.extra {
+                extras.next().unwrap_or_default()
+            } else {
+                part.column
+            })
+        })
     }
 
     /// Appends the cursor of a row to `out`. `field` returns the row's fields, as [`Order::by`] selects them.
     ///
     /// # Errors
     /// As [`Order::cursor`].
-    pub(crate) fn cursor_of_all<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, out: &mut Vec<u8>) -> Result<()> {
+    pub(crate) fn cursor_of_all<'f>(
+        &self,
+        field: impl Fn(usize) -> Option<&'f [u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         let mut index = 0..;
         self.write(out, |_| index.next().and_then(&field))
     }
 
-    fn write<'f>(&self, out: &mut Vec<u8>, mut field: impl FnMut(&Part) -> Option<&'f [u8]>) -> Result<()> {
+    fn write<'f>(
+        &self,
+        out: &mut Vec<u8>,
+        mut field: impl FnMut(&Part) -> Option<&'f [u8]>,
+    ) -> Result<()> {
         let last = self.parts.len().saturating_sub(1);
         for (index, part) in self.parts.iter().enumerate() {
-            let bytes = field(part).ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
+            let bytes = field(part)
+                .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
             match part.form {
                 Form::Signed(width) | Form::Fixed(width) if bytes.len() != width => {
-                    return Err(Error::corrupt("cannot scan a table: a key column has the wrong length for its type"));
+                    return Err(Error::corrupt(
+                        "cannot scan a table: a key column has the wrong length for its type",
+                    ));
                 }
                 Form::Signed(_) => {
                     let start = out.len();
@@ -159,7 +195,9 @@ impl Order {
                     out[start] ^= 0x80;
                 }
                 Form::Fixed(_) => out.extend_from_slice(bytes),
-                Form::Bytes | Form::Text | Form::AsText if index == last => out.extend_from_slice(bytes),
+                Form::Bytes | Form::Text | Form::AsText if index == last => {
+                    out.extend_from_slice(bytes)
+                }
                 Form::Bytes | Form::Text | Form::AsText => {
                     for &byte in bytes {
                         out.push(byte);
@@ -175,7 +213,9 @@ impl Order {
     }
 
     fn literals(&self, cursor: &[u8]) -> Result<Vec<String>> {
-        let broken = || Error::corrupt("cannot resume a scan: the saved position does not belong to this table");
+        let broken = || {
+            Error::corrupt("cannot resume a scan: the saved position does not belong to this table")
+        };
         let mut rest = cursor;
         let mut literals = Vec::new();
         for (index, part) in self.parts.iter().enumerate() {
@@ -190,7 +230,11 @@ impl Order {
             rest = tail;
             literals.push(part.literal(&value).ok_or_else(broken)?);
         }
-        if rest.is_empty() { Ok(literals) } else { Err(broken()) }
+        if rest.is_empty() {
+            Ok(literals)
+        } else {
+            Err(broken())
+        }
     }
 }
 
@@ -234,13 +278,21 @@ impl Part {
                 }
             }
             Form::Fixed(_) => match self.oid {
-                BOOL => format!("'{}'::pg_catalog.bool", if value == [0] { 'f' } else { 't' }),
-                OID => format!("'{}'::pg_catalog.oid", u32::from_be_bytes(value.try_into().ok()?)),
+                BOOL => format!(
+                    "'{}'::pg_catalog.bool",
+                    if value == [0] { 'f' } else { 't' }
+                ),
+                OID => format!(
+                    "'{}'::pg_catalog.oid",
+                    u32::from_be_bytes(value.try_into().ok()?)
+                ),
                 _ => format!("'{}'::pg_catalog.uuid", hex::encode(value)),
             },
             Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex::encode(value)),
             Form::Text => {
-                let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))?;
+                let text = std::str::from_utf8(value)
+                    .ok()
+                    .filter(|text| !text.contains('\0'))?;
                 format!("{}::pg_catalog.text", name::literal(text))
             }
         })
@@ -254,7 +306,12 @@ mod tests {
     use super::*;
 
     fn order(oids: &[u32]) -> Order {
-        let column = |oid: &u32| Column { base_oid: *oid, bytewise: true, binary: true, ..Column::default() };
+        let column = |oid: &u32| Column {
+            base_oid: *oid,
+            bytewise: true,
+            binary: true,
+            ..Column::default()
+        };
         Order::of(&Shape {
             columns: oids.iter().map(column).collect(),
             key: (0..oids.len()).collect(),
@@ -266,7 +323,9 @@ mod tests {
     fn cursor(order: &Order, fields: &[&[u8]]) -> Vec<u8> {
         let fields: Vec<_> = fields.iter().map(|field| Some(*field)).collect();
         let mut out = Vec::new();
-        order.cursor(fields.len(), |index| fields[index], &mut out).unwrap();
+        order
+            .cursor(fields.len(), |index| fields[index], &mut out)
+            .unwrap();
         out
     }
 
@@ -301,12 +360,25 @@ mod tests {
 
     #[test]
     fn invalid_cursor_is_refused() {
-        for bytes in [&b""[..], b"\0", b"1234567", b"\0\0\0\0\0\0\0\0a\0", b"\0\0\0\0\0\0\0\0a\0\x02\0\x01"] {
-            assert!(order(&[INT8, TEXT, TEXT]).compare(">", bytes).is_err(), "{bytes:?}");
+        for bytes in [
+            &b""[..],
+            b"\0",
+            b"1234567",
+            b"\0\0\0\0\0\0\0\0a\0",
+            b"\0\0\0\0\0\0\0\0a\0\x02\0\x01",
+        ] {
+            assert!(
+                order(&[INT8, TEXT, TEXT]).compare(">", bytes).is_err(),
+                "{bytes:?}"
+            );
         }
         let mut out = Vec::new();
         assert!(order(&[INT8]).cursor(1, |_| None, &mut out).is_err());
-        assert!(order(&[INT8]).cursor(1, |_| Some(b"123"), &mut out).is_err());
+        assert!(
+            order(&[INT8])
+                .cursor(1, |_| Some(b"123"), &mut out)
+                .is_err()
+        );
     }
 
     proptest! {

@@ -55,11 +55,18 @@ pub(crate) struct KeyCursor {
 impl Plan {
     pub(crate) fn new(shape: Shape) -> Result<Self> {
         if shape.key.is_empty() {
-            return Err(Error::config(format!("cannot read table {:?}: it has no usable key", shape.full_name())));
+            return Err(Error::config(format!(
+                "cannot read table {:?}: it has no usable key",
+                shape.full_name()
+            )));
         }
         let columns: Vec<_> = shape.columns.iter().map(select).collect();
         // Tables that inherit from this one are read separately; partitions are not.
-        let only = if shape.partition_key.is_some() { "" } else { "only " };
+        let only = if shape.partition_key.is_some() {
+            ""
+        } else {
+            "only "
+        };
         Ok(Self {
             order: Order::of(&shape)?,
             columns: columns.join(", "),
@@ -97,7 +104,10 @@ impl Plan {
             return Ok(true);
         }
         let mut last_checked = self.last_checked.lock();
-        if last_checked.as_ref().is_some_and(|last| Arc::ptr_eq(last, table)) {
+        if last_checked
+            .as_ref()
+            .is_some_and(|last| Arc::ptr_eq(last, table))
+        {
             return Ok(true);
         }
         *last_checked = Some(Arc::clone(table));
@@ -106,20 +116,34 @@ impl Plan {
             return Ok(true);
         }
         let other = Shape::of(table)?;
-        Ok(other.columns.iter().all(|column| self.shape.column(&column.name).is_some()))
+        Ok(other
+            .columns
+            .iter()
+            .all(|column| self.shape.column(&column.name).is_some()))
     }
 
     /// Returns the statement that reads the rows within `bounds` in scan order. It begins after the cursor `after`, and
     /// reads at most `rows` rows.
-    pub(crate) fn scan(&self, bounds: &Bounds, after: Option<&[u8]>, rows: Option<usize>) -> Result<String> {
+    pub(crate) fn scan(
+        &self,
+        bounds: &Bounds,
+        after: Option<&[u8]>,
+        rows: Option<usize>,
+    ) -> Result<String> {
         let condition = self.within(bounds, after)?;
         let mut list = self.columns.clone();
         for extra in self.order.extras() {
             list.push_str(if list.is_empty() { "" } else { ", " });
             list.push_str(extra);
         }
-        let limit = rows.map(|rows| format!(" limit {rows}")).unwrap_or_default();
-        Ok(format!("select {list} from {} where {condition} order by {}{limit}", self.from, self.order.by()))
+        let limit = rows
+            .map(|rows| format!(" limit {rows}"))
+            .unwrap_or_default();
+        Ok(format!(
+            "select {list} from {} where {condition} order by {}{limit}",
+            self.from,
+            self.order.by()
+        ))
     }
 
     /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order.
@@ -143,16 +167,27 @@ impl Plan {
         if let Some(to) = &bounds.to {
             conditions.push(self.order.compare("<=", to)?);
         }
-        Ok(if conditions.is_empty() { "true".into() } else { conditions.join(" and ") })
+        Ok(if conditions.is_empty() {
+            "true".into()
+        } else {
+            conditions.join(" and ")
+        })
     }
 
     fn key_columns(&self) -> impl Iterator<Item = &Column> {
-        self.shape.key.iter().filter_map(|&index| self.shape.columns.get(index))
+        self.shape
+            .key
+            .iter()
+            .filter_map(|&index| self.shape.columns.get(index))
     }
 
     /// Returns the statement that reads the cursors of about `percent` of the rows, in order.
     pub(crate) fn sample(&self, percent: f64) -> String {
-        format!("select {by} from {} tablesample system ({percent:.6}) order by {by}", self.from, by = self.order.by())
+        format!(
+            "select {by} from {} tablesample system ({percent:.6}) order by {by}",
+            self.from,
+            by = self.order.by()
+        )
     }
 
     /// Returns the statement that looks up rows by their keys, and the types of its parameters (one array per key
@@ -162,14 +197,26 @@ impl Plan {
     /// key, counted from 1. The server sorts first, and only then reads each row's large values. So a caller that stops
     /// early spares the server the large values of the remaining rows.
     pub(crate) fn get(&self, in_order: bool) -> (String, Vec<Type>) {
-        let (mut parameters, mut names, mut conditions, mut types) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (mut parameters, mut names, mut conditions, mut types) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, column) in self.key_columns().enumerate() {
-            let cast = if column.binary { String::new() } else { format!("::{}", column.type_name) };
-            let base = column.domain_over.as_ref().map(|base| format!("::{base}")).unwrap_or_default();
+            let cast = if column.binary {
+                String::new()
+            } else {
+                format!("::{}", column.type_name)
+            };
+            let base = column
+                .domain_over
+                .as_ref()
+                .map(|base| format!("::{base}"))
+                .unwrap_or_default();
             parameters.push(format!("pg_catalog.unnest(${})", index + 1));
             names.push(format!("driftless_{index}"));
             let equality = column.equality.as_deref().unwrap_or("=");
-            conditions.push(format!("{} {equality} driftless_{index}{cast}{base}", column.plain()));
+            conditions.push(format!(
+                "{} {equality} driftless_{index}{cast}{base}",
+                column.plain()
+            ));
             types.push(array_type(column));
         }
         let found = format!(
@@ -182,7 +229,12 @@ impl Plan {
         if !in_order {
             return (format!("select {} from {found}", self.columns), types);
         }
-        let columns: Vec<_> = self.shape.columns.iter().map(|column| name::quoted(&column.name)).collect();
+        let columns: Vec<_> = self
+            .shape
+            .columns
+            .iter()
+            .map(|column| name::quoted(&column.name))
+            .collect();
         let sql = format!(
             "select {}, driftless_number from (select {}, driftless_number from {found} order by driftless_number) \
              as driftless_page",
@@ -194,50 +246,81 @@ impl Plan {
 
     /// Encodes `keys` as the array parameters of [`Plan::get`].
     pub(crate) fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Parameter>> {
-        i32::try_from(keys.len()).map_err(|_| Error::bug("cannot get rows: a request has over two billion keys"))?;
+        i32::try_from(keys.len())
+            .map_err(|_| Error::bug("cannot get rows: a request has over two billion keys"))?;
         let buffers = BufferPool::default();
         let mut arrays: Vec<Array> = self.key_columns().map(|_| Array::new(&buffers)).collect();
         for key in keys {
             let mut columns = rowcodec::key_columns(&self.shape, key);
             for array in &mut arrays {
-                let column =
-                    columns.next().ok_or_else(|| Error::corrupt("cannot get rows: a key lacks a column"))??;
+                let column = columns
+                    .next()
+                    .ok_or_else(|| Error::corrupt("cannot get rows: a key lacks a column"))??;
                 array.push(Value::Binary(column))?;
             }
         }
-        let element = |column: &Column| if column.binary { column.base_oid } else { Type::TEXT.oid() };
+        let element = |column: &Column| {
+            if column.binary {
+                column.base_oid
+            } else {
+                Type::TEXT.oid()
+            }
+        };
         let columns = arrays.into_iter().zip(self.key_columns());
-        Ok(columns.map(|(array, column)| array.finish(element(column), Form::Binary)).collect())
+        Ok(columns
+            .map(|(array, column)| array.finish(element(column), Form::Binary))
+            .collect())
     }
 
     /// Appends a row of a scan to `batch`.
-    pub(crate) fn push_scanned(&self, row: &Row, batch: &mut Batch, table: u16, scratch: &mut Scratch) -> Result<()> {
+    pub(crate) fn push_scanned(
+        &self,
+        row: &Row,
+        batch: &mut Batch,
+        table: u16,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
         self.encode(|index| field(row, index), scratch)?;
         if self.shape.flat_key {
             batch.push(Op::Put, false, table, &scratch.key, &scratch.body, 0);
             return Ok(());
         }
-        debug_assert!(batch.steps == Steps::Cursor, "raw keys do not grow in scan order");
+        debug_assert!(
+            batch.steps == Steps::Cursor,
+            "raw keys do not grow in scan order"
+        );
         scratch.cursor.clear();
-        self.order.cursor(self.shape.columns.len(), |index| field(row, index), &mut scratch.cursor)?;
+        self.order.cursor(
+            self.shape.columns.len(),
+            |index| field(row, index),
+            &mut scratch.cursor,
+        )?;
         batch.push_scanned(table, &scratch.key, &scratch.body, &scratch.cursor);
         Ok(())
     }
 
     /// Returns the key and the cursor of a row that [`Plan::keys`] selected.
-    pub(crate) fn key_cursor<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>) -> Result<KeyCursor> {
+    pub(crate) fn key_cursor<'f>(
+        &self,
+        field: impl Fn(usize) -> Option<&'f [u8]>,
+    ) -> Result<KeyCursor> {
         let mut entry = KeyCursor::default();
         self.order.cursor_of_all(&field, &mut entry.cursor)?;
         let count = self.shape.key.len();
         for index in count..2 * count {
-            let column = field(index).ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
+            let column = field(index)
+                .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
             rowcodec::push_bytes(&mut entry.key, column);
         }
         Ok(entry)
     }
 
     /// Encodes key and body of a row into `scratch`. `field` returns the row's fields.
-    pub(crate) fn encode<'f>(&self, field: impl Fn(usize) -> Option<&'f [u8]>, scratch: &mut Scratch) -> Result<()> {
+    pub(crate) fn encode<'f>(
+        &self,
+        field: impl Fn(usize) -> Option<&'f [u8]>,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
         scratch.body.clear();
         rowcodec::begin(&mut scratch.body, self.shape.columns.len());
         for (index, column) in self.shape.columns.iter().enumerate() {
@@ -255,7 +338,10 @@ impl Plan {
 
 /// Returns the raw bytes of column `column`; `None` if the value is null.
 pub(crate) fn field(row: &Row, column: usize) -> Option<&[u8]> {
-    row.try_get::<_, Option<RawValue<'_>>>(column).ok().flatten().map(|value| value.0)
+    row.try_get::<_, Option<RawValue<'_>>>(column)
+        .ok()
+        .flatten()
+        .map(|value| value.0)
 }
 
 /// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
@@ -263,7 +349,9 @@ pub(crate) fn field(row: &Row, column: usize) -> Option<&[u8]> {
 fn select(column: &Column) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),
-        Some(send) if Type::from_oid(column.base_oid).is_none() => format!("{send}({})", column.plain()),
+        Some(send) if Type::from_oid(column.base_oid).is_none() => {
+            format!("{send}({})", column.plain())
+        }
         // The cast changes nothing, unless the column's type was changed since the table was looked up.
         _ => format!("{}::{}", name::quoted(&column.name), column.type_name),
     }
@@ -276,5 +364,10 @@ fn array_type(column: &Column) -> Type {
     }
     // The driver uses only the array type's OID. So `TEXT` can stand for any type of element.
     let element = tokio_postgres::types::Kind::Array(Type::TEXT);
-    Type::new("array".into(), column.array_oid, element, "pg_catalog".into())
+    Type::new(
+        "array".into(),
+        column.array_oid,
+        element,
+        "pg_catalog".into(),
+    )
 }

@@ -23,7 +23,10 @@ impl Bounds {
     /// Returns the name of this range of `table`.
     pub(crate) fn name(&self, table: &str) -> String {
         let table = if table.is_empty() { TELEPORT } else { table };
-        let (from, to) = (self.from.as_deref().unwrap_or_default(), self.to.as_deref().unwrap_or_default());
+        let (from, to) = (
+            self.from.as_deref().unwrap_or_default(),
+            self.to.as_deref().unwrap_or_default(),
+        );
         format!("{table}/{}", store::between(from, to))
     }
 
@@ -33,11 +36,15 @@ impl Bounds {
     /// Corrupt if driftless did not make the name.
     pub(crate) fn parse(name: &str, teleport: bool) -> Result<(&str, Self)> {
         // The error does not repeat the name, because its bounds are keys.
-        let broken = || Error::corrupt("cannot resume a scan: the checkpoint has an invalid range name");
+        let broken =
+            || Error::corrupt("cannot resume a scan: the checkpoint has an invalid range name");
         let (table, bounds) = name.rsplit_once('/').ok_or_else(broken)?;
         let (from, to) = store::bounds(bounds).ok_or_else(broken)?;
         let bound = |cursor: Vec<u8>| Some(cursor).filter(|cursor| !cursor.is_empty());
-        let bounds = Self { from: bound(from), to: bound(to) };
+        let bounds = Self {
+            from: bound(from),
+            to: bound(to),
+        };
         match (teleport, table) {
             (true, TELEPORT) => Ok(("", bounds)),
             (true, _) | (false, "") => Err(broken()),
@@ -49,13 +56,19 @@ impl Bounds {
     pub(crate) fn cut(cursors: &[Vec<u8>], count: usize) -> Vec<Self> {
         let mut bounds = vec![Self::default()];
         for piece in 1..count {
-            let Some(cursor) = cursors.get(cursors.len() * piece / count).filter(|cursor| !cursor.is_empty()) else {
+            let Some(cursor) = cursors
+                .get(cursors.len() * piece / count)
+                .filter(|cursor| !cursor.is_empty())
+            else {
                 continue;
             };
             let last = bounds.last_mut().expect("there is always a last range");
             if last.from.as_ref().is_none_or(|from| from < cursor) {
                 last.to = Some(cursor.clone());
-                bounds.push(Self { from: Some(cursor.clone()), to: None });
+                bounds.push(Self {
+                    from: Some(cursor.clone()),
+                    to: None,
+                });
             }
         }
         bounds
@@ -70,10 +83,19 @@ mod tests {
 
     #[test]
     fn range_name_holds_table_and_bounds() {
-        let bounds = Bounds { from: Some(vec![0, 0xff]), to: None };
-        for (table, teleport, name) in [("", true, "kv/00ff.."), ("a/b..c.d", false, "a/b..c.d/00ff..")] {
+        let bounds = Bounds {
+            from: Some(vec![0, 0xff]),
+            to: None,
+        };
+        for (table, teleport, name) in [
+            ("", true, "kv/00ff.."),
+            ("a/b..c.d", false, "a/b..c.d/00ff.."),
+        ] {
             assert_eq!(bounds.name(table), name);
-            assert_eq!(Bounds::parse(name, teleport).unwrap(), (table, bounds.clone()));
+            assert_eq!(
+                Bounds::parse(name, teleport).unwrap(),
+                (table, bounds.clone())
+            );
         }
         for name in ["", "kv", "kv/", "kv/0..", "kv/zz..", "t/..", "/.."] {
             assert!(Bounds::parse(name, true).is_err(), "{name}");

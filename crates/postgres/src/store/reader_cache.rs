@@ -42,7 +42,11 @@ impl<T> ReaderCache<T> {
         if all.len() == MAX_READERS {
             all.pop_front();
         }
-        all.push_back(Open { range: range.to_owned(), at, reader });
+        all.push_back(Open {
+            range: range.to_owned(),
+            at,
+            reader,
+        });
     }
 
     /// Drops the reader of a range, because another scan of it begins.
@@ -61,13 +65,25 @@ mod tests {
         cache.keep("t/..", Position::at("b"), 1);
         assert_eq!(cache.take("u/..", &Position::at("b")), None);
         assert_eq!(cache.take("t/..", &Position::at("b")), Some(1));
-        assert_eq!(cache.take("t/..", &Position::at("b")), None, "the reader was already taken");
+        assert_eq!(
+            cache.take("t/..", &Position::at("b")),
+            None,
+            "the reader was already taken"
+        );
         cache.keep("t/..", Position::at("b"), 2);
         assert_eq!(cache.take("t/..", &Position::at("a")), None);
-        assert_eq!(cache.take("t/..", &Position::at("b")), None, "the reader belonged to an abandoned scan");
+        assert_eq!(
+            cache.take("t/..", &Position::at("b")),
+            None,
+            "the reader belonged to an abandoned scan"
+        );
         cache.keep("t/..", Position::at("b"), 3);
         cache.end("t/..");
-        assert_eq!(cache.take("t/..", &Position::at("b")), None, "another scan has begun");
+        assert_eq!(
+            cache.take("t/..", &Position::at("b")),
+            None,
+            "another scan has begun"
+        );
     }
 
     #[test]

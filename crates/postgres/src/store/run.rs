@@ -43,7 +43,12 @@ pub(crate) struct Run {
 
 impl Run {
     /// Makes the server sort the keys of a range that come after the cursor `after`.
-    async fn begin(endpoint: &Endpoint, plan: &Plan, bounds: &Bounds, after: &[u8]) -> Result<Self> {
+    async fn begin(
+        endpoint: &Endpoint,
+        plan: &Plan,
+        bounds: &Bounds,
+        after: &[u8],
+    ) -> Result<Self> {
         let keys = plan.keys(bounds, after)?;
         // The run has a pool of its own with one session, which no other reader can take.
         let mut lease = Sessions::new(endpoint, 1, None).take().await?;
@@ -55,10 +60,19 @@ impl Run {
              where name = 'idle_session_timeout'; set cursor_tuple_fraction = 1; \
              declare driftless_run no scroll cursor with hold for {keys}"
         );
-        let failed = |error| translate(&error, format_args!("sort the keys of table {:?}", plan.table.name));
+        let failed = |error| {
+            translate(
+                &error,
+                format_args!("sort the keys of table {:?}", plan.table.name),
+            )
+        };
         lease.client().batch_execute(&sql).await.map_err(failed)?;
         lease.idle();
-        Ok(Self { lease, entries: Vec::new(), ended: false })
+        Ok(Self {
+            lease,
+            entries: Vec::new(),
+            ended: false,
+        })
     }
 
     /// Fetches keys until `entries` has at least `count` of them, or none are left.
@@ -68,13 +82,19 @@ impl Run {
             return Ok(());
         }
         let sql = format!("fetch forward {lacking} from driftless_run");
-        let failed = |error| translate(&error, format_args!("read the sorted keys of table {:?}", plan.table.name));
+        let failed = |error| {
+            translate(
+                &error,
+                format_args!("read the sorted keys of table {:?}", plan.table.name),
+            )
+        };
         self.lease.busy();
         let rows = self.lease.client().rows(&sql, &[]).await.map_err(failed)?;
         self.lease.idle();
         self.ended = rows.len() < lacking;
         for row in &rows {
-            self.entries.push(plan.key_cursor(|column| field(row, column))?);
+            self.entries
+                .push(plan.key_cursor(|column| field(row, column))?);
         }
         Ok(())
     }
@@ -97,7 +117,9 @@ impl PgStore {
         let count = plan.page_rows(fill).min(ROWS);
         let held = match self.runs.take(&range.name, after) {
             // The server may end the session at any time. Then the keys are sorted again.
-            Some(mut run) if !run.lease.client().is_closed() => run.fetch(plan, count).await.is_ok().then_some(run),
+            Some(mut run) if !run.lease.client().is_closed() => {
+                run.fetch(plan, count).await.is_ok().then_some(run)
+            }
             _ => None,
         };
         let mut run = match held {
@@ -110,7 +132,9 @@ impl PgStore {
         };
         let before = batch.len();
         let asked = &run.entries[..count.min(run.entries.len())];
-        let passed = self.append_rows(plan, asked, &mut batch, fill.saturating_mul(2)).await?;
+        let passed = self
+            .append_rows(plan, asked, &mut batch, fill.saturating_mul(2))
+            .await?;
         plan.record_page(batch.len() - before, batch.bytes());
         let last = run.entries.drain(..passed).next_back();
         match last {
@@ -126,17 +150,32 @@ impl PgStore {
 
     /// Appends the current rows for the keys in `entries`, until the batch has `most` bytes. Returns how many entries
     /// it has processed.
-    async fn append_rows(&self, plan: &Plan, entries: &[KeyCursor], batch: &mut Batch, most: usize) -> Result<usize> {
+    async fn append_rows(
+        &self,
+        plan: &Plan,
+        entries: &[KeyCursor],
+        batch: &mut Batch,
+        most: usize,
+    ) -> Result<usize> {
         if entries.is_empty() {
             return Ok(0);
         }
         let keys: Vec<&[u8]> = entries.iter().map(|entry| &entry.key[..]).collect();
         let (sql, types) = plan.get(true);
         let arrays = plan.key_arrays(&keys)?;
-        let failed = |error| translate(&error, format_args!("read a page of table {:?}", plan.table.name));
+        let failed = |error| {
+            translate(
+                &error,
+                format_args!("read a page of table {:?}", plan.table.name),
+            )
+        };
         let mut lease = self.sessions.take().await?;
         lease.busy();
-        let rows = lease.client().query_typed_raw(&sql, arrays.iter().zip(types)).await.map_err(failed)?;
+        let rows = lease
+            .client()
+            .query_typed_raw(&sql, arrays.iter().zip(types))
+            .await
+            .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let (before, table) = (batch.len(), batch.table(&plan.table));
         let (mut scratch, mut passed, mut skipped) = (Scratch::default(), 0, 0);
@@ -152,9 +191,12 @@ impl PgStore {
             let number = usize::try_from(number).unwrap_or_default();
             // During the first copy, a destination's table has no unique index yet, so a key and its number may come
             // twice.
-            let entry = entries.get(number.wrapping_sub(1)).filter(|_| number >= passed);
-            let entry =
-                entry.ok_or_else(|| Error::bug("cannot read a page: the rows are not in the requested order"))?;
+            let entry = entries
+                .get(number.wrapping_sub(1))
+                .filter(|_| number >= passed);
+            let entry = entry.ok_or_else(|| {
+                Error::bug("cannot read a page: the rows are not in the requested order")
+            })?;
             plan.encode(|column| field(&row, column), &mut scratch)?;
             // For some types (`citext`) the server also finds a row whose key is spelled differently. That row was
             // written after the run began, so leave it out, like all newer rows.

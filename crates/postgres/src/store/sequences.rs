@@ -13,14 +13,19 @@ use crate::sequence;
 
 /// Returns the only range of the table of sequences.
 pub(super) fn range(table: Arc<Table>) -> Range {
-    Range { name: Bounds::default().name(&table.name), table }
+    Range {
+        name: Bounds::default().name(&table.name),
+        table,
+    }
 }
 
 impl PgStore {
     /// Returns the virtual table that lists sequences, if this store is a source with sequences. A destination's
     /// sequences are never listed, only looked up by name: extra sequences there do no harm.
     pub(super) async fn sequences(&self, plans: &[Arc<Plan>]) -> Result<Option<Arc<Table>>> {
-        let View::Source(scope, _) = &self.view else { return Ok(None) };
+        let View::Source(scope, _) = &self.view else {
+            return Ok(None);
+        };
         let any = plans.iter().any(|plan| !plan.shape.sequences.is_empty())
             || catalog::has_free_sequences(self.sessions.take().await?.client(), scope).await?;
         Ok(any.then(sequence::table))
@@ -28,21 +33,36 @@ impl PgStore {
 
     /// Reads all sequences of a source after the position `after`, in the order of keys. They always fit one page.
     pub(super) async fn scan_sequences(&self, after: &Position, mut batch: Batch) -> Result<Batch> {
-        let tables: Vec<u32> = self.load().await?.iter().map(|plan| plan.shape.oid).collect();
+        let tables: Vec<u32> = self
+            .load()
+            .await?
+            .iter()
+            .map(|plan| plan.shape.oid)
+            .collect();
         let patterns = match &self.view {
             View::Source(Scope::Raw(patterns), _) => &patterns[..],
             _ => &[],
         };
         let lease = self.sessions.take().await?;
         let found = catalog::sequences(lease.client(), &tables, patterns).await?;
-        let mut rows: Vec<_> =
-            found.values.iter().filter_map(|one| Some((name::text(&one.schema, &one.name), one.last?))).collect();
+        let mut rows: Vec<_> = found
+            .values
+            .iter()
+            .filter_map(|one| Some((name::text(&one.schema, &one.name), one.last?)))
+            .collect();
         rows.sort_unstable();
         rows.dedup_by(|one, other| one.0 == other.0);
         let table = batch.table(&sequence::table());
         for (name, last) in rows {
             if !matches!(after, Position::At { at, .. } if name.as_bytes() <= &at[..]) {
-                batch.push(Op::Put, false, table, name.as_bytes(), last.to_string().as_bytes(), 0);
+                batch.push(
+                    Op::Put,
+                    false,
+                    table,
+                    name.as_bytes(),
+                    last.to_string().as_bytes(),
+                    0,
+                );
             }
         }
         batch.resume_at(Position::End);
@@ -64,7 +84,14 @@ impl PgStore {
                 None => (!is_source).then(String::new),
             };
             if let Some(body) = body {
-                batch.push(Op::Put, false, table, name.text().as_bytes(), body.as_bytes(), 0);
+                batch.push(
+                    Op::Put,
+                    false,
+                    table,
+                    name.text().as_bytes(),
+                    body.as_bytes(),
+                    0,
+                );
             }
         }
         Ok(batch)

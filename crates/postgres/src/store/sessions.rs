@@ -29,7 +29,12 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        for session in self.idle.get_mut().drain(..).chain(self.snapshot.take().map(|(_, holder)| holder)) {
+        for session in self
+            .idle
+            .get_mut()
+            .drain(..)
+            .chain(self.snapshot.take().map(|(_, holder)| holder))
+        {
             session.send("rollback");
             session.give_back();
         }
@@ -48,9 +53,18 @@ pub(crate) struct Lease {
 
 impl Sessions {
     /// Creates a pool of at most `count` sessions.
-    pub(crate) fn new(endpoint: &Endpoint, count: usize, snapshot: Option<(String, Borrowed)>) -> Self {
+    pub(crate) fn new(
+        endpoint: &Endpoint,
+        count: usize,
+        snapshot: Option<(String, Borrowed)>,
+    ) -> Self {
         let permits = Arc::new(Semaphore::new(count));
-        Self(Arc::new(Inner { endpoint: endpoint.clone(), snapshot, idle: Mutex::default(), permits }))
+        Self(Arc::new(Inner {
+            endpoint: endpoint.clone(),
+            snapshot,
+            idle: Mutex::default(),
+            permits,
+        }))
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -65,20 +79,29 @@ impl Sessions {
     /// Takes a session from the pool. Waits until one is free.
     pub(crate) async fn take(&self) -> Result<Lease> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
-        let permit = permit.map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
-        let idle = std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.is_closed());
+        let permit = permit
+            .map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
+        let idle =
+            std::iter::from_fn(|| self.0.idle.lock().pop()).find(|member| !member.is_closed());
         let member = match idle {
             Some(member) => member,
             None => self.connect().await?,
         };
-        Ok(Lease { member: Some(member), sessions: self.clone(), busy: false, is_reusable: true, _permit: permit })
+        Ok(Lease {
+            member: Some(member),
+            sessions: self.clone(),
+            busy: false,
+            is_reusable: true,
+            _permit: permit,
+        })
     }
 
     async fn connect(&self) -> Result<Borrowed> {
         let client = self.0.endpoint.borrow_as(Session::READ).await?;
         if let Some((snapshot, _)) = &self.0.snapshot {
-            let begin =
-                format!("begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'");
+            let begin = format!(
+                "begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'"
+            );
             // If this fails, the session that held the snapshot is gone, and the snapshot with it.
             client.batch_execute(&begin).await.map_err(|error| {
                 Error::transient("cannot read from a snapshot: the server no longer has it")
@@ -91,7 +114,9 @@ impl Sessions {
 
 impl Lease {
     pub(crate) fn client(&self) -> &Client {
-        self.member.as_ref().expect("a lease must have its session until it is dropped")
+        self.member
+            .as_ref()
+            .expect("a lease must have its session until it is dropped")
     }
 
     /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
@@ -108,7 +133,9 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let Some(member) = self.member.take() else { return };
+        let Some(member) = self.member.take() else {
+            return;
+        };
         if !self.busy {
             match (self.is_reusable, self.sessions.is_frozen()) {
                 (true, true) => self.sessions.0.idle.lock().push(member),
@@ -122,7 +149,11 @@ impl Drop for Lease {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Ok(client) = endpoint.session(&Session::ADMIN).await {
-                    drop(client.rows("select pg_catalog.pg_terminate_backend($1)", &[&pid]).await);
+                    drop(
+                        client
+                            .rows("select pg_catalog.pg_terminate_backend($1)", &[&pid])
+                            .await,
+                    );
                 }
                 drop(member);
             });

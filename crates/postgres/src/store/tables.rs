@@ -20,17 +20,31 @@ use crate::shape::Shape;
 ///
 /// # Errors
 /// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
-pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, following: Option<&str>) -> Result<Found> {
-    let need = if following.is_some() { Need::Tail } else { need };
+pub(super) async fn readable(
+    client: &Client,
+    scope: &Scope,
+    need: Need,
+    following: Option<&str>,
+) -> Result<Found> {
+    let need = if following.is_some() {
+        Need::Tail
+    } else {
+        need
+    };
     let published = OptionFuture::from(following.map(|name| publication::inspect(client, name)));
     let (published, found) = tokio::join!(published, catalog::find(client, scope, need));
     let mut found = found?;
     if *scope == Scope::Teleport {
-        found = Found { tables: found.all()?, refused: Vec::new() };
+        found = Found {
+            tables: found.all()?,
+            refused: Vec::new(),
+        };
     }
     if let Some(state) = published.transpose()?.flatten() {
         // Teleport's table is always included: without it there is nothing to follow.
-        found.tables.retain(|shape| *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name));
+        found.tables.retain(|shape| {
+            *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name)
+        });
         for shape in &mut found.tables {
             shape.published = state.fingerprint(&TableName::new(&shape.schema, &shape.name));
         }
@@ -41,12 +55,17 @@ pub(super) async fn readable(client: &Client, scope: &Scope, need: Need, followi
 /// Returns the table's object id. It changes if the table is dropped and created again. See
 /// [`driftless_core::store::Stamp::id`].
 pub(super) fn id(table: &Table) -> Option<String> {
-    Shape::of(table).ok().filter(|shape| shape.oid != 0).map(|shape| shape.oid.to_string())
+    Shape::of(table)
+        .ok()
+        .filter(|shape| shape.oid != 0)
+        .map(|shape| shape.oid.to_string())
 }
 
 /// Returns the error for a table that is not among the store's tables.
 pub(super) fn missing(table: &str) -> Error {
     let table = if table.is_empty() { "kv" } else { table };
-    let what = format!("cannot read table {table:?}: it does not exist, or the configuration no longer includes it");
+    let what = format!(
+        "cannot read table {table:?}: it does not exist, or the configuration no longer includes it"
+    );
     Error::refused(what)
 }

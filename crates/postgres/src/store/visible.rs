@@ -16,18 +16,29 @@ use crate::conn::{Endpoint, Query as _, translate};
 pub(super) async fn wait_for_open_transactions(endpoint: &Endpoint) -> Result<()> {
     // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
     const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
-    const SQL: &str = "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
+    const SQL: &str =
+        "select coalesce(array_agg(distinct transactionid::text), '{}') from pg_catalog.pg_locks
         where locktype = 'transactionid' and mode = 'ExclusiveLock' and granted";
     let open_transactions = || async {
         let client = endpoint.borrow().await?;
         let failed = |error| translate(&error, "look up the open transactions");
-        client.value::<Vec<String>>(SQL, &[]).await.map_err(failed).inspect(|_| client.give_back())
+        client
+            .value::<Vec<String>>(SQL, &[])
+            .await
+            .map_err(failed)
+            .inspect(|_| client.give_back())
     };
     let first = open_transactions().await?;
     if first.is_empty() {
         return Ok(());
     }
     let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
-    let is_any_left = |now: &Result<Vec<String>>| now.as_ref().is_ok_and(|now| first.iter().any(|id| now.contains(id)));
-    Backoff::new(PAUSE.0, PAUSE.1).retry(open_transactions, is_any_left).await.map(drop)
+    let is_any_left = |now: &Result<Vec<String>>| {
+        now.as_ref()
+            .is_ok_and(|now| first.iter().any(|id| now.contains(id)))
+    };
+    Backoff::new(PAUSE.0, PAUSE.1)
+        .retry(open_transactions, is_any_left)
+        .await
+        .map(drop)
 }

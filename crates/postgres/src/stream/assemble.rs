@@ -65,7 +65,11 @@ impl Assembler {
 
     /// Begins a batch at the stream's current position.
     pub(super) fn begin(&self, batch: &mut Batch) {
-        let base = if self.ordinal > 0 { self.last_point.plus(self.ordinal) } else { self.last_point.clone() };
+        let base = if self.ordinal > 0 {
+            self.last_point.plus(self.ordinal)
+        } else {
+            self.last_point.clone()
+        };
         batch.begin(&self.partition, base, Steps::Ordinal);
     }
 
@@ -80,11 +84,15 @@ impl Assembler {
     /// Ends the open transaction at `end`.
     pub(super) fn close(&mut self, end: Lsn, batch: &mut Batch) -> Result<()> {
         if self.open.take().is_none() {
-            return Err(out_of_order("the server sent a commit without a transaction"));
+            return Err(out_of_order(
+                "the server sent a commit without a transaction",
+            ));
         }
         if self.ordinal > 0 {
             if end <= self.lsn {
-                return Err(out_of_order("the server sent a transaction that was already processed"));
+                return Err(out_of_order(
+                    "the server sent a transaction that was already processed",
+                ));
             }
             self.resumes_mid_transaction = false;
         }
@@ -102,7 +110,8 @@ impl Assembler {
     /// Adds values that were read from the source's sequences when the WAL ended at `at`. New values go into the batch
     /// before the next mark.
     pub(super) fn add_sequences(&mut self, at: Lsn, values: &[Reading]) {
-        self.sequences.read(values, self.open.is_none() && self.lsn <= at);
+        self.sequences
+            .read(values, self.open.is_none() && self.lsn <= at);
     }
 
     fn resume_at(&mut self, end: Lsn, batch: &mut Batch) {
@@ -111,7 +120,14 @@ impl Assembler {
             // transaction is read again.
             for (name, value) in self.sequences.take_pending() {
                 let table = batch.table(&self.sequence_table);
-                batch.push(Op::Put, false, table, name.as_bytes(), value.to_string().as_bytes(), 0);
+                batch.push(
+                    Op::Put,
+                    false,
+                    table,
+                    name.as_bytes(),
+                    value.to_string().as_bytes(),
+                    0,
+                );
             }
             self.lsn = end;
             self.last_point = end.position();
@@ -122,23 +138,35 @@ impl Assembler {
 
     /// Appends the changes in `message` to the batch. Ignores a message without changes.
     #[inline]
-    pub(super) fn change(&mut self, message: &Message<'_>, relations: &Relations, batch: &mut Batch) -> Result<()> {
-        let Some(at) = self.open else { return Err(out_of_order("the server sent a change without a transaction")) };
+    pub(super) fn change(
+        &mut self,
+        message: &Message<'_>,
+        relations: &Relations,
+        batch: &mut Batch,
+    ) -> Result<()> {
+        let Some(at) = self.open else {
+            return Err(out_of_order(
+                "the server sent a change without a transaction",
+            ));
+        };
         let before = batch.len();
         match message {
             Message::Insert { relation, new } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.insert(followed, *new, at, batch).map_err(|error| in_table(error, followed))?;
+                    self.insert(followed, *new, at, batch)
+                        .map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Update { relation, old, new } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.update(followed, *old, *new, at, batch).map_err(|error| in_table(error, followed))?;
+                    self.update(followed, *old, *new, at, batch)
+                        .map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Delete { relation, old } => {
                 if let Some(followed) = relations.get(*relation)? {
-                    self.delete(followed, *old, at, batch).map_err(|error| in_table(error, followed))?;
+                    self.delete(followed, *old, at, batch)
+                        .map_err(|error| in_table(error, followed))?;
                 }
             }
             Message::Truncate(oids) => {
@@ -156,15 +184,27 @@ impl Assembler {
     }
 
     #[inline]
-    fn insert(&mut self, followed: &Followed, new: Tuple<'_>, at: Micros, batch: &mut Batch) -> Result<()> {
+    fn insert(
+        &mut self,
+        followed: &Followed,
+        new: Tuple<'_>,
+        at: Micros,
+        batch: &mut Batch,
+    ) -> Result<()> {
         if new.has_omitted {
-            return Err(Error::corrupt("an inserted row marks a column as unchanged"));
+            return Err(Error::corrupt(
+                "an inserted row marks a column as unchanged",
+            ));
         }
         let mut space = Vec::new();
         let new = followed.normalize(new, &mut space)?;
         encode_key(followed, new, &mut self.key)?;
         for serial in &followed.serials {
-            if let Some(value) = Columns::of(new.body)?.nth(serial.column).transpose()?.and_then(integer) {
+            if let Some(value) = Columns::of(new.body)?
+                .nth(serial.column)
+                .transpose()?
+                .and_then(integer)
+            {
                 self.sequences.drawn(serial, value);
             }
         }
@@ -183,15 +223,28 @@ impl Assembler {
     ) -> Result<()> {
         let (mut new_space, mut old_space) = (Vec::new(), Vec::new());
         let new = followed.normalize(new, &mut new_space)?;
-        let older = old.tuple().map(|older| followed.normalize(older, &mut old_space)).transpose()?;
+        let older = old
+            .tuple()
+            .map(|older| followed.normalize(older, &mut old_space))
+            .transpose()?;
         let (mut body, mut has_omitted) = (new.body, new.has_omitted);
         if let (true, Some(older)) = (has_omitted, older) {
             // If the server sent only the old key, all other columns of `older` are null. Then `older` can supply only
             // missing values of key columns.
-            has_omitted = fill(followed, older, new, matches!(old, Old::Row(_)), &mut self.body)?;
+            has_omitted = fill(
+                followed,
+                older,
+                new,
+                matches!(old, Old::Row(_)),
+                &mut self.body,
+            )?;
             body = &self.body;
         }
-        let new = Tuple { body, columns: new.columns, has_omitted };
+        let new = Tuple {
+            body,
+            columns: new.columns,
+            has_omitted,
+        };
         encode_key(followed, new, &mut self.key)?;
         let mut moved = false;
         if let Some(older) = older {
@@ -201,7 +254,15 @@ impl Assembler {
         let table = batch.table(&followed.table);
         if moved && has_omitted {
             // The sink takes the missing values from the row with the old key, so the patch comes before the delete.
-            batch.push_moved(Op::Patch, false, table, &self.key, body, Some(&self.old_key), at);
+            batch.push_moved(
+                Op::Patch,
+                false,
+                table,
+                &self.key,
+                body,
+                Some(&self.old_key),
+                at,
+            );
             batch.push(Op::Delete, false, table, &self.old_key, &[], at);
             return Ok(());
         }
@@ -213,8 +274,16 @@ impl Assembler {
         Ok(())
     }
 
-    fn delete(&mut self, followed: &Followed, old: Old<'_>, at: Micros, batch: &mut Batch) -> Result<()> {
-        let older = old.tuple().ok_or_else(|| Error::corrupt("a deleted row arrived without its key"))?;
+    fn delete(
+        &mut self,
+        followed: &Followed,
+        old: Old<'_>,
+        at: Micros,
+        batch: &mut Batch,
+    ) -> Result<()> {
+        let older = old
+            .tuple()
+            .ok_or_else(|| Error::corrupt("a deleted row arrived without its key"))?;
         let mut space = Vec::new();
         let older = followed.normalize(older, &mut space)?;
         encode_key(followed, older, &mut self.old_key)?;
@@ -227,7 +296,9 @@ impl Assembler {
 #[inline]
 fn encode_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<()> {
     if usize::from(tuple.columns) != followed.shape.columns.len() {
-        return Err(Error::corrupt("a row does not have as many columns as its table"));
+        return Err(Error::corrupt(
+            "a row does not have as many columns as its table",
+        ));
     }
     out.clear();
     rowcodec::key_of(&followed.shape, tuple.body, out)
@@ -235,7 +306,13 @@ fn encode_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Resul
 
 /// Writes the row `new` to `out`, and takes the values that it lacks from the row `older`. Unless `all` is set, fills
 /// only key columns. Returns whether any value is still missing.
-fn fill(followed: &Followed, older: Tuple<'_>, new: Tuple<'_>, all: bool, out: &mut Vec<u8>) -> Result<bool> {
+fn fill(
+    followed: &Followed,
+    older: Tuple<'_>,
+    new: Tuple<'_>,
+    all: bool,
+    out: &mut Vec<u8>,
+) -> Result<bool> {
     let count = followed.shape.columns.len();
     let pairs = Columns::expect(new.body, count)?.zip(Columns::expect(older.body, count)?);
     out.clear();
@@ -257,7 +334,10 @@ fn out_of_order(what: &str) -> Error {
 }
 
 fn in_table(error: Error, followed: &Followed) -> Error {
-    error.during(format!("read a change of table {:?}", followed.shape.full_name()))
+    error.during(format!(
+        "read a change of table {:?}",
+        followed.shape.full_name()
+    ))
 }
 
 #[cfg(test)]

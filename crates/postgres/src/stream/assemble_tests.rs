@@ -10,7 +10,10 @@ use crate::wire::pgoutput;
 const TABLE: u32 = 7;
 
 fn relations() -> Relations {
-    let column = |name: &str| Column { name: name.into(), ..Column::default() };
+    let column = |name: &str| Column {
+        name: name.into(),
+        ..Column::default()
+    };
     let shape = Shape {
         schema: "public".into(),
         name: "t".into(),
@@ -77,11 +80,13 @@ impl Bench {
 
     fn send(&mut self, bytes: &[u8]) -> Result<()> {
         let (_, message) = pgoutput::parse(bytes, false)?;
-        self.assembler.change(&message, &self.relations, &mut self.batch)
+        self.assembler
+            .change(&message, &self.relations, &mut self.batch)
     }
 
     fn insert(&mut self, key: &str) {
-        self.send(&message(b'I', TABLE, &[(b'N', &[key, "b", "c"])])).unwrap();
+        self.send(&message(b'I', TABLE, &[(b'N', &[key, "b", "c"])]))
+            .unwrap();
     }
 
     fn close(&mut self, end: u64) -> Result<()> {
@@ -108,8 +113,12 @@ impl Bench {
                     })
                     .collect(),
             };
-            let from = row.from.map_or_else(String::new, |from| format!(" from {}", text(from)));
-            format!("{:?} {} {}{from}", row.op, text(row.key), body.join(",")).trim_end().to_owned()
+            let from = row
+                .from
+                .map_or_else(String::new, |from| format!(" from {}", text(from)));
+            format!("{:?} {} {}{from}", row.op, text(row.key), body.join(","))
+                .trim_end()
+                .to_owned()
         });
         rows.collect()
     }
@@ -133,10 +142,27 @@ fn marks_are_set_at_transaction_ends_across_batches() {
     bench.close(0x30).unwrap();
     let second = bench.next_batch();
 
-    let positions = |batch: &Batch| (0..batch.len()).map(|i| batch.position(i).to_string()).collect::<Vec<_>>();
-    assert_eq!(positions(&first), ["@00000000/00000010#1", "@00000000/00000020#1", "@00000000/00000020#2"]);
-    assert_eq!((first.closed(), first.upto().to_string().as_str()), (1, "@00000000/00000020"));
-    assert_eq!(first.rows().map(|row| row.at).collect::<Vec<_>>(), [5, 6, 6]);
+    let positions = |batch: &Batch| {
+        (0..batch.len())
+            .map(|i| batch.position(i).to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        positions(&first),
+        [
+            "@00000000/00000010#1",
+            "@00000000/00000020#1",
+            "@00000000/00000020#2"
+        ]
+    );
+    assert_eq!(
+        (first.closed(), first.upto().to_string().as_str()),
+        (1, "@00000000/00000020")
+    );
+    assert_eq!(
+        first.rows().map(|row| row.at).collect::<Vec<_>>(),
+        [5, 6, 6]
+    );
     assert_eq!(second.base().to_string(), "@00000000/00000020#2");
     assert_eq!(positions(&second), ["@00000000/00000020#3"]);
     assert_eq!(second.upto().to_string(), "@00000000/00000030");
@@ -179,7 +205,13 @@ fn resumed_transaction_gets_no_mark_before_its_end() {
 
 #[test]
 fn sequence_values_are_sent_with_a_commit_or_keepalive() {
-    let read = |ahead| [Reading { name: "public.s".into(), ahead, increment: 1 }];
+    let read = |ahead| {
+        [Reading {
+            name: "public.s".into(),
+            ahead,
+            increment: 1,
+        }]
+    };
     let mut bench = Bench::from(&position("@00000000/00000010"));
     bench.assembler.open(1).unwrap();
     bench.insert("1");
@@ -190,12 +222,32 @@ fn sequence_values_are_sent_with_a_commit_or_keepalive() {
     bench.assembler.add_sequences(Lsn(0x20), &read(8));
     bench.quiet(0x18);
     bench.quiet(0x28);
-    let rows: Vec<_> = bench.batch.rows().map(|row| (row.table.name.as_str(), row.key, row.body.len())).collect();
-    assert_eq!(rows[2..], [("!sequences", &b"public.s"[..], 1), ("!sequences", b"public.s", 1)]);
+    let rows: Vec<_> = bench
+        .batch
+        .rows()
+        .map(|row| (row.table.name.as_str(), row.key, row.body.len()))
+        .collect();
+    assert_eq!(
+        rows[2..],
+        [
+            ("!sequences", &b"public.s"[..], 1),
+            ("!sequences", b"public.s", 1)
+        ]
+    );
     assert_eq!((rows.len(), bench.batch.closed()), (4, 4));
-    let points: Vec<_> =
-        bench.batch.resume_points().iter().map(|point| (point.changes, point.upto.to_string())).collect();
-    assert_eq!(points, [(3, "@00000000/00000020".into()), (4, "@00000000/00000028".into())]);
+    let points: Vec<_> = bench
+        .batch
+        .resume_points()
+        .iter()
+        .map(|point| (point.changes, point.upto.to_string()))
+        .collect();
+    assert_eq!(
+        points,
+        [
+            (3, "@00000000/00000020".into()),
+            (4, "@00000000/00000028".into())
+        ]
+    );
 }
 
 #[test]
@@ -206,18 +258,45 @@ fn rows_become_changes_for_every_replica_identity() {
         message(b'U', TABLE, &[(b'N', &["k", "1", "~"])]),
         message(b'U', TABLE, &[(b'N', &["k", "?", "2"])]),
         // REPLICA IDENTITY FULL, same key: the old row fills the hole.
-        message(b'U', TABLE, &[(b'O', &["k", "old", "x"]), (b'N', &["k", "?", "3"])]),
+        message(
+            b'U',
+            TABLE,
+            &[(b'O', &["k", "old", "x"]), (b'N', &["k", "?", "3"])],
+        ),
         // The key changes.
-        message(b'U', TABLE, &[(b'K', &["k", "~", "~"]), (b'N', &["l", "4", "4"])]),
-        message(b'U', TABLE, &[(b'K', &["l", "~", "~"]), (b'N', &["m", "?", "5"])]),
-        message(b'U', TABLE, &[(b'O', &["m", "old", "x"]), (b'N', &["n", "?", "6"])]),
+        message(
+            b'U',
+            TABLE,
+            &[(b'K', &["k", "~", "~"]), (b'N', &["l", "4", "4"])],
+        ),
+        message(
+            b'U',
+            TABLE,
+            &[(b'K', &["l", "~", "~"]), (b'N', &["m", "?", "5"])],
+        ),
+        message(
+            b'U',
+            TABLE,
+            &[(b'O', &["m", "old", "x"]), (b'N', &["n", "?", "6"])],
+        ),
         // A long key that did not change is also a hole.
-        message(b'U', TABLE, &[(b'K', &["n", "~", "~"]), (b'N', &["?", "?", "7"])]),
+        message(
+            b'U',
+            TABLE,
+            &[(b'K', &["n", "~", "~"]), (b'N', &["?", "?", "7"])],
+        ),
         message(b'D', TABLE, &[(b'K', &["n", "~", "~"])]),
         message(b'D', TABLE, &[(b'O', &["o", "1", "2"])]),
         message(b'I', TABLE + 1, &[(b'N', &["another table"])]),
-        [&b"T"[..], &3u32.to_be_bytes(), &[0], &TABLE.to_be_bytes(), &(TABLE + 1).to_be_bytes(), &TABLE.to_be_bytes()]
-            .concat(),
+        [
+            &b"T"[..],
+            &3u32.to_be_bytes(),
+            &[0],
+            &TABLE.to_be_bytes(),
+            &(TABLE + 1).to_be_bytes(),
+            &TABLE.to_be_bytes(),
+        ]
+        .concat(),
     ] {
         bench.send(&bytes).unwrap();
     }
@@ -239,7 +318,10 @@ fn rows_become_changes_for_every_replica_identity() {
     ];
     assert_eq!(bench.rows(), expected);
     bench.close(0x10).unwrap();
-    assert!(Arc::ptr_eq(bench.batch.row(0).table, bench.batch.row(13).table));
+    assert!(Arc::ptr_eq(
+        bench.batch.row(0).table,
+        bench.batch.row(13).table
+    ));
     assert_eq!(bench.batch.tables().len(), 1);
 }
 
@@ -247,8 +329,14 @@ fn rows_become_changes_for_every_replica_identity() {
 fn impossible_message_is_corrupt_and_shows_no_value() {
     let mut bench = Bench::from(&position("@00000000/00000010"));
     let put = message(b'I', TABLE, &[(b'N', &["k", "1", "2"])]);
-    assert!(bench.send(&put).is_err(), "a change without a transaction must fail");
-    assert!(bench.close(0x20).is_err(), "a commit without a transaction must fail");
+    assert!(
+        bench.send(&put).is_err(),
+        "a change without a transaction must fail"
+    );
+    assert!(
+        bench.close(0x20).is_err(),
+        "a commit without a transaction must fail"
+    );
     bench.assembler.open(1).unwrap();
     for bytes in [
         message(b'I', TABLE, &[(b'N', &["secret", "?", "2"])]),
@@ -260,12 +348,26 @@ fn impossible_message_is_corrupt_and_shows_no_value() {
     ] {
         let error = bench.send(&bytes).unwrap_err();
         let text = error.to_string();
-        assert_eq!(error.fault(), driftless_core::error::Fault::Corrupt, "{text}");
-        assert!(!text.contains("secret") && (text.contains("public.t") || text.contains("not described")), "{text}");
+        assert_eq!(
+            error.fault(),
+            driftless_core::error::Fault::Corrupt,
+            "{text}"
+        );
+        assert!(
+            !text.contains("secret")
+                && (text.contains("public.t") || text.contains("not described")),
+            "{text}"
+        );
     }
     bench.send(&put).unwrap();
-    assert!(bench.assembler.open(1).is_err(), "a transaction within another must fail");
-    assert!(bench.close(0x10).is_err(), "a commit at an earlier position must fail");
+    assert!(
+        bench.assembler.open(1).is_err(),
+        "a transaction within another must fail"
+    );
+    assert!(
+        bench.close(0x10).is_err(),
+        "a commit at an earlier position must fail"
+    );
 }
 
 #[test]
@@ -273,7 +375,9 @@ fn text_rows_of_kv_become_binary_rows() {
     let mut bench = Bench::from(&Position::Start);
     let shape = kvrow::shape("public");
     let text = Some(kvrow::Kv::of(&shape).unwrap());
-    bench.relations.insert(TABLE, Some(Followed::new(shape, text)));
+    bench
+        .relations
+        .insert(TABLE, Some(Followed::new(shape, text)));
     let revision = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
     let row: &[&str] = &["\\x2f61", "\\x00ff", "2026-04-01 12:10:30+00", revision];
     let moved: &[&str] = &["\\x2f62", "?", "~", revision];
@@ -283,17 +387,33 @@ fn text_rows_of_kv_become_binary_rows() {
         message(b'D', TABLE, &[(b'O', moved)]),
     ];
     bench.assembler.open(5).unwrap();
-    messages.iter().for_each(|message| bench.send(message).unwrap());
+    messages
+        .iter()
+        .for_each(|message| bench.send(message).unwrap());
     bench.close(0x20).unwrap();
     let batch = bench.next_batch();
     let keys: Vec<_> = batch.rows().map(|row| (row.op, row.key)).collect();
-    assert_eq!(keys, [(Op::Put, &b"/a"[..]), (Op::Delete, b"/a"), (Op::Put, b"/b"), (Op::Delete, b"/b")]);
+    assert_eq!(
+        keys,
+        [
+            (Op::Put, &b"/a"[..]),
+            (Op::Delete, b"/a"),
+            (Op::Put, b"/b"),
+            (Op::Delete, b"/b")
+        ]
+    );
     let kv = kvrow::Kv::of(&kvrow::shape("public")).unwrap();
     let (mut first, mut second) = (Vec::new(), Vec::new());
     let mut item = kv.to_item(batch.row(0).body).unwrap();
-    assert_eq!((item.value.as_slice(), item.expires), (&b"\x00\xff"[..], Some(1_775_045_430_000_000_000)));
+    assert_eq!(
+        (item.value.as_slice(), item.expires),
+        (&b"\x00\xff"[..], Some(1_775_045_430_000_000_000))
+    );
     kv.from_item(b"/a", &item, &mut first);
     item.expires = None;
     kv.from_item(b"/b", &item, &mut second);
-    assert_eq!([batch.row(0).body, batch.row(2).body], [&first[..], &second]);
+    assert_eq!(
+        [batch.row(0).body, batch.row(2).body],
+        [&first[..], &second]
+    );
 }

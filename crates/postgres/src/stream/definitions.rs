@@ -51,8 +51,9 @@ impl SharedSession {
         if held.as_ref().is_none_or(Client::is_closed) {
             *held = Some(self.endpoint.session(&Session::ADMIN).await?);
         }
-        MutexGuard::try_map(held, Option::as_mut)
-            .map_err(|_| Error::bug("cannot read the catalog: the session that was just opened is missing"))
+        MutexGuard::try_map(held, Option::as_mut).map_err(|_| {
+            Error::bug("cannot read the catalog: the session that was just opened is missing")
+        })
     }
 }
 
@@ -68,18 +69,33 @@ impl Catalog {
         tables: Vec<Shape>,
         scripts: Option<Arc<Scripts>>,
     ) -> Self {
-        let session = Arc::new(SharedSession { endpoint, client: Mutex::new(Some(client)) });
-        Self { session, pending: Mutex::default(), scope, publication, binary, tables, scripts }
+        let session = Arc::new(SharedSession {
+            endpoint,
+            client: Mutex::new(Some(client)),
+        });
+        Self {
+            session,
+            pending: Mutex::default(),
+            scope,
+            publication,
+            binary,
+            tables,
+            scripts,
+        }
     }
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
     fn read(&self, oid: u32) -> Fut<'static, Option<Shape>> {
-        let (session, binary, scripts) = (Arc::clone(&self.session), self.binary, self.scripts.clone());
+        let (session, binary, scripts) =
+            (Arc::clone(&self.session), self.binary, self.scripts.clone());
         let flat_key = self.scope == Scope::Teleport;
         Box::pin(async move {
             let client = session.get().await?;
             wait_for_schema_change(&client, oid).await?;
-            let mut shape = catalog::by_oid(&client, &[oid], Need::Tail, binary).await?.all()?.pop();
+            let mut shape = catalog::by_oid(&client, &[oid], Need::Tail, binary)
+                .await?
+                .all()?
+                .pop();
             if let Some(shape) = &mut shape {
                 shape.flat_key |= flat_key;
                 if let Some(scripts) = scripts {
@@ -100,7 +116,8 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < COMMIT_TIMEOUT {
         let locks: Result<i64, _> = client.value(sql, &[&oid]).await;
-        if locks.map_err(|error| translate(&error, "ask PostgreSQL for the locks of a table"))? == 0 {
+        if locks.map_err(|error| translate(&error, "ask PostgreSQL for the locks of a table"))? == 0
+        {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -138,7 +155,8 @@ impl Definitions for Catalog {
             let client = self.session.get().await?;
             let sql = "select pg_catalog.format_type($1, $2)";
             let name: Result<Option<String>, _> = client.value(sql, &[&oid, &typmod]).await;
-            let name = name.map_err(|error| translate(&error, "ask PostgreSQL for the name of a type"))?;
+            let name =
+                name.map_err(|error| translate(&error, "ask PostgreSQL for the name of a type"))?;
             Ok(name.unwrap_or_else(|| "???".to_owned()))
         })
     }
@@ -157,12 +175,18 @@ impl Definitions for Catalog {
     }
 
     fn take_redefined(&self) -> Vec<Shape> {
-        self.scripts.as_ref().map(|scripts| scripts.take_redefined()).unwrap_or_default()
+        self.scripts
+            .as_ref()
+            .map(|scripts| scripts.take_redefined())
+            .unwrap_or_default()
     }
 
     fn is_replicated(&self, schema: &str, name: &str) -> bool {
         // `tables` also has tables that match no pattern: Teleport's, and those that inherit from a matching table.
         matches!(&self.scope, Scope::Raw(patterns) if catalog::covers(patterns, schema, name))
-            || self.tables.iter().any(|table| table.schema == schema && table.name == name)
+            || self
+                .tables
+                .iter()
+                .any(|table| table.schema == schema && table.name == name)
     }
 }

@@ -78,7 +78,10 @@ impl Link {
             state.receiver_has_frames = true;
             return false;
         }
-        let mut next = state.spare.pop().unwrap_or_else(|| Vec::with_capacity(CHUNK));
+        let mut next = state
+            .spare
+            .pop()
+            .unwrap_or_else(|| Vec::with_capacity(CHUNK));
         next.extend_from_slice(&buf[whole..]);
         buf.truncate(whole);
         state.waiting += whole;
@@ -154,7 +157,11 @@ impl Link {
         let mut state = self.state();
         let frames = state.full.pop_front();
         if frames.is_none() && state.ended {
-            let gone = || End::Failed(Error::transient("cannot read the PostgreSQL stream: the connection has ended"));
+            let gone = || {
+                End::Failed(Error::transient(
+                    "cannot read the PostgreSQL stream: the connection has ended",
+                ))
+            };
             return Some(Err(state.end.take().unwrap_or_else(gone)));
         }
         match &frames {
@@ -276,7 +283,10 @@ mod tests {
     fn frames_are_handed_over_only_on_request() {
         let link = Link::default();
         let mut buf = b"wholepart".to_vec();
-        assert!(!link.offer(&mut buf, 5, false), "frames must stay until the tail asks for them");
+        assert!(
+            !link.offer(&mut buf, 5, false),
+            "frames must stay until the tail asks for them"
+        );
         assert!(link.has_more() && !link.is_idle());
         assert!(frames(link.take()).is_none());
         assert!(link.offer(&mut buf, 5, false));
@@ -291,7 +301,10 @@ mod tests {
         let mut buf = vec![0; 3 * WAITING];
         assert!(link.offer(&mut buf, 3 * WAITING, true));
         let mut buf = vec![0; 1];
-        assert!(!link.offer(&mut buf, 1, true), "above the limit, frames must stay");
+        assert!(
+            !link.offer(&mut buf, 1, true),
+            "above the limit, frames must stay"
+        );
         assert!(frames(link.take()).is_some());
         assert!(link.offer(&mut buf, 1, true));
     }
@@ -299,9 +312,18 @@ mod tests {
     #[test]
     fn last_frames_are_delivered_before_the_end() {
         let link = Link::default();
-        link.finish(b"lastpart".to_vec(), 4, End::Failed(Error::rejected("because")));
+        link.finish(
+            b"lastpart".to_vec(),
+            4,
+            End::Failed(Error::rejected("because")),
+        );
         assert_eq!(frames(link.take()).unwrap(), b"last");
-        assert!(matches!(link.take(), Some(Err(End::Failed(error))) if error.to_string() == "because"));
-        assert!(matches!(link.take(), Some(Err(End::Failed(_)))), "each later call also returns the error");
+        assert!(
+            matches!(link.take(), Some(Err(End::Failed(error))) if error.to_string() == "because")
+        );
+        assert!(
+            matches!(link.take(), Some(Err(End::Failed(_)))),
+            "each later call also returns the error"
+        );
     }
 }

@@ -75,7 +75,8 @@ impl Plan {
         };
         // The value is a list of identifiers, so first quote the name as an identifier.
         let publication = self.publication.replace('"', "\"\"").replace('\'', "''");
-        let mut options = format!("proto_version '{protocol}', publication_names '\"{publication}\"'");
+        let mut options =
+            format!("proto_version '{protocol}', publication_names '\"{publication}\"'");
         if self.version >= 140_000 {
             if self.streaming {
                 // Not 'parallel': it only adds positions to aborts, and driftless does not need them.
@@ -86,7 +87,10 @@ impl Plan {
             }
         }
         let slot = self.slot.replace('"', "\"\"");
-        format!("START_REPLICATION SLOT \"{slot}\" LOGICAL {} ({options})", self.start)
+        format!(
+            "START_REPLICATION SLOT \"{slot}\" LOGICAL {} ({options})",
+            self.start
+        )
     }
 
     fn interval(&self) -> Duration {
@@ -97,16 +101,26 @@ impl Plan {
     }
 
     fn silence_timeout(&self) -> Duration {
-        2 * if self.timeout.is_zero() { DEFAULT_TIMEOUT } else { self.timeout }
+        2 * if self.timeout.is_zero() {
+            DEFAULT_TIMEOUT
+        } else {
+            self.timeout
+        }
     }
 }
 
 /// Starts the stream on a connection whose session is idle. `residual` holds the bytes that were already read from the
 /// connection. The spawned task ends when the connection or the tail is gone.
 pub(super) async fn start<T: Io>(io: T, residual: &[u8], plan: Plan) -> Result<Arc<Link>> {
-    let attempt = format!("start replication from slot {:?} at {}", plan.slot, plan.start);
+    let attempt = format!(
+        "start replication from slot {:?} at {}",
+        plan.slot, plan.start
+    );
     let mut receiver = Receiver::new(io, residual, plan);
-    receiver.begin().await.map_err(|error| error.during(attempt))?;
+    receiver
+        .begin()
+        .await
+        .map_err(|error| error.during(attempt))?;
     let link = Arc::clone(&receiver.link);
     tokio::spawn(receiver.run());
     Ok(link)
@@ -153,8 +167,9 @@ impl<T: Io> Receiver<T> {
     /// Sends the statement that starts the stream, and waits for the server's CopyBothResponse.
     async fn begin(&mut self) -> Result<()> {
         let mut query = bytes::BytesMut::new();
-        postgres_protocol::message::frontend::query(&self.plan.statement(), &mut query)
-            .map_err(|_| Error::config("the name of the slot or the publication contains a zero byte"))?;
+        postgres_protocol::message::frontend::query(&self.plan.statement(), &mut query).map_err(
+            |_| Error::config("the name of the slot or the publication contains a zero byte"),
+        )?;
         self.send(&query).await?;
         loop {
             while let Some((frame, length)) = frames::next(&self.buf)? {
@@ -176,7 +191,9 @@ impl<T: Io> Receiver<T> {
 
     async fn run(mut self) {
         match self.follow().await {
-            Err(end) => self.link.finish(std::mem::take(&mut self.buf), self.whole, end),
+            Err(end) => self
+                .link
+                .finish(std::mem::take(&mut self.buf), self.whole, end),
             // The tail is gone, so an unclean close does no harm.
             Ok(()) => drop(tokio::time::timeout(CLOSE_TIMEOUT, self.close()).await),
         }
@@ -235,7 +252,8 @@ impl<T: Io> Receiver<T> {
         }
         // One incomplete frame fills the buffer, so make room for the rest of it. `scan_frames` has checked its length.
         let length = frames::length(&self.buf).ok().flatten().unwrap_or(CHUNK);
-        self.buf.reserve_exact(length.saturating_sub(self.buf.len()).max(CHUNK));
+        self.buf
+            .reserve_exact(length.saturating_sub(self.buf.len()).max(CHUNK));
         true
     }
 
@@ -254,7 +272,9 @@ impl<T: Io> Receiver<T> {
     fn scan_frames(&mut self) -> Result<(), End> {
         loop {
             let rest = self.buf.get(self.whole..).unwrap_or_default();
-            let Some((frame, length)) = frames::next(rest).map_err(End::Failed)? else { break };
+            let Some((frame, length)) = frames::next(rest).map_err(End::Failed)? else {
+                break;
+            };
             match frame {
                 Frame::Data { start, .. } => self.received = self.received.max(start),
                 Frame::Keepalive { end, reply } => {
@@ -266,10 +286,14 @@ impl<T: Io> Receiver<T> {
                     if self.plan.streaming && error.code == "XX000" {
                         self.link.set_decode_failed();
                     }
-                    return Err(End::Failed(refused(&error).during("read the PostgreSQL stream")));
+                    return Err(End::Failed(
+                        refused(&error).during("read the PostgreSQL stream"),
+                    ));
                 }
                 Frame::Done | Frame::Other(b'C' | b'Z') => {
-                    return Err(End::Failed(interrupted("the server has ended it and is probably shutting down")));
+                    return Err(End::Failed(interrupted(
+                        "the server has ended it and is probably shutting down",
+                    )));
                 }
                 Frame::Began | Frame::Other(_) => {}
             }
@@ -278,9 +302,15 @@ impl<T: Io> Receiver<T> {
         let rest = self.buf.get(self.whole..).unwrap_or_default();
         match frames::length(rest).map_err(End::Failed)? {
             // To name the table, the bytes right after the header are enough.
-            Some(size) if size > self.plan.max_frame && rest.len() >= frames::DATA_HEADER + pgoutput::TABLE_WITHIN => {
+            Some(size)
+                if size > self.plan.max_frame
+                    && rest.len() >= frames::DATA_HEADER + pgoutput::TABLE_WITHIN =>
+            {
                 let head = &rest[frames::DATA_HEADER..frames::DATA_HEADER + pgoutput::TABLE_WITHIN];
-                Err(End::Oversize { head: head.to_vec(), size })
+                Err(End::Oversize {
+                    head: head.to_vec(),
+                    size,
+                })
             }
             _ => Ok(()),
         }
@@ -291,7 +321,9 @@ impl<T: Io> Receiver<T> {
     async fn report(&mut self, now: Instant, reading: bool) -> Result<()> {
         if reading && now.duration_since(self.last_read) > self.plan.silence_timeout() {
             let seconds = self.plan.silence_timeout().as_secs_f32();
-            let why = format!("the server has been silent for {seconds} s although it was asked to answer");
+            let why = format!(
+                "the server has been silent for {seconds} s although it was asked to answer"
+            );
             return Err(interrupted(&why));
         }
         if !reading {
@@ -305,9 +337,12 @@ impl<T: Io> Receiver<T> {
         if !(self.reply_requested || ask || moved || quiet >= self.plan.interval()) {
             return Ok(());
         }
-        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let clock = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let clock = i64::try_from(clock.as_micros()).unwrap_or(i64::MAX);
-        self.send(&frames::status(self.received, durable, clock, ask)).await?;
+        self.send(&frames::status(self.received, durable, clock, ask))
+            .await?;
         self.reply_requested = false;
         self.reported = durable;
         self.last_report = now;
@@ -330,7 +365,11 @@ impl<T: Io> Receiver<T> {
         if self.link.released() > self.reported {
             at = at.min(self.last_report + RELEASE_INTERVAL);
         }
-        if reading { at.min(self.last_read + self.plan.silence_timeout() + Duration::from_millis(1)) } else { at }
+        if reading {
+            at.min(self.last_read + self.plan.silence_timeout() + Duration::from_millis(1))
+        } else {
+            at
+        }
     }
 
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
@@ -338,7 +377,8 @@ impl<T: Io> Receiver<T> {
             self.io.write_all(bytes).await?;
             self.io.flush().await
         };
-        let failed = |why: &str| Error::transient(format!("cannot write to the PostgreSQL server: {why}"));
+        let failed =
+            |why: &str| Error::transient(format!("cannot write to the PostgreSQL server: {why}"));
         let sent = tokio::time::timeout(self.plan.silence_timeout(), sent).await;
         let sent = sent.map_err(|_| failed("it has stopped reading from the connection"))?;
         sent.map_err(|error| failed("the connection is lost").because(error))
@@ -347,7 +387,13 @@ impl<T: Io> Receiver<T> {
     /// Reports the last released position and ends the stream as the protocol demands, so that the slot is free when
     /// this returns.
     async fn close(&mut self) -> Result<()> {
-        self.send(&frames::status(self.received, self.link.released(), frames::EPOCH_MICROS, false)).await?;
+        self.send(&frames::status(
+            self.received,
+            self.link.released(),
+            frames::EPOCH_MICROS,
+            false,
+        ))
+        .await?;
         self.send(&frames::COPY_DONE).await?;
         // Drop frames until the server also sends CopyDone. `scan_frames` fails at that message.
         while self.scan_frames().is_ok() {
@@ -385,13 +431,22 @@ fn refused(error: &ServerError) -> Error {
         // The slot is in use by our previous connection, which the server has not given up yet, or by another program.
         "55006" => (Fault::Transient, ""),
         "42704" | "42P01" => (Fault::Refused, ""),
-        "42501" | "28000" | "28P01" => (Fault::Refused, "; the role needs REPLICATION and SELECT on the tables"),
+        "42501" | "28000" | "28P01" => (
+            Fault::Refused,
+            "; the role needs REPLICATION and SELECT on the tables",
+        ),
         // A standby before version 16 offers no logical replication until it is promoted.
         "0A000" => (Fault::Refused, ""),
         "22023" | "42601" => (Fault::Config, ""),
         _ => (Fault::Transient, ""),
     };
-    Error::new(fault, format!("the server says: {} (SQLSTATE {}){advice}", error.message, error.code))
+    Error::new(
+        fault,
+        format!(
+            "the server says: {} (SQLSTATE {}){advice}",
+            error.message, error.code
+        ),
+    )
 }
 
 #[cfg(test)]

@@ -23,16 +23,30 @@ fn start_statement_uses_the_highest_version_and_quotes_names() {
     let expected = "START_REPLICATION SLOT \"driftless_a\" LOGICAL 1/FF (proto_version '3', \
                     publication_names '\"o''\"\"x\"', streaming 'on', binary 'true')";
     assert_eq!(statement, expected);
-    assert!(plan(130_000).statement().ends_with("(proto_version '1', publication_names '\"o''\"\"x\"')"));
+    assert!(
+        plan(130_000)
+            .statement()
+            .ends_with("(proto_version '1', publication_names '\"o''\"\"x\"')")
+    );
     assert!(plan(140_000).statement().contains("proto_version '2'"));
-    assert!(!Plan { streaming: false, ..plan(150_000) }.statement().contains("streaming"));
+    assert!(
+        !Plan {
+            streaming: false,
+            ..plan(150_000)
+        }
+        .statement()
+        .contains("streaming")
+    );
     assert!(plan(170_002).statement().contains("proto_version '4'"));
 }
 
 #[test]
 fn status_interval_is_well_below_the_server_timeout() {
     assert!(plan(150_000).interval() < Duration::from_millis(700));
-    let unlimited = Plan { timeout: Duration::ZERO, ..plan(150_000) };
+    let unlimited = Plan {
+        timeout: Duration::ZERO,
+        ..plan(150_000)
+    };
     assert_eq!(
         (unlimited.interval(), unlimited.silence_timeout()),
         (Duration::from_secs(10), Duration::from_secs(120))
@@ -41,26 +55,64 @@ fn status_interval_is_well_below_the_server_timeout() {
 
 #[test]
 fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
-    let fault =
-        |code: &str, message: &str| refused(&ServerError { code: code.into(), message: message.into() }).fault();
-    assert_eq!(fault("42704", "replication slot \"x\" does not exist"), Fault::PositionLost);
-    assert_eq!(fault("55000", "can no longer get changes from replication slot \"x\""), Fault::PositionLost);
-    assert_eq!(fault("58P01", "requested WAL segment 0001 has already been removed"), Fault::PositionLost);
+    let fault = |code: &str, message: &str| {
+        refused(&ServerError {
+            code: code.into(),
+            message: message.into(),
+        })
+        .fault()
+    };
+    assert_eq!(
+        fault("42704", "replication slot \"x\" does not exist"),
+        Fault::PositionLost
+    );
+    assert_eq!(
+        fault(
+            "55000",
+            "can no longer get changes from replication slot \"x\""
+        ),
+        Fault::PositionLost
+    );
+    assert_eq!(
+        fault(
+            "58P01",
+            "requested WAL segment 0001 has already been removed"
+        ),
+        Fault::PositionLost
+    );
     assert_eq!(
         fault("42704", "publication \"x\" does not exist"),
         Fault::PositionLost,
         "the next pin creates the publication"
     );
     assert_eq!(fault("42704", "type \"x\" does not exist"), Fault::Refused);
-    assert_eq!(fault("55006", "replication slot \"x\" is active for PID 7"), Fault::Transient);
-    assert_eq!(fault("57P01", "terminating connection due to administrator command"), Fault::Transient);
+    assert_eq!(
+        fault("55006", "replication slot \"x\" is active for PID 7"),
+        Fault::Transient
+    );
+    assert_eq!(
+        fault(
+            "57P01",
+            "terminating connection due to administrator command"
+        ),
+        Fault::Transient
+    );
 }
 
 /// Starts a stream. Returns the server's end of the connection, and the link.
 async fn begun(timeout: Duration) -> (DuplexStream, Arc<Link>) {
     let (ours, mut server) = tokio::io::duplex(1 << 20);
     server.write_all(b"W\0\0\0\x07\0\0\0").await.unwrap();
-    let link = start(ours, b"", Plan { timeout, ..plan(150_000) }).await.unwrap();
+    let link = start(
+        ours,
+        b"",
+        Plan {
+            timeout,
+            ..plan(150_000)
+        },
+    )
+    .await
+    .unwrap();
     let query = message(&mut server).await;
     assert!(query.starts_with(b"Q"), "the statement is sent first");
     (server, link)
@@ -72,7 +124,10 @@ async fn message(server: &mut DuplexStream) -> Vec<u8> {
     server.read_exact(&mut message).await.unwrap();
     let length = frames::length(&message).unwrap().unwrap();
     message.resize(length, 0);
-    server.read_exact(&mut message[frames::HEADER..]).await.unwrap();
+    server
+        .read_exact(&mut message[frames::HEADER..])
+        .await
+        .unwrap();
     message
 }
 
@@ -104,14 +159,21 @@ async fn keepalive_request_is_answered_at_once_with_the_released_position() {
     let (mut server, link) = begun(Duration::from_secs(60)).await;
     link.release(Lsn(0x10));
     server.write_all(&data(0x70, b"change")).await.unwrap();
-    server.write_all(&keepalive(0x2_0000_0000, true)).await.unwrap();
+    server
+        .write_all(&keepalive(0x2_0000_0000, true))
+        .await
+        .unwrap();
     let status = loop {
         let status = message(&mut server).await;
         if status[6..14] == 0x2_0000_0000u64.to_be_bytes() {
             break status;
         }
     };
-    assert_eq!(status[14..22], 0x10u64.to_be_bytes(), "the flushed position is the released one");
+    assert_eq!(
+        status[14..22],
+        0x10u64.to_be_bytes(),
+        "the flushed position is the released one"
+    );
 }
 
 #[tokio::test]
@@ -142,10 +204,16 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
 async fn silent_server_is_given_up_after_twice_its_timeout() {
     let silent = Instant::now();
     let (mut server, link) = begun(Duration::from_millis(600)).await;
-    let End::Failed(error) = end(&link).await else { panic!("the stream must end with an error") };
+    let End::Failed(error) = end(&link).await else {
+        panic!("the stream must end with an error")
+    };
     assert_eq!(error.fault(), Fault::Transient);
     assert!(error.to_string().contains("silent for 1.2 s"), "{error}");
-    assert!(silent.elapsed() >= Duration::from_millis(1200), "{:?}", silent.elapsed());
+    assert!(
+        silent.elapsed() >= Duration::from_millis(1200),
+        "{:?}",
+        silent.elapsed()
+    );
     // Until then, the receiver kept asking the server for an answer.
     let mut questions = 0;
     let mut sent = Vec::new();
@@ -167,7 +235,10 @@ async fn earlier_frames_are_delivered_before_an_error() {
     ];
     for (bytes, fault, text) in ends {
         let (mut server, link) = begun(Duration::from_secs(60)).await;
-        server.write_all(&[&data(1, b"change"), bytes].concat()).await.unwrap();
+        server
+            .write_all(&[&data(1, b"change"), bytes].concat())
+            .await
+            .unwrap();
         let mut taken = 0;
         let failed = loop {
             match link.take() {
@@ -177,7 +248,11 @@ async fn earlier_frames_are_delivered_before_an_error() {
                 None => link.tail_woken().await,
             }
         };
-        assert_eq!((failed.fault(), taken), (fault, data(1, b"change").len()), "{failed}");
+        assert_eq!(
+            (failed.fault(), taken),
+            (fault, data(1, b"change").len()),
+            "{failed}"
+        );
         assert!(failed.to_string().contains(text), "{failed}");
         link.closed().await;
     }
@@ -210,8 +285,20 @@ async fn closed_tail_ends_the_copy_and_reports_the_released_position() {
 async fn oversized_change_is_refused_before_it_is_read() {
     let (mut server, link) = begun(Duration::from_secs(60)).await;
     let size = (1u32 << 20) + 500;
-    let head = [&b"d"[..], &size.to_be_bytes(), b"w", &[0; 24], b"I\0\0\0\x07N and more of it"].concat();
+    let head = [
+        &b"d"[..],
+        &size.to_be_bytes(),
+        b"w",
+        &[0; 24],
+        b"I\0\0\0\x07N and more of it",
+    ]
+    .concat();
     server.write_all(&head).await.unwrap();
-    let End::Oversize { head, size: said } = end(&link).await else { panic!("the stream must end with an error") };
-    assert_eq!((pgoutput::table_of(&head, false), said), (Some(7), size as usize + 1));
+    let End::Oversize { head, size: said } = end(&link).await else {
+        panic!("the stream must end with an error")
+    };
+    assert_eq!(
+        (pgoutput::table_of(&head, false), said),
+        (Some(7), size as usize + 1)
+    );
 }

@@ -61,16 +61,30 @@ pub(super) struct Followed {
 
 impl Followed {
     pub(super) fn new(shape: Shape, text: Option<Kv>) -> Self {
-        Self { table: shape.table(), serials: sequences::serials(&shape), shape, text }
+        Self {
+            table: shape.table(),
+            serials: sequences::serials(&shape),
+            shape,
+            text,
+        }
     }
 
     /// Converts a text row of Teleport's `kv` to binary; returns any other `tuple` unchanged. `space` holds the result
     /// if a conversion was needed.
     #[inline]
-    pub(super) fn normalize<'t>(&self, tuple: Tuple<'t>, space: &'t mut Vec<u8>) -> Result<Tuple<'t>> {
-        let Some(kv) = &self.text else { return Ok(tuple) };
+    pub(super) fn normalize<'t>(
+        &self,
+        tuple: Tuple<'t>,
+        space: &'t mut Vec<u8>,
+    ) -> Result<Tuple<'t>> {
+        let Some(kv) = &self.text else {
+            return Ok(tuple);
+        };
         kv.to_binary(tuple.body, space)?;
-        Ok(Tuple { body: space, ..tuple })
+        Ok(Tuple {
+            body: space,
+            ..tuple
+        })
     }
 }
 
@@ -85,7 +99,10 @@ pub(super) struct Relations {
 
 impl Relations {
     pub(super) fn without<'n>(stale: impl Iterator<Item = &'n str>) -> Self {
-        Self { stale: stale.map(str::to_owned).collect(), ..Self::default() }
+        Self {
+            stale: stale.map(str::to_owned).collect(),
+            ..Self::default()
+        }
     }
 
     #[inline]
@@ -114,25 +131,63 @@ impl Relations {
     /// Gives the next rows of a table the script, indexes and labels that it has `now`. The stream reports none of them,
     /// and a restore creates the table as its last row describes it.
     pub(super) fn redefine(&mut self, now: Shape) {
-        let Some(Some(Followed { table, shape, .. })) = self.known.get_mut(&now.oid) else { return };
+        let Some(Some(Followed { table, shape, .. })) = self.known.get_mut(&now.oid) else {
+            return;
+        };
         let form = |shape: &Shape| {
-            let columns = shape.columns.iter().map(|column| (column.name.clone(), column.type_oid, column.typmod));
-            (shape.full_name(), shape.key.clone(), columns.collect::<Vec<_>>())
+            let columns = shape
+                .columns
+                .iter()
+                .map(|column| (column.name.clone(), column.type_oid, column.typmod));
+            (
+                shape.full_name(),
+                shape.key.clone(),
+                columns.collect::<Vec<_>>(),
+            )
         };
         // Otherwise the stream has yet to reach a migration.
         if form(shape) == form(&now) {
-            let Shape { script, constraints, indexes, types, identity, identity_index, .. } = now;
-            *shape = Shape { script, constraints, indexes, types, identity, identity_index, ..shape.clone() };
+            let Shape {
+                script,
+                constraints,
+                indexes,
+                types,
+                identity,
+                identity_index,
+                ..
+            } = now;
+            *shape = Shape {
+                script,
+                constraints,
+                indexes,
+                types,
+                identity,
+                identity_index,
+                ..shape.clone()
+            };
             *table = shape.table();
         }
     }
 
     /// Processes the stream's description of a table. Fails if the stream cannot follow the table any more.
-    pub(super) async fn describe(&mut self, relation: &Relation<'_>, definitions: &dyn Definitions) -> Result<()> {
+    pub(super) async fn describe(
+        &mut self,
+        relation: &Relation<'_>,
+        definitions: &dyn Definitions,
+    ) -> Result<()> {
         let before = self.known.get(&relation.oid).and_then(Option::as_ref);
         // The description may be from before a rename. The sink knows the name that the table had at the stream's start.
-        let logged = (if relation.schema.is_empty() { "pg_catalog" } else { relation.schema }, relation.name);
-        let known = definitions.shape_at_open(relation.oid).or_else(|| before.map(|before| &before.shape));
+        let logged = (
+            if relation.schema.is_empty() {
+                "pg_catalog"
+            } else {
+                relation.schema
+            },
+            relation.name,
+        );
+        let known = definitions
+            .shape_at_open(relation.oid)
+            .or_else(|| before.map(|before| &before.shape));
         let (schema, table) = known.map_or(logged, |known| (&known.schema, &known.name));
         let (is_renamed, name) = ((schema, table) != logged, name::text(schema, table));
         let (schema, table) = (schema.to_owned(), table.to_owned());
@@ -140,17 +195,31 @@ impl Relations {
             self.known.insert(relation.oid, None);
             return Ok(());
         }
-        let named = |error: Error| error.during(format!("follow table {name:?}")).in_tables([&name]);
-        if is_renamed && let Some(now) = current_name(relation.oid, definitions).await?.filter(|now| *now != name) {
-            return Err(named(altered(&format!("it was renamed to {now:?}")).in_tables([now])));
+        let named = |error: Error| {
+            error
+                .during(format!("follow table {name:?}"))
+                .in_tables([&name])
+        };
+        if is_renamed
+            && let Some(now) = current_name(relation.oid, definitions)
+                .await?
+                .filter(|now| *now != name)
+        {
+            return Err(named(
+                altered(&format!("it was renamed to {now:?}")).in_tables([now]),
+            ));
         }
         if !has_replica_identity(relation) {
-            return self.leave_out(relation.oid, definitions).await.map_err(named);
+            return self
+                .leave_out(relation.oid, definitions)
+                .await
+                .map_err(named);
         }
         if let Some(before) = before {
             refuse_altered(&before.shape, relation).map_err(named)?;
         }
-        let same = before.is_some_and(|before| before.shape.columns.len() == relation.columns().count());
+        let same =
+            before.is_some_and(|before| before.shape.columns.len() == relation.columns().count());
         // With REPLICA IDENTITY FULL, the description does not show the key, so look it up.
         if same && relation.identity != b'f' {
             return Ok(());
@@ -161,17 +230,24 @@ impl Relations {
             Ok(None) if same => return Ok(()),
             // The table has already lost its key at the source, so leave it out now.
             Err(error) if error.fault() == Fault::Config => {
-                return self.leave_out(relation.oid, definitions).await.map_err(named);
+                return self
+                    .leave_out(relation.oid, definitions)
+                    .await
+                    .map_err(named);
             }
             Err(error) => return Err(error),
             Ok(None) => match definitions.shape_at_open(relation.oid) {
-                Some(known) if known.flat_key => return Err(named(Error::config("it was dropped at the source"))),
+                Some(known) if known.flat_key => {
+                    return Err(named(Error::config("it was dropped at the source")));
+                }
                 Some(known) => known.clone(),
                 None => return self.skip_dropped(relation.oid, &name).map_err(named),
             },
         };
         // The destination identifies rows by the key that the table had when the stream was opened.
-        let known = before.map(|before| &before.shape).or_else(|| definitions.shape_at_open(relation.oid));
+        let known = before
+            .map(|before| &before.shape)
+            .or_else(|| definitions.shape_at_open(relation.oid));
         if known.is_some_and(|known| key(known) != key(&now)) {
             return Err(named(key_changed(&key(&now))));
         }
@@ -184,11 +260,16 @@ impl Relations {
         }
         let mut shape = with_columns(now, columns, relation).map_err(named)?;
         (shape.schema, shape.name) = (schema, table);
-        let text = if shape.flat_key && !shape.binary { Some(Kv::of(&shape)?) } else { None };
+        let text = if shape.flat_key && !shape.binary {
+            Some(Kv::of(&shape)?)
+        } else {
+            None
+        };
         if text.is_some() {
             catalog::set_form(&mut shape, true);
         }
-        self.known.insert(relation.oid, Some(Followed::new(shape, text)));
+        self.known
+            .insert(relation.oid, Some(Followed::new(shape, text)));
         Ok(())
     }
 
@@ -197,7 +278,11 @@ impl Relations {
     /// # Errors
     /// PositionLost if it may have been a partition: its rows arrive under another name, and nothing removes them.
     fn skip_dropped(&mut self, oid: u32, name: &str) -> Result<()> {
-        let roots = self.known.values().flatten().filter(|followed| followed.shape.partition_key.is_some());
+        let roots = self
+            .known
+            .values()
+            .flatten()
+            .filter(|followed| followed.shape.partition_key.is_some());
         let roots: Vec<_> = roots.map(|followed| &followed.table.name).collect();
         if !roots.is_empty() {
             return Err(altered("it was dropped").in_tables(roots));
@@ -237,15 +322,27 @@ fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
     let mut rest = relation.columns();
     for column in &before.columns {
         let Some(now) = rest.find(|now| now.name == column.name) else {
-            return Err(altered(&format!("its column {:?} was dropped, renamed or unpublished", column.name)));
+            return Err(altered(&format!(
+                "its column {:?} was dropped, renamed or unpublished",
+                column.name
+            )));
         };
         if (now.type_oid, now.typmod) != (column.type_oid, column.typmod) {
-            return Err(altered(&format!("the type of its column {:?} was changed", column.name)));
+            return Err(altered(&format!(
+                "the type of its column {:?} was changed",
+                column.name
+            )));
         }
     }
     match is_keyed_by(before, relation) {
         true => Ok(()),
-        false => Err(key_changed(&relation.columns().filter(|column| column.key).map(|c| c.name).collect::<Vec<_>>())),
+        false => Err(key_changed(
+            &relation
+                .columns()
+                .filter(|column| column.key)
+                .map(|c| c.name)
+                .collect::<Vec<_>>(),
+        )),
     }
 }
 
@@ -258,16 +355,25 @@ fn has_replica_identity(relation: &Relation<'_>) -> bool {
 fn is_keyed_by(shape: &Shape, relation: &Relation<'_>) -> bool {
     let ours = key(shape);
     let logged = || relation.columns().filter(|column| column.key);
-    relation.identity == b'f' || logged().count() == ours.len() && logged().all(|column| ours.contains(&column.name))
+    relation.identity == b'f'
+        || logged().count() == ours.len() && logged().all(|column| ours.contains(&column.name))
 }
 
 /// Returns the names of the columns of a table's key.
 fn key(shape: &Shape) -> Vec<&str> {
-    shape.key.iter().filter_map(|&index| shape.columns.get(index)).map(|column| column.name.as_str()).collect()
+    shape
+        .key
+        .iter()
+        .filter_map(|&index| shape.columns.get(index))
+        .map(|column| column.name.as_str())
+        .collect()
 }
 
 fn key_changed(now: &[&str]) -> Error {
-    altered(&format!("the table's key was changed to ({})", now.join(", ")))
+    altered(&format!(
+        "the table's key was changed to ({})",
+        now.join(", ")
+    ))
 }
 
 /// Returns the definition of `column` at the stream's current position.
@@ -278,9 +384,14 @@ async fn definition(
     definitions: &dyn Definitions,
 ) -> Result<Column> {
     let same = |known: &&Column| {
-        known.name == column.name && (known.type_oid, known.typmod) == (column.type_oid, column.typmod)
+        known.name == column.name
+            && (known.type_oid, known.typmod) == (column.type_oid, column.typmod)
     };
-    let known = now.columns.iter().find(same).or_else(|| before.and_then(|b| b.shape.columns.iter().find(same)));
+    let known = now
+        .columns
+        .iter()
+        .find(same)
+        .or_else(|| before.and_then(|b| b.shape.columns.iter().find(same)));
     if let Some(known) = known {
         return Ok(known.clone());
     }
@@ -289,7 +400,9 @@ async fn definition(
         name: column.name.to_owned(),
         type_oid: column.type_oid,
         typmod: column.typmod,
-        type_name: definitions.type_name(column.type_oid, column.typmod).await?,
+        type_name: definitions
+            .type_name(column.type_oid, column.typmod)
+            .await?,
         base_oid: column.type_oid,
         ..Column::default()
     })
@@ -298,7 +411,11 @@ async fn definition(
 /// Returns the table's definition at the stream's current position: the catalog's definition, but with `columns`.
 fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -> Result<Shape> {
     let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
-    let indexes = key(&now).iter().map(index_of).collect::<Option<Vec<_>>>().filter(|_| is_keyed_by(&now, relation));
+    let indexes = key(&now)
+        .iter()
+        .map(index_of)
+        .collect::<Option<Vec<_>>>()
+        .filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let indexes = indexes.ok_or_else(|| key_changed(&key(&now)))?;
     (now.key, now.columns) = (indexes, columns);

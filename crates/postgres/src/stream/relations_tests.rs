@@ -31,7 +31,11 @@ impl Definitions for Catalog {
 fn columns(text: &str) -> impl Iterator<Item = (bool, &str, u32)> {
     text.split_whitespace().map(|word| {
         let (name, kind) = word.split_once(':').unwrap();
-        (name.starts_with('*'), name.trim_start_matches('*'), kind.parse().unwrap())
+        (
+            name.starts_with('*'),
+            name.trim_start_matches('*'),
+            kind.parse().unwrap(),
+        )
     })
 }
 
@@ -43,7 +47,11 @@ fn catalog(text: &str) -> Catalog {
         type_name: "from the catalog".into(),
         ..Column::default()
     };
-    let key = columns(text).enumerate().filter(|(_, (key, _, _))| *key).map(|(index, _)| index).collect();
+    let key = columns(text)
+        .enumerate()
+        .filter(|(_, (key, _, _))| *key)
+        .map(|(index, _)| index)
+        .collect();
     let shape = Shape {
         schema: "public".into(),
         name: "t".into(),
@@ -81,24 +89,41 @@ async fn describe(relations: &mut Relations, bytes: &[u8], catalog: &Catalog) ->
 
 fn names(relations: &Relations) -> Vec<(String, String)> {
     let shape = &relations.get(7).unwrap().unwrap().shape;
-    shape.columns.iter().map(|column| (column.name.clone(), column.type_name.clone())).collect()
+    shape
+        .columns
+        .iter()
+        .map(|column| (column.name.clone(), column.type_name.clone()))
+        .collect()
 }
 
 #[tokio::test]
 async fn added_column_creates_a_new_table_of_the_same_name() {
     let mut relations = Relations::default();
     let plain = relation("public", "t", b'd', "*a:1 b:2");
-    describe(&mut relations, &plain, &catalog("*a:1 b:2")).await.unwrap();
+    describe(&mut relations, &plain, &catalog("*a:1 b:2"))
+        .await
+        .unwrap();
     let first = Arc::clone(&relations.get(7).unwrap().unwrap().table);
-    describe(&mut relations, &plain, &catalog("*a:1 b:2")).await.unwrap();
+    describe(&mut relations, &plain, &catalog("*a:1 b:2"))
+        .await
+        .unwrap();
     assert!(
         Arc::ptr_eq(&first, &relations.get(7).unwrap().unwrap().table),
         "an equal description gives the same table"
     );
 
-    describe(&mut relations, &relation("public", "t", b'd', "*a:1 b:2 c:3"), &catalog("*a:1 b:2 c:3")).await.unwrap();
+    describe(
+        &mut relations,
+        &relation("public", "t", b'd', "*a:1 b:2 c:3"),
+        &catalog("*a:1 b:2 c:3"),
+    )
+    .await
+    .unwrap();
     let second = relations.get(7).unwrap().unwrap();
-    assert_eq!((first.name.as_str(), second.table.name.as_str()), ("public.t", "public.t"));
+    assert_eq!(
+        (first.name.as_str(), second.table.name.as_str()),
+        ("public.t", "public.t")
+    );
     assert_eq!(Shape::of(&second.table).unwrap().columns.len(), 3);
 }
 
@@ -107,9 +132,22 @@ async fn stream_behind_the_catalog_uses_the_old_table_shape() {
     let mut relations = Relations::default();
     // In the catalog, `c` was added, `gone` was dropped, `b` has another type, and the key column is at another place.
     let now = catalog("b:9 c:3 *a:1");
-    describe(&mut relations, &relation("public", "t", b'd', "*a:1 b:2 gone:4"), &now).await.unwrap();
-    let expected = [("a", "from the catalog"), ("b", "type 2"), ("gone", "type 4")];
-    assert_eq!(names(&relations), expected.map(|(name, kind)| (name.to_owned(), kind.to_owned())));
+    describe(
+        &mut relations,
+        &relation("public", "t", b'd', "*a:1 b:2 gone:4"),
+        &now,
+    )
+    .await
+    .unwrap();
+    let expected = [
+        ("a", "from the catalog"),
+        ("b", "type 2"),
+        ("gone", "type 4"),
+    ];
+    assert_eq!(
+        names(&relations),
+        expected.map(|(name, kind)| (name.to_owned(), kind.to_owned()))
+    );
     assert_eq!(relations.get(7).unwrap().unwrap().shape.key, [0]);
 }
 
@@ -119,55 +157,113 @@ async fn other_changes_are_a_gap_of_their_table() {
     // When the stream reaches this point, the catalog no longer has `b`.
     let now = catalog("*a:1 c:3");
     for (after, why) in [
-        (relation("public", "t", b'd', "*a:1 c:3"), "column \"b\" was dropped"),
-        (relation("public", "t", b'd', "*a:1 x:2 c:3"), "column \"b\" was dropped, renamed"),
-        (relation("public", "t", b'd', "*a:1 b:8 c:3"), "type of its column \"b\""),
-        (relation("public", "t", b'd', "a:1 *b:2 c:3"), "the table's key was changed to (b)"),
-        (relation("public", "t", b'd', "*a:1 *b:2 c:3"), "the table's key was changed to (a, b)"),
+        (
+            relation("public", "t", b'd', "*a:1 c:3"),
+            "column \"b\" was dropped",
+        ),
+        (
+            relation("public", "t", b'd', "*a:1 x:2 c:3"),
+            "column \"b\" was dropped, renamed",
+        ),
+        (
+            relation("public", "t", b'd', "*a:1 b:8 c:3"),
+            "type of its column \"b\"",
+        ),
+        (
+            relation("public", "t", b'd', "a:1 *b:2 c:3"),
+            "the table's key was changed to (b)",
+        ),
+        (
+            relation("public", "t", b'd', "*a:1 *b:2 c:3"),
+            "the table's key was changed to (a, b)",
+        ),
     ] {
         let mut relations = Relations::default();
         describe(&mut relations, &before, &now).await.unwrap();
         let error = describe(&mut relations, &after, &now).await.unwrap_err();
-        assert_eq!((error.fault(), error.tables()), (Fault::PositionLost, &["public.t".to_owned()][..]));
-        describe(&mut Relations::without(["public.t"].into_iter()), &after, &now).await.unwrap();
-        assert!(error.to_string().contains(why) && error.to_string().contains("table \"public."), "{error}");
+        assert_eq!(
+            (error.fault(), error.tables()),
+            (Fault::PositionLost, &["public.t".to_owned()][..])
+        );
+        describe(
+            &mut Relations::without(["public.t"].into_iter()),
+            &after,
+            &now,
+        )
+        .await
+        .unwrap();
+        assert!(
+            error.to_string().contains(why) && error.to_string().contains("table \"public."),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn table_that_lost_its_key_is_skipped() {
-    for after in [relation("public", "t", b'd', "a:1 b:2"), relation("public", "t", b'n', "*a:1 b:2")] {
+    for after in [
+        relation("public", "t", b'd', "a:1 b:2"),
+        relation("public", "t", b'n', "*a:1 b:2"),
+    ] {
         let mut relations = Relations::default();
-        describe(&mut relations, &relation("public", "t", b'd', "*a:1 b:2"), &catalog("*a:1 b:2")).await.unwrap();
-        describe(&mut relations, &after, &catalog("a:1 b:2")).await.unwrap();
+        describe(
+            &mut relations,
+            &relation("public", "t", b'd', "*a:1 b:2"),
+            &catalog("*a:1 b:2"),
+        )
+        .await
+        .unwrap();
+        describe(&mut relations, &after, &catalog("a:1 b:2"))
+            .await
+            .unwrap();
         assert!(relations.get(7).unwrap().is_none());
     }
 }
 
 #[tokio::test]
 async fn renaming_a_followed_table_is_a_gap() {
-    let (older, newer) = (relation("public", "older", b'd', "*a:1"), relation("public", "u", b'd', "*a:1"));
+    let (older, newer) = (
+        relation("public", "older", b'd', "*a:1"),
+        relation("public", "u", b'd', "*a:1"),
+    );
     let Catalog(t, _) = catalog("*a:1");
-    let u = t.clone().map(|shape| Shape { name: "u".into(), ..shape });
+    let u = t.clone().map(|shape| Shape {
+        name: "u".into(),
+        ..shape
+    });
     let mut relations = Relations::default();
-    describe(&mut relations, &older, &Catalog(t.clone(), t.clone())).await.unwrap();
+    describe(&mut relations, &older, &Catalog(t.clone(), t.clone()))
+        .await
+        .unwrap();
     assert_eq!(
         relations.get(7).unwrap().unwrap().table.name,
         "public.t",
         "the table must keep the name that it had when the stream was opened"
     );
-    let error = describe(&mut relations, &newer, &Catalog(u, t)).await.unwrap_err();
+    let error = describe(&mut relations, &newer, &Catalog(u, t))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost, "{error}");
-    assert!(error.to_string().contains("\"public.t\": it was renamed to \"public.u\""), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("\"public.t\": it was renamed to \"public.u\""),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn column_missing_from_the_description_is_a_gap() {
-    let (before, now) = (relation("public", "t", b'd', "*a:1 b:2 c:2"), catalog("*a:1 c:2 b:2"));
+    let (before, now) = (
+        relation("public", "t", b'd', "*a:1 b:2 c:2"),
+        catalog("*a:1 c:2 b:2"),
+    );
     for after in ["*a:1 c:2 b:2", "*a:1 c:2"] {
         let mut relations = Relations::default();
         describe(&mut relations, &before, &now).await.unwrap();
-        let error = describe(&mut relations, &relation("public", "t", b'd', after), &now).await.unwrap_err();
+        let error = describe(&mut relations, &relation("public", "t", b'd', after), &now)
+            .await
+            .unwrap_err();
         assert_eq!(error.fault(), Fault::PositionLost, "{error}");
     }
 }
@@ -176,7 +272,13 @@ async fn column_missing_from_the_description_is_a_gap() {
 async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
     for known in [None, catalog("*a:1").0] {
         let (mut relations, is_known) = (Relations::default(), known.is_some());
-        describe(&mut relations, &relation("public", "t", b'd', "*a:1"), &Catalog(None, known)).await.unwrap();
+        describe(
+            &mut relations,
+            &relation("public", "t", b'd', "*a:1"),
+            &Catalog(None, known),
+        )
+        .await
+        .unwrap();
         assert_eq!(relations.get(7).unwrap().is_some(), is_known);
     }
 }
@@ -190,26 +292,52 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
     describe(&mut relations, &whole, &before).await.unwrap();
     assert_eq!(relations.get(7).unwrap().unwrap().shape.key, [0]);
     // The table is dropped later in the stream.
-    describe(&mut relations, &whole, &Catalog(None, None)).await.unwrap();
+    describe(&mut relations, &whole, &Catalog(None, None))
+        .await
+        .unwrap();
     let met = describe(&mut relations, &whole, &after).await.unwrap_err();
     let opened = Catalog(after.0.clone(), before.0.clone());
     let keyed = relation("public", "t", b'd', "*a:1 *b:2");
     for error in [
         met,
-        describe(&mut Relations::default(), &whole, &opened).await.unwrap_err(),
-        describe(&mut Relations::default(), &keyed, &opened).await.unwrap_err(),
+        describe(&mut Relations::default(), &whole, &opened)
+            .await
+            .unwrap_err(),
+        describe(&mut Relations::default(), &keyed, &opened)
+            .await
+            .unwrap_err(),
     ] {
         assert_eq!(error.fault(), Fault::PositionLost, "{error}");
-        assert!(error.to_string().contains("the table's key was changed to (a, b)"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("the table's key was changed to (a, b)"),
+            "{error}"
+        );
     }
     let opened = Catalog(before.0.clone(), before.0.clone());
-    describe(&mut Relations::default(), &whole, &opened).await.unwrap();
+    describe(&mut Relations::default(), &whole, &opened)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn changes_logged_under_an_older_key_are_a_gap() {
-    for (place, now) in [("*a:1 b:2", "*a:1 *b:2"), ("*a:1 *b:2", "*a:1 b:2"), ("*a:1", "a:1 *b:2")] {
-        let error = describe(&mut Relations::default(), &relation("public", "t", b'd', place), &catalog(now)).await;
-        assert_eq!(error.unwrap_err().fault(), Fault::PositionLost, "{place} and {now}");
+    for (place, now) in [
+        ("*a:1 b:2", "*a:1 *b:2"),
+        ("*a:1 *b:2", "*a:1 b:2"),
+        ("*a:1", "a:1 *b:2"),
+    ] {
+        let error = describe(
+            &mut Relations::default(),
+            &relation("public", "t", b'd', place),
+            &catalog(now),
+        )
+        .await;
+        assert_eq!(
+            error.unwrap_err().fault(),
+            Fault::PositionLost,
+            "{place} and {now}"
+        );
     }
 }

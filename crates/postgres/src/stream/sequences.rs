@@ -48,9 +48,16 @@ pub(super) struct Serial {
 
 pub(super) fn serials(shape: &Shape) -> Vec<Serial> {
     let serial = |sequence: &crate::shape::Sequence| {
-        let column = shape.column(&sequence.column).filter(|&at| INTEGERS.contains(&shape.columns[at].base_oid))?;
+        let column = shape
+            .column(&sequence.column)
+            .filter(|&at| INTEGERS.contains(&shape.columns[at].base_oid))?;
         let name = name::text(&sequence.schema, &sequence.name);
-        Some(Serial { column, name, increment: sequence.increment, bounds: (sequence.min, sequence.max) })
+        Some(Serial {
+            column,
+            name,
+            increment: sequence.increment,
+            bounds: (sequence.min, sequence.max),
+        })
     };
     shape.sequences.iter().filter_map(serial).collect()
 }
@@ -70,7 +77,11 @@ pub(super) fn integer(value: Value<'_>) -> Option<i64> {
 
 /// Returns by how much `value` is beyond `other`, in the direction of the sequence.
 fn beyond(value: i64, other: i64, increment: i64) -> i64 {
-    if increment < 0 { other.saturating_sub(value) } else { value.saturating_sub(other) }
+    if increment < 0 {
+        other.saturating_sub(value)
+    } else {
+        value.saturating_sub(other)
+    }
 }
 
 /// The value that each of the sink's sequences must get. `pending` holds the values that are not yet in a batch.
@@ -91,7 +102,9 @@ impl SinkSequences {
             }
         }
         let (min, max) = serial.bounds;
-        let ahead = value.saturating_add(serial.increment.saturating_mul(MIN_STEPS)).clamp(min, max.max(min));
+        let ahead = value
+            .saturating_add(serial.increment.saturating_mul(MIN_STEPS))
+            .clamp(min, max.max(min));
         self.set(&serial.name, ahead);
     }
 
@@ -100,7 +113,8 @@ impl SinkSequences {
     pub(super) fn read(&mut self, values: &[Reading], is_newest: bool) {
         for read in values {
             let known = self.known.get(&read.name).copied();
-            if is_newest || known.is_none_or(|known| beyond(read.ahead, known, read.increment) > 0) {
+            if is_newest || known.is_none_or(|known| beyond(read.ahead, known, read.increment) > 0)
+            {
                 self.set(&read.name, read.ahead);
             }
         }
@@ -141,9 +155,17 @@ pub(super) fn spawn_reader(
         loop {
             match definitions.sequences().await {
                 Ok((at, found)) => {
-                    let values = found.values.iter().filter_map(|value| drawn.ahead(value)).collect();
+                    let values = found
+                        .values
+                        .iter()
+                        .filter_map(|value| drawn.ahead(value))
+                        .collect();
                     *reading.lock() = Some((at, values));
-                    for sequence in found.refused.into_iter().filter(|name| warned.insert(name.clone())) {
+                    for sequence in found
+                        .refused
+                        .into_iter()
+                        .filter(|name| warned.insert(name.clone()))
+                    {
                         tracing::warn!(
                             "the role may not read sequence {sequence}, so the destination would repeat its values \
                              after a failover; run: grant select on sequence {sequence} to <role>"
@@ -173,16 +195,24 @@ impl LastValues {
         let last = value.last?;
         let name = name::text(&value.schema, &value.name);
         let before = self.0.insert(name.clone(), last).unwrap_or(last);
-        let (least, much) =
-            (value.increment.saturating_mul(MIN_STEPS), last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS));
+        let (least, much) = (
+            value.increment.saturating_mul(MIN_STEPS),
+            last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS),
+        );
         let share = |end: i64| end.saturating_sub(last) / MARGIN_DIVISOR;
         let margin = if value.increment < 0 {
             much.max(share(value.min)).min(least)
         } else {
             much.min(share(value.max)).max(least)
         };
-        let ahead = last.saturating_add(margin).clamp(value.min, value.max.max(value.min));
-        Some(Reading { name, ahead, increment: value.increment })
+        let ahead = last
+            .saturating_add(margin)
+            .clamp(value.min, value.max.max(value.min));
+        Some(Reading {
+            name,
+            ahead,
+            increment: value.increment,
+        })
     }
 }
 
@@ -206,40 +236,87 @@ mod tests {
     #[test]
     fn sequence_reading_is_set_ahead_of_expected_draws() {
         let mut drawn = LastValues::default();
-        let mut ahead = |last, increment, called| drawn.ahead(&value(last, increment, called)).map(|read| read.ahead);
+        let mut ahead = |last, increment, called| {
+            drawn
+                .ahead(&value(last, increment, called))
+                .map(|read| read.ahead)
+        };
         assert_eq!(ahead(1, 1, false), None, "no value was drawn");
-        assert_eq!(ahead(1, 1, true), Some(33), "at least as many as a server reserves");
-        assert_eq!(ahead(105, 1, true), Some(313), "twice as many as were drawn since the last reading");
+        assert_eq!(
+            ahead(1, 1, true),
+            Some(33),
+            "at least as many as a server reserves"
+        );
+        assert_eq!(
+            ahead(105, 1, true),
+            Some(313),
+            "twice as many as were drawn since the last reading"
+        );
         assert_eq!(ahead(105, 1, true), Some(137));
-        assert_eq!(ahead(600, 1, true), Some(700), "a jump does not use up the sequence");
-        assert_eq!(ahead(990, 1, true), Some(1000), "never beyond the sequence's end");
+        assert_eq!(
+            ahead(600, 1, true),
+            Some(700),
+            "a jump does not use up the sequence"
+        );
+        assert_eq!(
+            ahead(990, 1, true),
+            Some(1000),
+            "never beyond the sequence's end"
+        );
         assert_eq!(ahead(980, -1, true), Some(948), "a sequence can count down");
         assert_eq!(ahead(-600, -1, true), Some(-700));
     }
 
     #[test]
     fn sequence_follows_drawn_values_but_not_manual_ones() {
-        let serial = Serial { column: 0, name: "s".into(), increment: 1, bounds: (1, i64::from(i32::MAX)) };
-        let read = |ahead| [Reading { name: "s".into(), ahead, increment: 1 }];
+        let serial = Serial {
+            column: 0,
+            name: "s".into(),
+            increment: 1,
+            bounds: (1, i64::from(i32::MAX)),
+        };
+        let read = |ahead| {
+            [Reading {
+                name: "s".into(),
+                ahead,
+                increment: 1,
+            }]
+        };
         let mut sink = SinkSequences::default();
         let pending = |sink: &mut SinkSequences| sink.take_pending().into_values().next();
         sink.read(&read(10), true);
         assert_eq!(pending(&mut sink), Some(10));
         sink.drawn(&serial, 10);
-        assert_eq!(pending(&mut sink), None, "the sequence is already ahead of this row");
+        assert_eq!(
+            pending(&mut sink),
+            None,
+            "the sequence is already ahead of this row"
+        );
         sink.drawn(&serial, 11);
         sink.drawn(&serial, 12);
         assert_eq!(pending(&mut sink), Some(43), "many rows cause one update");
         sink.drawn(&serial, i64::from(i32::MAX));
         sink.read(&read(40), false);
-        assert_eq!(pending(&mut sink), None, "a value set by hand does not count, nor does an outdated reading");
+        assert_eq!(
+            pending(&mut sink),
+            None,
+            "a value set by hand does not count, nor does an outdated reading"
+        );
         sink.read(&read(40), true);
-        assert_eq!(pending(&mut sink), Some(40), "this reading is newer than all rows");
+        assert_eq!(
+            pending(&mut sink),
+            Some(40),
+            "this reading is newer than all rows"
+        );
     }
 
     #[test]
     fn integers_are_read_from_text_and_binary() {
-        for value in [Value::Text(b"-7"), Value::Binary(&[255, 249]), Value::Binary(&(-7_i64).to_be_bytes())] {
+        for value in [
+            Value::Text(b"-7"),
+            Value::Binary(&[255, 249]),
+            Value::Binary(&(-7_i64).to_be_bytes()),
+        ] {
             assert_eq!(integer(value), Some(-7));
         }
         assert_eq!(integer(Value::Null), None);

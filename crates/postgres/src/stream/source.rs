@@ -60,7 +60,9 @@ impl PostgresSource {
     pub fn new(options: &Options) -> Result<Self> {
         let (endpoint, feed) = (Endpoint::new(options)?, Endpoint::feed(options)?);
         Ok(Self {
-            scripts: options.records_schema.then(|| Arc::new(Scripts::new(endpoint.clone()))),
+            scripts: options
+                .records_schema
+                .then(|| Arc::new(Scripts::new(endpoint.clone()))),
             endpoint,
             watch: Watch::new(options, Scope::of(options)?, feed.clone()),
             feed,
@@ -83,7 +85,10 @@ impl PostgresSource {
             Some(identity) => identity.partition(&slot),
             None => match head::database_id(client).await? {
                 Some(database) => PartitionId::new(format!("{database}/{slot}")),
-                None => self.identify(&mut self.feed.replication().await?).await?.partition(&slot),
+                None => self
+                    .identify(&mut self.feed.replication().await?)
+                    .await?
+                    .partition(&slot),
             },
         })
     }
@@ -110,7 +115,10 @@ impl PostgresSource {
         self.withdraw_keyless(&client).await?;
         let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
         let mut tables: Tables = if again && self.options.layout == Layout::Raw {
-            let publication = (&*self.options.publication(), self.options.manage_publication);
+            let publication = (
+                &*self.options.publication(),
+                self.options.manage_publication,
+            );
             table_changes::pinnable(&client, publication, &found, &self.watch.stale()).await?
         } else {
             table_changes::states(&found.all()?)
@@ -119,8 +127,11 @@ impl PostgresSource {
         client.give_back();
         let followed = self.watch.link().is_some_and(|link| link.is_followed());
         let snapshot_position =
-            snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed).await?;
-        tables.iter_mut().for_each(|(name, table)| table.published = snapshot_position.published.fingerprint(name));
+            snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed)
+                .await?;
+        tables.iter_mut().for_each(|(name, table)| {
+            table.published = snapshot_position.published.fingerprint(name)
+        });
         self.watch.began(tables, followed).await;
         let checkpoint = snapshot_position.checkpoint(&self.options.slot());
         *self.identity.lock() = Some(snapshot_position.identity);
@@ -144,8 +155,10 @@ impl PostgresSource {
             let mut conn = self.feed.replication().await?;
             let identity = self.identify(&mut conn).await?;
             let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
-            let (standbys, timeout) =
-                (setting(&mut conn, "synchronous_standby_names").await?, sender_timeout(&mut conn).await?);
+            let (standbys, timeout) = (
+                setting(&mut conn, "synchronous_standby_names").await?,
+                sender_timeout(&mut conn).await?,
+            );
             Result::Ok((conn, identity, ancestors, standbys, timeout))
         };
         let (server, catalog) = tokio::join!(Box::pin(server), Box::pin(catalog));
@@ -161,7 +174,11 @@ impl PostgresSource {
             snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
         }
         let flushed = head::flushed(&client).await?;
-        let server = prove::Server { identity: &identity, flushed, ancestors: &ancestors };
+        let server = prove::Server {
+            identity: &identity,
+            flushed,
+            ancestors: &ancestors,
+        };
         let start = prove::prove(&server, &name, state.as_ref(), from)?;
 
         if waits_for(&standbys, self.feed.application_name()) {
@@ -172,7 +189,8 @@ impl PostgresSource {
             );
         }
 
-        let binary = tables.first().is_some_and(|table| table.binary) && conn.server_version >= 140_000;
+        let binary =
+            tables.first().is_some_and(|table| table.binary) && conn.server_version >= 140_000;
         let plan = Plan {
             slot: name.clone(),
             publication: self.options.publication(),
@@ -188,18 +206,41 @@ impl PostgresSource {
         self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
         if scope == Scope::Teleport && tables.is_empty() {
-            return Err(Error::bug("cannot follow PostgreSQL: the catalog shows no Teleport table"));
+            return Err(Error::bug(
+                "cannot follow PostgreSQL: the catalog shows no Teleport table",
+            ));
         }
         let publication = (self.options.publication(), self.options.manage_publication);
-        let definitions =
-            Arc::new(Catalog::new(self.feed.clone(), client, scope, publication, binary, tables, self.scripts.clone()));
+        let definitions = Arc::new(Catalog::new(
+            self.feed.clone(),
+            client,
+            scope,
+            publication,
+            binary,
+            tables,
+            self.scripts.clone(),
+        ));
         let state_dir = self.options.state_dir.clone();
-        let sequences_every = (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
-        PostgresTail::new(link, partition, from, pool.clone(), definitions, sequences_every, state_dir)
+        let sequences_every =
+            (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
+        PostgresTail::new(
+            link,
+            partition,
+            from,
+            pool.clone(),
+            definitions,
+            sequences_every,
+            state_dir,
+        )
     }
 
     async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
-        publication::withdraw_keyless(client, &self.options.publication(), self.options.manage_publication).await
+        publication::withdraw_keyless(
+            client,
+            &self.options.publication(),
+            self.options.manage_publication,
+        )
+        .await
     }
 
     /// Whether a stream that begins at `start` may use the option `streaming`, with which the server sends transactions
@@ -236,7 +277,10 @@ impl Source for PostgresSource {
     }
 
     fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
-        Box::pin(snapshot_position::confirmed_checkpoint(&self.feed, &self.options))
+        Box::pin(snapshot_position::confirmed_checkpoint(
+            &self.feed,
+            &self.options,
+        ))
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
@@ -258,13 +302,25 @@ impl Source for PostgresSource {
 
 /// Returns the server's `wal_sender_timeout`; zero if it has none.
 async fn sender_timeout(conn: &mut ReplicationConn) -> Result<Duration> {
-    let millis = setting(conn, "wal_sender_timeout").await?.parse().map(Duration::from_millis);
-    millis.map_err(|_| Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number"))
+    let millis = setting(conn, "wal_sender_timeout")
+        .await?
+        .parse()
+        .map(Duration::from_millis);
+    millis.map_err(|_| {
+        Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number")
+    })
 }
 
 /// Returns a setting's value as `pg_settings` shows it, without a unit; empty if the server has no such setting.
 async fn setting(conn: &mut ReplicationConn, name: &str) -> Result<String> {
     let sql = format!("select setting from pg_catalog.pg_settings where name = '{name}'");
-    let rows = conn.simple_query(&sql).await.map_err(|error| error.during(format!("ask PostgreSQL for {name}")))?;
-    Ok(rows.into_iter().next().and_then(|row| row.into_iter().next()?).unwrap_or_default())
+    let rows = conn
+        .simple_query(&sql)
+        .await
+        .map_err(|error| error.during(format!("ask PostgreSQL for {name}")))?;
+    Ok(rows
+        .into_iter()
+        .next()
+        .and_then(|row| row.into_iter().next()?)
+        .unwrap_or_default())
 }

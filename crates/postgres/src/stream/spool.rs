@@ -42,12 +42,16 @@ pub(super) struct Spool {
 
 impl Spool {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), ..Self::default() }
+        Self {
+            dir: dir.to_owned(),
+            ..Self::default()
+        }
     }
 
     /// Appends a message of subtransaction `xid`.
     pub(super) fn push(&mut self, xid: u32, message: &[u8]) {
-        let length = u32::try_from(message.len()).expect("a protocol frame must be smaller than 2 GiB");
+        let length =
+            u32::try_from(message.len()).expect("a protocol frame must be smaller than 2 GiB");
         self.unwritten.extend_from_slice(&length.to_be_bytes());
         self.unwritten.extend_from_slice(&xid.to_be_bytes());
         self.unwritten.extend_from_slice(message);
@@ -93,11 +97,17 @@ impl Spool {
 
     /// Waits for the write or read in progress, if there is one. Returns its block.
     async fn await_block(&mut self, what: &str) -> Result<Option<Vec<u8>>> {
-        let Some(work) = &mut self.work else { return Ok(None) };
+        let Some(work) = &mut self.work else {
+            return Ok(None);
+        };
         let done = work.await;
         self.work = None;
         let (file, block) = done
-            .unwrap_or_else(|_| Err(io::Error::other("the thread that accesses the file has ended")))
+            .unwrap_or_else(|_| {
+                Err(io::Error::other(
+                    "the thread that accesses the file has ended",
+                ))
+            })
             .map_err(|error| failed(what, &self.dir, error))?;
         self.file = Some(file);
         Ok(Some(block))
@@ -107,7 +117,12 @@ impl Spool {
     pub(super) async fn read_back(&mut self) -> Result<Playback> {
         self.finish_write().await?;
         self.spare = Vec::new();
-        Ok(Playback { spool: std::mem::take(self), at: 0, window: Vec::new(), read: 0 })
+        Ok(Playback {
+            spool: std::mem::take(self),
+            at: 0,
+            window: Vec::new(),
+            read: 0,
+        })
     }
 }
 
@@ -153,7 +168,9 @@ impl Playback {
         let more = block.unwrap_or_else(|| std::mem::take(&mut self.spool.unwritten));
         if more.is_empty() {
             if self.read < self.window.len() {
-                return Err(Error::bug("cannot read a streamed transaction back: the spool ends within a change"));
+                return Err(Error::bug(
+                    "cannot read a streamed transaction back: the spool ends within a change",
+                ));
             }
             return Ok(false);
         }
@@ -168,7 +185,9 @@ impl Playback {
     /// Starts to read the next block, if there is one. Does nothing while another read is in progress.
     fn request_block(&mut self) {
         let (at, left) = (self.at, self.spool.written - self.at);
-        let Some(file) = self.spool.file.take_if(|_| left > 0) else { return };
+        let Some(file) = self.spool.file.take_if(|_| left > 0) else {
+            return;
+        };
         let size = usize::try_from(left).unwrap_or(BLOCK).min(BLOCK);
         self.at += size as u64;
         self.spool.work = Some(tokio::task::spawn_blocking(move || {
@@ -182,7 +201,10 @@ impl Playback {
 fn header(rest: &[u8]) -> Option<(usize, u32)> {
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let xid = rest.first_chunk::<4>()?;
-    Some((u32::from_be_bytes(*length) as usize, u32::from_be_bytes(*xid)))
+    Some((
+        u32::from_be_bytes(*length) as usize,
+        u32::from_be_bytes(*xid),
+    ))
 }
 
 fn failed(what: &str, dir: &Path, error: io::Error) -> Error {
@@ -197,7 +219,10 @@ fn failed(what: &str, dir: &Path, error: io::Error) -> Error {
 /// Creates a file without a name, for this process alone.
 fn nameless(dir: &Path) -> io::Result<File> {
     if !dir.exists() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)?;
     }
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
@@ -245,11 +270,18 @@ mod tests {
             }
             if spool.held() >= BLOCK {
                 spool.spill().await.unwrap();
-                assert_eq!(std::fs::read_dir(&dir).map_or(0, Iterator::count), 0, "the file must have no name");
+                assert_eq!(
+                    std::fs::read_dir(&dir).map_or(0, Iterator::count),
+                    0,
+                    "the file must have no name"
+                );
             }
         }
         spool.abort(1);
-        assert!(spool.written > 10 * BLOCK as u64, "the test must write to the disk");
+        assert!(
+            spool.written > 10 * BLOCK as u64,
+            "the test must write to the disk"
+        );
         assert!(all(&mut spool).await == expected);
     }
 

@@ -39,7 +39,9 @@ impl TableState {
     /// Whether the stream has every change made to the table between the catalog states `self` and `now`.
     fn has_no_gap_until(&self, now: &Self) -> bool {
         let is_published_alike = self.published.is_empty() || self.published == now.published;
-        self.oid == now.oid && is_published_alike && fingerprint::is_gapless(&self.definition, &now.definition)
+        self.oid == now.oid
+            && is_published_alike
+            && fingerprint::is_gapless(&self.definition, &now.definition)
     }
 }
 
@@ -85,9 +87,15 @@ struct Facts<'a> {
 
 /// Returns the state of each of `tables`, by name.
 pub(super) fn states(tables: &[Shape]) -> Tables {
-    let known =
-        |shape: &Shape| TableState { oid: shape.oid, definition: fingerprint::of(shape), published: String::new() };
-    tables.iter().map(|shape| (TableName::new(&shape.schema, &shape.name), known(shape))).collect()
+    let known = |shape: &Shape| TableState {
+        oid: shape.oid,
+        definition: fingerprint::of(shape),
+        published: String::new(),
+    };
+    tables
+        .iter()
+        .map(|shape| (TableName::new(&shape.schema, &shape.name), known(shape)))
+        .collect()
 }
 
 /// Reads the catalog and compares it with `known`, the tables of the last pin. If `known` is `None`, sets it to the
@@ -100,12 +108,18 @@ pub(super) async fn diff(
 ) -> Result<Differences> {
     let Some(facts) = Facts::read(client, publication, found).await? else {
         // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
-        return Ok(Differences { is_unpublished: true, ..Differences::default() });
+        return Ok(Differences {
+            is_unpublished: true,
+            ..Differences::default()
+        });
     };
     let known = known.get_or_insert_with(|| facts.published());
     let diff = facts.compare(known);
     for (table, now) in facts.found {
-        if let Some(before) = known.get_mut(&table).filter(|before| before.has_no_gap_until(&now)) {
+        if let Some(before) = known
+            .get_mut(&table)
+            .filter(|before| before.has_no_gap_until(&now))
+        {
             *before = now;
         }
     }
@@ -122,7 +136,9 @@ pub(super) async fn pinnable(
     found: &Found,
     stale: &BTreeSet<String>,
 ) -> Result<Tables> {
-    let Some(mut facts) = Facts::read(client, publication, found).await? else { return Ok(states(&found.tables)) };
+    let Some(mut facts) = Facts::read(client, publication, found).await? else {
+        return Ok(states(&found.tables));
+    };
     let mut diff = facts.compare(&Tables::new());
     diff.leave_out(stale);
     refuse(&diff.unreplicable)?;
@@ -151,12 +167,28 @@ pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
 }
 
 impl<'a> Facts<'a> {
-    async fn read(client: &Client, (name, manage): (&'a str, bool), found: &'a Found) -> Result<Option<Self>> {
-        let Some(state) = publication::inspect(client, name).await? else { return Ok(None) };
+    async fn read(
+        client: &Client,
+        (name, manage): (&'a str, bool),
+        found: &'a Found,
+    ) -> Result<Option<Self>> {
+        let Some(state) = publication::inspect(client, name).await? else {
+            return Ok(None);
+        };
         let (mut found, refused) = (states(&found.tables), &found.refused[..]);
-        found.iter_mut().for_each(|(name, table)| table.published = state.fingerprint(name));
+        found
+            .iter_mut()
+            .for_each(|(name, table)| table.published = state.fingerprint(name));
         let broken = publication::keyless_tables(client, name).await?;
-        let mut facts = Self { publication: name, found, refused, state, broken, manage, ..Self::default() };
+        let mut facts = Self {
+            publication: name,
+            found,
+            refused,
+            state,
+            broken,
+            manage,
+            ..Self::default()
+        };
         for table in facts.missing() {
             let one = BTreeSet::from([table.clone()]);
             let keyless = publication::without_identity(client, &one).await?;
@@ -170,27 +202,44 @@ impl<'a> Facts<'a> {
     }
 
     fn missing(&self) -> BTreeSet<TableName> {
-        self.found.keys().filter(|table| !self.state.streams_all_changes(table)).cloned().collect()
+        self.found
+            .keys()
+            .filter(|table| !self.state.streams_all_changes(table))
+            .cloned()
+            .collect()
     }
 
     fn published(&self) -> Tables {
-        let found = self.found.iter().filter(|(table, _)| self.state.streams_all_changes(table));
-        found.map(|(name, table)| (name.clone(), table.clone())).collect()
+        let found = self
+            .found
+            .iter()
+            .filter(|(table, _)| self.state.streams_all_changes(table));
+        found
+            .map(|(name, table)| (name.clone(), table.clone()))
+            .collect()
     }
 
     /// Returns the tables that can be replicated only after an operator has acted.
     fn blocked(&self) -> BTreeSet<TableName> {
         let mut missing = self.missing();
-        missing.retain(|table| !self.manage || self.foreign.contains(table) || self.keyless.contains_key(table));
+        missing.retain(|table| {
+            !self.manage || self.foreign.contains(table) || self.keyless.contains_key(table)
+        });
         missing
     }
 
     fn compare(&self, known: &Tables) -> Differences {
         let (missing, blocked) = (self.missing(), self.blocked());
-        let mut why: Vec<String> = self.refused.iter().map(|r| format!("{}: {}", r.table, r.why)).collect();
+        let mut why: Vec<String> = self
+            .refused
+            .iter()
+            .map(|r| format!("{}: {}", r.table, r.why))
+            .collect();
         if !self.keyless.is_empty() {
             let keyless = self.keyless.values().flatten();
-            let full = keyless.clone().map(|table| format!("alter table {table} replica identity full"));
+            let full = keyless
+                .clone()
+                .map(|table| format!("alter table {table} replica identity full"));
             why.push(format!(
                 "{}: not published, because the server would refuse updates of a published table without a key; give \
                  each a primary key that is not deferrable, or run: {}",
@@ -198,7 +247,10 @@ impl<'a> Facts<'a> {
                 full.collect::<Vec<_>>().join("; ")
             ));
         }
-        let mut by_hand = blocked.iter().filter(|table| !self.keyless.contains_key(table)).peekable();
+        let mut by_hand = blocked
+            .iter()
+            .filter(|table| !self.keyless.contains_key(table))
+            .peekable();
         if by_hand.peek().is_some() {
             let reason = if self.manage {
                 "only the owner of the tables and the publication may add them"
@@ -213,9 +265,16 @@ impl<'a> Facts<'a> {
         }
         if !self.broken.is_empty() {
             let statement = publication::removal_statement(self.publication, &self.broken);
-            why.push(format!("the source refuses updates of published tables without a key; run: {statement}"));
+            why.push(format!(
+                "the source refuses updates of published tables without a key; run: {statement}"
+            ));
         }
-        let published = |refusal: &&Refusal| self.state.tables.keys().any(|table| table.text() == refusal.table);
+        let published = |refusal: &&Refusal| {
+            self.state
+                .tables
+                .keys()
+                .any(|table| table.text() == refusal.table)
+        };
         let (mut incomplete, mut renamed, mut added) = (Vec::new(), Vec::new(), Vec::new());
         for (table, now) in &self.found {
             let same_oid = known.iter().find(|(_, known)| known.oid == now.oid);
@@ -255,16 +314,24 @@ impl Differences {
         self.incomplete.retain(is_followed);
         self.added.retain(is_followed);
         self.renamed.retain(|(_, now)| is_followed(now));
-        self.unreplicable.retain(|refusal| !stale.contains(&refusal.table));
+        self.unreplicable
+            .retain(|refusal| !stale.contains(&refusal.table));
     }
 
     /// Returns why the stream must end, with the tables that need a resync; `None` if it can continue.
     pub(super) fn gap(&self) -> Option<Error> {
-        let renamed: Vec<_> = self.renamed.iter().map(|(before, now)| format!("{before} is now {now}")).collect();
+        let renamed: Vec<_> = self
+            .renamed
+            .iter()
+            .map(|(before, now)| format!("{before} is now {now}"))
+            .collect();
         let what = match (&self.incomplete[..], &self.added[..]) {
             _ if self.is_unpublished => "the publication is gone; a resync follows".to_owned(),
             _ if !renamed.is_empty() => {
-                format!("tables were renamed at the source: {}; a resync follows", renamed.join(", "))
+                format!(
+                    "tables were renamed at the source: {}; a resync follows",
+                    renamed.join(", ")
+                )
             }
             ([], []) => return None,
             ([], added) => format!(
@@ -277,8 +344,16 @@ impl Differences {
                 list(incomplete.iter())
             ),
         };
-        let tables = self.renamed.iter().map(|(_, now)| now).chain(&self.incomplete).chain(&self.added);
-        Some(Error::position_lost(format!("cannot follow PostgreSQL: {what}")).in_tables(tables.map(TableName::text)))
+        let tables = self
+            .renamed
+            .iter()
+            .map(|(_, now)| now)
+            .chain(&self.incomplete)
+            .chain(&self.added);
+        Some(
+            Error::position_lost(format!("cannot follow PostgreSQL: {what}"))
+                .in_tables(tables.map(TableName::text)),
+        )
     }
 
     /// Postpones the copy of new tables: only reports them, and lets the stream continue. Copying them needs a new pin.
@@ -296,19 +371,30 @@ impl Differences {
 }
 
 fn list<'a>(tables: impl Iterator<Item = &'a TableName>) -> String {
-    tables.map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    tables
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Whether the role may add `tables` to the publication. It needs the owner's rights to the publication and each table.
 async fn may_add(client: &Client, publication: &str, tables: &BTreeSet<TableName>) -> Result<bool> {
-    let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|t| (t.schema.as_str(), t.name.as_str())).unzip();
+    let (schemas, names): (Vec<_>, Vec<_>) = tables
+        .iter()
+        .map(|t| (t.schema.as_str(), t.name.as_str()))
+        .unzip();
     let sql = "select coalesce((select pg_catalog.pg_has_role(pubowner, 'USAGE') from pg_catalog.pg_publication \
              where pubname = $1), false) \
            and coalesce(pg_catalog.bool_and(pg_catalog.pg_has_role(c.relowner, 'USAGE')), true) \
          from unnest($2::text[], $3::text[]) w(s, t) join pg_catalog.pg_namespace n on n.nspname = w.s \
            join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = w.t";
     let may = client.value(sql, &[&publication, &schemas, &names]).await;
-    may.map_err(|error| translate(&error, "look up the owners of the tables and the publication"))
+    may.map_err(|error| {
+        translate(
+            &error,
+            "look up the owners of the tables and the publication",
+        )
+    })
 }
 
 #[cfg(test)]
@@ -317,8 +403,14 @@ mod tests {
 
     fn tables(names: &[&str]) -> Tables {
         // The oid of `a` is 7.
-        let known = |name: &str| TableState { oid: u32::from(name.as_bytes()[0]) - 90, ..TableState::default() };
-        names.iter().map(|name| (TableName::new("public", *name), known(name))).collect()
+        let known = |name: &str| TableState {
+            oid: u32::from(name.as_bytes()[0]) - 90,
+            ..TableState::default()
+        };
+        names
+            .iter()
+            .map(|name| (TableName::new("public", *name), known(name)))
+            .collect()
     }
 
     fn listed(names: &[&str]) -> Vec<TableName> {
@@ -345,32 +437,84 @@ mod tests {
 
     #[test]
     fn renamed_table_is_found_under_its_new_name() {
-        let known = |oid| TableState { oid, ..TableState::default() };
-        let found = [(TableName::new("public", "a"), known(9)), (TableName::new("public", "old"), known(7))];
-        let diff = Facts { found: found.into(), ..facts(&[], &["old"]) }.compare(&tables(&["a"]));
-        let renamed = vec![(TableName::new("public", "a"), TableName::new("public", "old"))];
-        assert_eq!((&diff.incomplete, &diff.renamed), (&listed(&["a"]), &renamed));
-        assert!(diff.gap().unwrap().to_string().contains("\"public\".\"a\" is now \"public\".\"old\""));
+        let known = |oid| TableState {
+            oid,
+            ..TableState::default()
+        };
+        let found = [
+            (TableName::new("public", "a"), known(9)),
+            (TableName::new("public", "old"), known(7)),
+        ];
+        let diff = Facts {
+            found: found.into(),
+            ..facts(&[], &["old"])
+        }
+        .compare(&tables(&["a"]));
+        let renamed = vec![(
+            TableName::new("public", "a"),
+            TableName::new("public", "old"),
+        )];
+        assert_eq!(
+            (&diff.incomplete, &diff.renamed),
+            (&listed(&["a"]), &renamed)
+        );
+        assert!(
+            diff.gap()
+                .unwrap()
+                .to_string()
+                .contains("\"public\".\"a\" is now \"public\".\"old\"")
+        );
     }
 
     #[test]
     fn new_table_is_added_although_others_need_an_operator() {
-        let refusal = [Refusal { table: "public.c".into(), why: "it has no key".into(), exists: true }];
+        let refusal = [Refusal {
+            table: "public.c".into(),
+            why: "it has no key".into(),
+            exists: true,
+        }];
         let known = tables(&["a"]);
-        let added = |names: &[&str]| Differences { added: listed(names), ..Differences::default() };
-        let incomplete = |names: &[&str]| Differences { incomplete: listed(names), ..Differences::default() };
-        assert_eq!(facts(&["a"], &["a"]).compare(&known), Differences::default());
+        let added = |names: &[&str]| Differences {
+            added: listed(names),
+            ..Differences::default()
+        };
+        let incomplete = |names: &[&str]| Differences {
+            incomplete: listed(names),
+            ..Differences::default()
+        };
+        assert_eq!(
+            facts(&["a"], &["a"]).compare(&known),
+            Differences::default()
+        );
         assert_eq!(facts(&["a", "b"], &["a"]).compare(&known), added(&["b"]));
         assert_eq!(
             facts(&["a", "b"], &["a", "b"]).compare(&known),
             incomplete(&["b"]),
             "added to the publication, but never copied"
         );
-        assert_eq!(facts(&["a"], &[]).compare(&known), incomplete(&["a"]), "dropped and created again");
-        let now = |now| Facts { found: [(TableName::new("public", "a"), now)].into(), ..facts(&[], &["a"]) };
-        let anew = now(TableState { oid: 8, ..TableState::default() });
-        assert_eq!(anew.compare(&known), incomplete(&["a"]), "created again, and added to the publication by hand");
-        let entry = |entry: &str| TableState { oid: 7, published: entry.into(), ..TableState::default() };
+        assert_eq!(
+            facts(&["a"], &[]).compare(&known),
+            incomplete(&["a"]),
+            "dropped and created again"
+        );
+        let now = |now| Facts {
+            found: [(TableName::new("public", "a"), now)].into(),
+            ..facts(&[], &["a"])
+        };
+        let anew = now(TableState {
+            oid: 8,
+            ..TableState::default()
+        });
+        assert_eq!(
+            anew.compare(&known),
+            incomplete(&["a"]),
+            "created again, and added to the publication by hand"
+        );
+        let entry = |entry: &str| TableState {
+            oid: 7,
+            published: entry.into(),
+            ..TableState::default()
+        };
         let before = Tables::from([(TableName::new("public", "a"), entry("1"))]);
         assert_eq!(now(entry("1")).compare(&before), Differences::default());
         assert_eq!(
@@ -378,35 +522,68 @@ mod tests {
             incomplete(&["a"]),
             "removed from the publication and added again"
         );
-        let partly = Facts { state: PublicationState { complete: false, ..published(&["a"]) }, ..facts(&["a"], &[]) };
-        assert_eq!(partly.compare(&known), incomplete(&["a"]), "the publication leaves out some kinds of changes");
-        let unmanaged = Facts { manage: false, ..facts(&["a"], &[]) }.compare(&known);
-        assert_eq!((unmanaged.incomplete, unmanaged.blocked), (listed(&["a"]), vec!["public.a".to_owned()]));
-        assert_eq!(facts(&[], &["a"]).compare(&known), Differences::default(), "a dropped table needs no action");
+        let partly = Facts {
+            state: PublicationState {
+                complete: false,
+                ..published(&["a"])
+            },
+            ..facts(&["a"], &[])
+        };
+        assert_eq!(
+            partly.compare(&known),
+            incomplete(&["a"]),
+            "the publication leaves out some kinds of changes"
+        );
+        let unmanaged = Facts {
+            manage: false,
+            ..facts(&["a"], &[])
+        }
+        .compare(&known);
+        assert_eq!(
+            (unmanaged.incomplete, unmanaged.blocked),
+            (listed(&["a"]), vec!["public.a".to_owned()])
+        );
+        assert_eq!(
+            facts(&[], &["a"]).compare(&known),
+            Differences::default(),
+            "a dropped table needs no action"
+        );
         let b = TableName::new("public", "b");
         let stray = BTreeMap::from([(b.clone(), vec![TableName::new("public", "b1")])]);
         for (what, facts, new, says) in [
             (
                 "a table without a key",
-                Facts { refused: &refusal, ..facts(&["a", "b"], &["a"]) },
+                Facts {
+                    refused: &refusal,
+                    ..facts(&["a", "b"], &["a"])
+                },
                 &["b"][..],
                 "public.c: it has no key",
             ),
             (
                 "the operator manages the publication",
-                Facts { manage: false, ..facts(&["a", "b"], &["a"]) },
+                Facts {
+                    manage: false,
+                    ..facts(&["a", "b"], &["a"])
+                },
                 &[],
                 "alter publication \"p\" add table \"public\".\"b\"",
             ),
             (
                 "the table has another owner",
-                Facts { foreign: BTreeSet::from([b]), ..facts(&["a", "b", "d"], &["a"]) },
+                Facts {
+                    foreign: BTreeSet::from([b]),
+                    ..facts(&["a", "b", "d"], &["a"])
+                },
                 &["d"],
                 "and the publication may add them; run: alter publication \"p\" add table \"public\".\"b\"",
             ),
             (
                 "a partition without a key",
-                Facts { keyless: stray, ..facts(&["a", "b", "d"], &["a"]) },
+                Facts {
+                    keyless: stray,
+                    ..facts(&["a", "b", "d"], &["a"])
+                },
                 &["d"],
                 "\"public\".\"b1\" replica identity full",
             ),
@@ -418,7 +595,11 @@ mod tests {
                 "{what}: {diff:?}"
             );
         }
-        let lost = Facts { refused: &refusal, ..facts(&["a"], &["a", "c"]) }.compare(&known);
+        let lost = Facts {
+            refused: &refusal,
+            ..facts(&["a"], &["a", "c"])
+        }
+        .compare(&known);
         assert_eq!(
             refuse(&lost.unreplicable).unwrap_err().fault(),
             driftless_core::error::Fault::Refused,

@@ -92,7 +92,8 @@ impl PostgresTail {
         state_dir: PathBuf,
     ) -> Result<Self> {
         let sequences = LatestReading::default();
-        let reader = sequences_every.map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
+        let reader = sequences_every
+            .map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
         Ok(Self {
             link,
             assembler: Assembler::new(partition.clone(), from.get(&partition))?,
@@ -130,7 +131,8 @@ impl PostgresTail {
                 Ok(None) => {}
                 Err(error) => {
                     // Without these tables, the changes of the open transaction will have other ordinals.
-                    if let Some(batch) = self.batch.as_mut().filter(|_| !error.tables().is_empty()) {
+                    if let Some(batch) = self.batch.as_mut().filter(|_| !error.tables().is_empty())
+                    {
                         batch.truncate_before(batch.closed());
                     }
                     self.end = Some(error);
@@ -148,7 +150,10 @@ impl PostgresTail {
             let mut batch = self.pool.take().await;
             self.assembler.begin(&mut batch);
             self.batch = Some(batch);
-            self.definitions.take_redefined().into_iter().for_each(|now| self.relations.redefine(now));
+            self.definitions
+                .take_redefined()
+                .into_iter()
+                .for_each(|now| self.relations.redefine(now));
         }
         let reading = self.sequences.lock().take();
         if let Some((at, values)) = reading {
@@ -193,7 +198,9 @@ impl PostgresTail {
 
     /// If a streamed transaction has committed, starts to read it back.
     async fn read_back(&mut self) -> Result<()> {
-        let Some((xid, end)) = self.committed else { return Ok(()) };
+        let Some((xid, end)) = self.committed else {
+            return Ok(());
+        };
         if let Some(spool) = self.spools.get_mut(&xid) {
             let playback = spool.read_back().await;
             self.spools.remove(&xid);
@@ -222,7 +229,11 @@ impl PostgresTail {
             None if self.batch.as_ref().is_some_and(Batch::is_open) => self.link.tail_woken().await,
             None if self.batch.as_ref().is_some_and(|batch| !batch.is_empty()) => {
                 let coming = self.link.has_more();
-                if !coming || tokio::time::timeout(HANDOVER, self.link.tail_woken()).await.is_err() {
+                if !coming
+                    || tokio::time::timeout(HANDOVER, self.link.tail_woken())
+                        .await
+                        .is_err()
+                {
                     return Ok(Some(self.take_batch()));
                 }
             }
@@ -244,18 +255,23 @@ impl PostgresTail {
 
     /// Whether the batch holds changes or marks.
     fn has_progress(&self) -> bool {
-        self.batch.as_ref().is_some_and(|batch| !batch.is_empty() || !batch.resume_points().is_empty())
+        self.batch
+            .as_ref()
+            .is_some_and(|batch| !batch.is_empty() || !batch.resume_points().is_empty())
     }
 
     fn take_batch(&mut self) -> Batch {
         self.link.reach(self.assembler.lsn());
-        self.batch.take().expect("the tail must hold a batch before it returns one")
+        self.batch
+            .take()
+            .expect("the tail must hold a batch before it returns one")
     }
 
     /// Processes frames until the tail must wait for something, or must return its batch. The [`Pause`] says which.
     fn process_frames(&mut self, frames: &[u8]) -> Result<Pause> {
         loop {
-            let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())? else {
+            let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())?
+            else {
                 self.read = frames.len();
                 return Ok(Pause::NoFrames);
             };
@@ -284,7 +300,10 @@ impl PostgresTail {
             return Ok(self.streamed(top, xid, &message, bytes));
         }
         match message {
-            Message::Insert { .. } | Message::Update { .. } | Message::Delete { .. } | Message::Truncate(_) => {
+            Message::Insert { .. }
+            | Message::Update { .. }
+            | Message::Delete { .. }
+            | Message::Truncate(_) => {
                 return self.change(&message, bytes.len());
             }
             Message::Begin { at, .. } => self.assembler.open(at)?,
@@ -292,7 +311,10 @@ impl PostgresTail {
                 self.close(end)?;
                 // A batch that is more than half full ends here. Otherwise it could end within the next transaction,
                 // and the sink would need two commits for that transaction.
-                let has_enough = self.batch.as_ref().is_some_and(|batch| filled(batch) > self.pool.batch_bytes() / 2);
+                let has_enough = self
+                    .batch
+                    .as_ref()
+                    .is_some_and(|batch| filled(batch) > self.pool.batch_bytes() / 2);
                 return Ok(has_enough.then_some(Pause::Enough));
             }
             Message::Relation(_) => return Ok(Some(Pause::Description)),
@@ -323,12 +345,21 @@ impl PostgresTail {
     }
 
     /// Handles a message within a chunk of the streamed transaction `top`.
-    fn streamed(&mut self, top: u32, xid: u32, message: &Message<'_>, bytes: &[u8]) -> Option<Pause> {
+    fn streamed(
+        &mut self,
+        top: u32,
+        xid: u32,
+        message: &Message<'_>,
+        bytes: &[u8],
+    ) -> Option<Pause> {
         match message {
             Message::StreamStop => self.chunk = None,
             Message::Logical | Message::Type { .. } | Message::Origin => {}
             _ => {
-                let spool = self.spools.entry(top).or_insert_with(|| Spool::new(&self.state_dir));
+                let spool = self
+                    .spools
+                    .entry(top)
+                    .or_insert_with(|| Spool::new(&self.state_dir));
                 spool.push(xid, bytes);
                 let held = spool.held();
                 let enough = (SPOOLED_IN_MEMORY / self.spools.len()).clamp(BLOCK / 16, BLOCK);
@@ -340,7 +371,10 @@ impl PostgresTail {
 
     #[inline]
     fn change(&mut self, message: &Message<'_>, bytes: usize) -> Result<Option<Pause>> {
-        let batch = self.batch.as_mut().expect("the tail must hold a batch before it processes frames");
+        let batch = self
+            .batch
+            .as_mut()
+            .expect("the tail must hold a batch before it processes frames");
         if !batch.is_empty() && filled(batch) + CHANGE_COST + bytes > self.pool.batch_bytes() {
             return Ok(Some(Pause::Full));
         }
@@ -349,7 +383,10 @@ impl PostgresTail {
     }
 
     fn close(&mut self, end: Lsn) -> Result<()> {
-        let batch = self.batch.as_mut().expect("the tail must hold a batch before it processes frames");
+        let batch = self
+            .batch
+            .as_mut()
+            .expect("the tail must hold a batch before it processes frames");
         self.assembler.close(end, batch)
     }
 
@@ -371,7 +408,14 @@ impl PostgresTail {
 
     /// Processes the next message, which must be a `Relation` (the description of a table), and consumes it.
     async fn describe(&mut self) -> Result<()> {
-        let Self { playback, frames, read, relations, definitions, .. } = self;
+        let Self {
+            playback,
+            frames,
+            read,
+            relations,
+            definitions,
+            ..
+        } = self;
         let streamed = playback.is_some();
         let (message, length) = match playback {
             Some((playback, _)) => (playback.peek(), 0),
@@ -382,7 +426,9 @@ impl PostgresTail {
         };
         let message = message.map(|bytes| pgoutput::parse(bytes, streamed));
         let Some(Ok((_, Message::Relation(relation)))) = message else {
-            return Err(Error::bug("cannot read the PostgreSQL stream: the description of a table is missing"));
+            return Err(Error::bug(
+                "cannot read the PostgreSQL stream: the description of a table is missing",
+            ));
         };
         relations.describe(&relation, definitions.as_ref()).await?;
         match playback {
@@ -393,8 +439,8 @@ impl PostgresTail {
     }
 
     fn oversize(&self, head: &[u8], size: usize) -> Error {
-        let table =
-            table_of(head, self.chunk.is_some()).map_or_else(|| "a table".to_owned(), |oid| self.relations.name(oid));
+        let table = table_of(head, self.chunk.is_some())
+            .map_or_else(|| "a table".to_owned(), |oid| self.relations.name(oid));
         Error::rejected(format!(
             "cannot read a change of {table}: the change has {size} bytes, more than a quarter of `memory`; raise \
              `memory`, or leave the table out: add \"!schema.table\" to `tables`"

@@ -35,12 +35,36 @@ impl Definitions for One {
 }
 
 fn tail(link: &Arc<Link>, state_dir: &std::path::Path) -> PostgresTail {
-    let column = |name: &str| Column { name: name.into(), type_oid: 25, typmod: -1, ..Column::default() };
+    let column = |name: &str| Column {
+        name: name.into(),
+        type_oid: 25,
+        typmod: -1,
+        ..Column::default()
+    };
     let columns = vec![column("a"), column("b")];
-    let shape = Shape { schema: "public".into(), name: "t".into(), columns, key: vec![0], ..Shape::default() };
-    let (partition, pool, catalog) = (PartitionId::new("pg"), Pool::new(4, 1 << 20), Arc::new(One(shape)));
+    let shape = Shape {
+        schema: "public".into(),
+        name: "t".into(),
+        columns,
+        key: vec![0],
+        ..Shape::default()
+    };
+    let (partition, pool, catalog) = (
+        PartitionId::new("pg"),
+        Pool::new(4, 1 << 20),
+        Arc::new(One(shape)),
+    );
     let (link, state_dir) = (Arc::clone(link), state_dir.to_owned());
-    PostgresTail::new(link, partition, &Checkpoint::default(), pool, catalog, None, state_dir).unwrap()
+    PostgresTail::new(
+        link,
+        partition,
+        &Checkpoint::default(),
+        pool,
+        catalog,
+        None,
+        state_dir,
+    )
+    .unwrap()
 }
 
 /// Builds a message of the output plugin as the connection carries it.
@@ -52,14 +76,46 @@ fn frame(message: &[&[u8]]) -> Vec<u8> {
 
 /// Builds a description of the table; `xid` is set within a chunk.
 fn description(xid: &[u8]) -> Vec<u8> {
-    let column = |key: u8, name: &[u8]| [&[key][..], name, &[0], &25u32.to_be_bytes(), &(-1i32).to_be_bytes()].concat();
-    frame(&[b"R", xid, &TABLE.to_be_bytes(), b"public\0t\0d", &[0, 2], &column(1, b"a"), &column(0, b"b")])
+    let column = |key: u8, name: &[u8]| {
+        [
+            &[key][..],
+            name,
+            &[0],
+            &25u32.to_be_bytes(),
+            &(-1i32).to_be_bytes(),
+        ]
+        .concat()
+    };
+    frame(&[
+        b"R",
+        xid,
+        &TABLE.to_be_bytes(),
+        b"public\0t\0d",
+        &[0, 2],
+        &column(1, b"a"),
+        &column(0, b"b"),
+    ])
 }
 
 fn insert(xid: &[u8], key: u32) -> Vec<u8> {
     let key = format!("{key:04}");
-    let value = |text: &[u8]| [&b"t"[..], &u32::try_from(text.len()).unwrap().to_be_bytes(), text].concat();
-    frame(&[b"I", xid, &TABLE.to_be_bytes(), b"N", &[0, 2], &value(key.as_bytes()), &value(&[b'x'; 1000])])
+    let value = |text: &[u8]| {
+        [
+            &b"t"[..],
+            &u32::try_from(text.len()).unwrap().to_be_bytes(),
+            text,
+        ]
+        .concat()
+    };
+    frame(&[
+        b"I",
+        xid,
+        &TABLE.to_be_bytes(),
+        b"N",
+        &[0, 2],
+        &value(key.as_bytes()),
+        &value(&[b'x'; 1000]),
+    ])
 }
 
 fn offer(link: &Link, frames: &[Vec<u8>]) {
@@ -71,7 +127,11 @@ fn offer(link: &Link, frames: &[Vec<u8>]) {
 #[test]
 fn commit_survives_canceled_reads_during_a_disk_write() {
     // The only thread for blocking work is busy until the test releases it. So no disk access finishes.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
     let (free, busy) = std::sync::mpsc::channel::<()>();
     let state = tempfile::tempdir().unwrap();
     runtime.block_on(async {
@@ -82,16 +142,32 @@ fn commit_survives_canceled_reads_during_a_disk_write() {
         let mut frames = vec![frame(&[b"S", &xid, &[1]]), description(&xid)];
         frames.extend((0..200).map(|key| insert(&xid, key)));
         frames.push(frame(&[b"E"]));
-        frames.push(frame(&[b"c", &xid, &[0], &0x20u64.to_be_bytes(), &0x30u64.to_be_bytes(), &[0; 8]]));
+        frames.push(frame(&[
+            b"c",
+            &xid,
+            &[0],
+            &0x20u64.to_be_bytes(),
+            &0x30u64.to_be_bytes(),
+            &[0; 8],
+        ]));
         offer(&link, &frames);
         while tail.committed.is_none() {
-            assert!(tokio::time::timeout(GLANCE, tail.next()).await.is_err(), "`next` must wait for the disk");
+            assert!(
+                tokio::time::timeout(GLANCE, tail.next()).await.is_err(),
+                "`next` must wait for the disk"
+            );
         }
-        assert!(tokio::time::timeout(GLANCE, tail.next()).await.is_err(), "`next` must wait for the disk");
+        assert!(
+            tokio::time::timeout(GLANCE, tail.next()).await.is_err(),
+            "`next` must wait for the disk"
+        );
         free.send(()).unwrap();
         disk.await.unwrap().unwrap();
         let batch = tail.next().await.unwrap();
-        assert_eq!((batch.len(), batch.closed(), batch.upto()), (200, 200, &Lsn(0x30).position()));
+        assert_eq!(
+            (batch.len(), batch.closed(), batch.upto()),
+            (200, 200, &Lsn(0x30).position())
+        );
 
         // The next transaction begins while no other is open.
         offer(
@@ -100,7 +176,13 @@ fn commit_survives_canceled_reads_during_a_disk_write() {
                 frame(&[b"B", &0x40u64.to_be_bytes(), &[0; 8], &[0; 4]]),
                 description(&[]),
                 insert(&[], 200),
-                frame(&[b"C", &[0], &0x40u64.to_be_bytes(), &0x50u64.to_be_bytes(), &[0; 8]]),
+                frame(&[
+                    b"C",
+                    &[0],
+                    &0x40u64.to_be_bytes(),
+                    &0x50u64.to_be_bytes(),
+                    &[0; 8],
+                ]),
             ],
         );
         let batch = tail.next().await.unwrap();

@@ -86,7 +86,10 @@ impl LastCheck {
     /// less than twice `limit`. If the slot was already full at the last check, it must also have advanced since.
     fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
         let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
-        begins && state.retained.is_none_or(|retained| retained < limit.saturating_mul(2))
+        begins
+            && state
+                .retained
+                .is_none_or(|retained| retained < limit.saturating_mul(2))
     }
 }
 
@@ -131,7 +134,10 @@ impl Watch {
             problem,
             is_half_full,
         };
-        Self { shared: Arc::new(shared), task: Mutex::default() }
+        Self {
+            shared: Arc::new(shared),
+            task: Mutex::default(),
+        }
     }
 
     /// Starts the task, unless it is running.
@@ -166,10 +172,17 @@ impl Watch {
 
     /// Fails if a stream that is opened now would lack changes or tables, or if one of its tables can no longer be
     /// replicated.
-    pub(super) async fn admit(&self, client: &Client, found: &Found, from: &Checkpoint) -> Result<()> {
+    pub(super) async fn admit(
+        &self,
+        client: &Client,
+        found: &Found,
+        from: &Checkpoint,
+    ) -> Result<()> {
         let mut known = self.shared.known.lock().await;
-        let before =
-            std::mem::replace(&mut *self.shared.stale.lock(), from.stale_tables().map(str::to_owned).collect());
+        let before = std::mem::replace(
+            &mut *self.shared.stale.lock(),
+            from.stale_tables().map(str::to_owned).collect(),
+        );
         // Tables come back as they are now. Up to here the engine's stamps vouch for all, as in a new process.
         known.take_if(|_| !before.is_empty());
         drop(known);
@@ -207,9 +220,15 @@ impl Drop for Watch {
 
 async fn run(shared: Arc<SlotWatchState>) {
     let (mut held, mut failing, mut published) = (None, false, None);
-    let mut before = LastCheck { retention: Retention::Fine, confirmed: None };
+    let mut before = LastCheck {
+        retention: Retention::Fine,
+        confirmed: None,
+    };
     for round in 0_u32.. {
-        match shared.check(&mut held, &mut before, round % ROUNDS_PER_TABLE_CHECK == 0).await {
+        match shared
+            .check(&mut held, &mut before, round % ROUNDS_PER_TABLE_CHECK == 0)
+            .await
+        {
             Ok(()) => failing = false,
             Err(error) => {
                 // Close the session, so that the next check opens a new one. Keep a session that has already ended:
@@ -217,7 +236,10 @@ async fn run(shared: Arc<SlotWatchState>) {
                 held = held.filter(Client::is_closed);
                 // While a stream is open the server cannot be starting, so this refusal means that it is shutting down.
                 if error.code() == Some(SqlState::CANNOT_CONNECT_NOW.code()) {
-                    shared.end(Fault::Transient, "cannot follow PostgreSQL: the server is shutting down");
+                    shared.end(
+                        Fault::Transient,
+                        "cannot follow PostgreSQL: the server is shutting down",
+                    );
                 }
                 let pipeline = &shared.options.pipeline;
                 // Log this only once, even if the source is away for an hour.
@@ -240,15 +262,23 @@ async fn run(shared: Arc<SlotWatchState>) {
 ///
 /// Returns early if the session has ended, because the server may be shutting down. Such a server first ends all
 /// sessions, and then waits for the stream.
-async fn wait_for_next_check(shared: &SlotWatchState, held: &mut Option<Client>, published: &mut Option<String>) {
+async fn wait_for_next_check(
+    shared: &SlotWatchState,
+    held: &mut Option<Client>,
+    published: &mut Option<String>,
+) {
     let period = shared.options.timing.periods.slot;
     let next = tokio::time::Instant::now() + period;
     for tick in 1.. {
         tokio::time::sleep(period / TICKS).await;
-        if held.take_if(|client| client.is_closed()).is_some() || tokio::time::Instant::now() >= next {
+        if held.take_if(|client| client.is_closed()).is_some()
+            || tokio::time::Instant::now() >= next
+        {
             return;
         }
-        if let Some(client) = held.as_ref().filter(|_| tick % TICKS_PER_PUBLICATION_CHECK == 0)
+        if let Some(client) = held
+            .as_ref()
+            .filter(|_| tick % TICKS_PER_PUBLICATION_CHECK == 0)
             && let Err(error) = shared.check_publication(client, published).await
         {
             // The next check of the slot gets the same error, and reports it.
@@ -258,25 +288,38 @@ async fn wait_for_next_check(shared: &SlotWatchState, held: &mut Option<Client>,
 }
 
 impl SlotWatchState {
-    async fn check(&self, held: &mut Option<Client>, before: &mut LastCheck, with_tables: bool) -> Result<()> {
+    async fn check(
+        &self,
+        held: &mut Option<Client>,
+        before: &mut LastCheck,
+        with_tables: bool,
+    ) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
             *held = Some(self.feed.session(&Session::ADMIN).await?);
         }
         let Some(client) = held.as_ref() else {
-            return Err(Error::bug("cannot check the slot: the session that was just opened is missing"));
+            return Err(Error::bug(
+                "cannot check the slot: the session that was just opened is missing",
+            ));
         };
-        let state = slot::inspect(client, &self.options.slot()).await?.unwrap_or_default();
+        let state = slot::inspect(client, &self.options.slot())
+            .await?
+            .unwrap_or_default();
         self.set_gauges(&state);
         let retained = state.retained.unwrap_or(0);
         let limit = self.options.max_retained;
         let now = Retention::of(retained, limit);
         // ORDERING: Relaxed, see `Watch::is_half_full`.
-        self.is_half_full.store(now != Retention::Fine, Ordering::Relaxed);
+        self.is_half_full
+            .store(now != Retention::Fine, Ordering::Relaxed);
         let held_back = state.is_held_back(limit);
         let doubled = (held_back && retained < limit.saturating_mul(2))
             || (self.options.is_journaled && before.doubles_limit(&state, limit));
         let step = Step::of(before.retention, now, doubled);
-        *before = LastCheck { retention: now, confirmed: state.confirmed };
+        *before = LastCheck {
+            retention: now,
+            confirmed: state.confirmed,
+        };
         match step {
             Step::Nothing => {}
             Step::Warn if held_back => self.log_open_transactions(client, retained).await,
@@ -288,17 +331,30 @@ impl SlotWatchState {
             ),
             Step::GiveUp => return self.give_up(client, retained).await,
         }
-        if with_tables { self.check_tables(client).await } else { Ok(()) }
+        if with_tables {
+            self.check_tables(client).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Unpublishes tables that have lost their key. If the publication was altered since the last call, also looks for
     /// tables whose changes the stream lacks.
-    async fn check_publication(&self, client: &Client, published: &mut Option<String>) -> Result<()> {
+    async fn check_publication(
+        &self,
+        client: &Client,
+        published: &mut Option<String>,
+    ) -> Result<()> {
         let publication = self.options.publication();
-        publication::withdraw_keyless(client, &publication, self.options.manage_publication).await?;
+        publication::withdraw_keyless(client, &publication, self.options.manage_publication)
+            .await?;
         let now = Some(publication::version(client, &publication).await?);
         let before = std::mem::replace(published, now);
-        if before == *published { Ok(()) } else { self.check_tables(client).await }
+        if before == *published {
+            Ok(())
+        } else {
+            self.check_tables(client).await
+        }
     }
 
     async fn check_tables(&self, client: &Client) -> Result<()> {
@@ -321,7 +377,10 @@ impl SlotWatchState {
 
     /// Logs the open transactions that make the server keep log which driftless has already read.
     async fn log_open_transactions(&self, client: &Client, retained: u64) {
-        let open = snapshot_position::open_transactions(client).await.unwrap_or_default().join(", ");
+        let open = snapshot_position::open_transactions(client)
+            .await
+            .unwrap_or_default()
+            .join(", ");
         tracing::warn!(
             pipeline = self.options.pipeline,
             retained_mib = retained >> 20,
@@ -334,11 +393,16 @@ impl SlotWatchState {
 
     fn set_gauges(&self, state: &SlotState) {
         let pipeline = &self.options.pipeline;
-        gauge!(names::RETAINED, "pipeline" => pipeline.clone()).set(state.retained.unwrap_or(0) as f64);
+        gauge!(names::RETAINED, "pipeline" => pipeline.clone())
+            .set(state.retained.unwrap_or(0) as f64);
         gauge!(names::RETAINED_SAFE, "pipeline" => pipeline.clone())
             .set(state.safe.map_or(f64::NAN, |bytes| bytes as f64));
         for word in WAL_STATUS {
-            let is = if state.wal_status.as_deref() == Some(word) { 1.0 } else { 0.0 };
+            let is = if state.wal_status.as_deref() == Some(word) {
+                1.0
+            } else {
+                0.0
+            };
             gauge!(names::WAL_STATUS, "pipeline" => pipeline.clone(), "status" => word).set(is);
         }
     }
@@ -409,11 +473,17 @@ impl SlotWatchState {
             // Teleport has one table, and the stream follows it from the first pin on.
             known.get_or_insert_with(|| table_changes::states(&found.tables));
         }
-        let mut diff = table_changes::diff(client, (&publication, manage), found, &mut known).await?;
+        let mut diff =
+            table_changes::diff(client, (&publication, manage), found, &mut known).await?;
         diff.leave_out(&self.stale.lock());
         drop(known);
         // A dropped table has no changes that the replica could lack.
-        let exists = |name: &&String| found.refused.iter().all(|one| one.exists || one.table != **name);
+        let exists = |name: &&String| {
+            found
+                .refused
+                .iter()
+                .all(|one| one.exists || one.table != **name)
+        };
         *self.unfollowed.lock() = diff.blocked.iter().filter(exists).cloned().collect();
         let has_gap = !(diff.incomplete.is_empty() && diff.renamed.is_empty());
         let can_wait = !has_gap && !diff.added.is_empty();
@@ -426,7 +496,8 @@ impl SlotWatchState {
             format!("tables of the source that match `tables` are not replicated, or not completely: {}", diff.why)
         });
         let unreplicated = diff.blocked.len() + diff.added.len();
-        gauge!(names::UNREPLICATED, "pipeline" => self.options.pipeline.clone()).set(unreplicated as f64);
+        gauge!(names::UNREPLICATED, "pipeline" => self.options.pipeline.clone())
+            .set(unreplicated as f64);
         self.set_problem(problem);
         Ok(diff)
     }
@@ -463,11 +534,23 @@ mod tests {
     fn retention_warns_at_half_and_gives_up_at_the_limit() {
         let limit = 100;
         for (looks, steps) in [
-            (&[0, 49, 50, 99, 60][..], &[Step::Nothing, Step::Nothing, Step::Warn, Step::Nothing, Step::Nothing][..]),
+            (
+                &[0, 49, 50, 99, 60][..],
+                &[
+                    Step::Nothing,
+                    Step::Nothing,
+                    Step::Warn,
+                    Step::Nothing,
+                    Step::Nothing,
+                ][..],
+            ),
             (&[50, 10, 50], &[Step::Warn, Step::Nothing, Step::Warn]),
             (&[0, 100], &[Step::Nothing, Step::GiveUp]),
             (&[99, 100, 101], &[Step::Warn, Step::GiveUp, Step::GiveUp]),
-            (&[100, 60, 10, 60], &[Step::GiveUp, Step::Nothing, Step::Nothing, Step::Warn]),
+            (
+                &[100, 60, 10, 60],
+                &[Step::GiveUp, Step::Nothing, Step::Nothing, Step::Warn],
+            ),
         ] {
             let mut before = Retention::Fine;
             let made = looks.iter().map(|&retained| {
@@ -485,18 +568,43 @@ mod tests {
             (&[(120, 1)][..], &[Step::Warn][..]),
             (
                 &[(60, 1), (120, 1), (110, 2), (105, 3), (40, 4)],
-                &[Step::Warn, Step::Nothing, Step::Nothing, Step::Nothing, Step::Nothing],
+                &[
+                    Step::Warn,
+                    Step::Nothing,
+                    Step::Nothing,
+                    Step::Nothing,
+                    Step::Nothing,
+                ],
             ),
-            (&[(60, 1), (120, 1), (120, 1)], &[Step::Warn, Step::Nothing, Step::GiveUp]),
-            (&[(60, 1), (120, 2), (200, 3)], &[Step::Warn, Step::Nothing, Step::GiveUp]),
+            (
+                &[(60, 1), (120, 1), (120, 1)],
+                &[Step::Warn, Step::Nothing, Step::GiveUp],
+            ),
+            (
+                &[(60, 1), (120, 2), (200, 3)],
+                &[Step::Warn, Step::Nothing, Step::GiveUp],
+            ),
         ] {
-            let mut before = LastCheck { retention: Retention::Fine, confirmed: None };
+            let mut before = LastCheck {
+                retention: Retention::Fine,
+                confirmed: None,
+            };
             let made = looks.iter().map(|&(retained, confirmed)| {
                 let confirmed = Some(Lsn(confirmed));
-                let state = SlotState { retained: Some(retained), confirmed, ..SlotState::default() };
-                let (now, doubled) = (Retention::of(retained, limit), before.doubles_limit(&state, limit));
+                let state = SlotState {
+                    retained: Some(retained),
+                    confirmed,
+                    ..SlotState::default()
+                };
+                let (now, doubled) = (
+                    Retention::of(retained, limit),
+                    before.doubles_limit(&state, limit),
+                );
                 let step = Step::of(before.retention, now, doubled);
-                before = LastCheck { retention: now, confirmed };
+                before = LastCheck {
+                    retention: now,
+                    confirmed,
+                };
                 step
             });
             assert_eq!(made.collect::<Vec<_>>(), steps, "{looks:?}");

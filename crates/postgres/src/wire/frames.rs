@@ -48,23 +48,35 @@ pub(crate) enum Frame<'a> {
 /// Returns the length of the first message in `buf`, with its header; `None` if the header is incomplete.
 #[inline]
 pub(crate) fn length(buf: &[u8]) -> Result<Option<usize>> {
-    let Some(&[_, a, b, c, d]) = buf.first_chunk::<HEADER>() else { return Ok(None) };
+    let Some(&[_, a, b, c, d]) = buf.first_chunk::<HEADER>() else {
+        return Ok(None);
+    };
     let length = i32::from_be_bytes([a, b, c, d]);
     match usize::try_from(length) {
         Ok(length) if length >= 4 => Ok(Some(length + 1)),
-        _ => Err(Error::corrupt("cannot read from PostgreSQL: the server sent a message with an impossible length")),
+        _ => Err(Error::corrupt(
+            "cannot read from PostgreSQL: the server sent a message with an impossible length",
+        )),
     }
 }
 
 /// Returns the first message of `buf` and its length; `None` if it is incomplete.
 #[inline]
 pub(crate) fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
-    let Some(length) = length(buf)? else { return Ok(None) };
-    let Some(whole) = buf.get(..length) else { return Ok(None) };
-    let (Some(&tag), Some(body)) = (whole.first(), whole.get(HEADER..)) else { return Ok(None) };
+    let Some(length) = length(buf)? else {
+        return Ok(None);
+    };
+    let Some(whole) = buf.get(..length) else {
+        return Ok(None);
+    };
+    let (Some(&tag), Some(body)) = (whole.first(), whole.get(HEADER..)) else {
+        return Ok(None);
+    };
     let frame = match tag {
         b'd' => data(body).ok_or_else(|| {
-            Error::corrupt("cannot read from PostgreSQL: the server sent a broken frame of replication data")
+            Error::corrupt(
+                "cannot read from PostgreSQL: the server sent a broken frame of replication data",
+            )
         })?,
         b'W' => Frame::Began,
         b'c' => Frame::Done,
@@ -81,12 +93,18 @@ fn data(body: &[u8]) -> Option<Frame<'_>> {
         b'w' => {
             let start = Lsn(body.u64()?);
             body.take(16)?;
-            Some(Frame::Data { start, message: body.0 })
+            Some(Frame::Data {
+                start,
+                message: body.0,
+            })
         }
         b'k' => {
             let end = Lsn(body.u64()?);
             body.take(8)?;
-            Some(Frame::Keepalive { end, reply: body.u8()? != 0 })
+            Some(Frame::Keepalive {
+                end,
+                reply: body.u8()? != 0,
+            })
         }
         _ => None,
     }
@@ -125,10 +143,15 @@ impl ServerError {
     /// Reads the fields of an `ErrorResponse` body. A missing field stays empty.
     pub(crate) fn parse(body: &[u8]) -> Self {
         let field = |kind: u8| {
-            let text = body.rsplit(|&byte| byte == 0).find_map(|field| field.strip_prefix(&[kind]));
+            let text = body
+                .rsplit(|&byte| byte == 0)
+                .find_map(|field| field.strip_prefix(&[kind]));
             String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
         };
-        Self { code: field(b'C'), message: field(b'M') }
+        Self {
+            code: field(b'C'),
+            message: field(b'M'),
+        }
     }
 }
 
@@ -176,13 +199,40 @@ mod tests {
             rest = &rest[length..];
         }
         assert!(rest.is_empty());
-        let [began, data, notice, alive, error, done, ready] = seen[..] else { panic!("{seen:?}") };
-        assert_eq!((began, notice, done, ready), (Frame::Began, Frame::Other(b'N'), Frame::Done, Frame::Other(b'Z')));
-        assert_eq!(data, Frame::Data { start: Lsn(0x10), message: b"message" });
-        assert_eq!(alive, Frame::Keepalive { end: Lsn(0x20), reply: true });
-        let Frame::Error(body) = error else { panic!("{error:?}") };
+        let [began, data, notice, alive, error, done, ready] = seen[..] else {
+            panic!("{seen:?}")
+        };
+        assert_eq!(
+            (began, notice, done, ready),
+            (
+                Frame::Began,
+                Frame::Other(b'N'),
+                Frame::Done,
+                Frame::Other(b'Z')
+            )
+        );
+        assert_eq!(
+            data,
+            Frame::Data {
+                start: Lsn(0x10),
+                message: b"message"
+            }
+        );
+        assert_eq!(
+            alive,
+            Frame::Keepalive {
+                end: Lsn(0x20),
+                reply: true
+            }
+        );
+        let Frame::Error(body) = error else {
+            panic!("{error:?}")
+        };
         let error = ServerError::parse(body);
-        assert_eq!((error.code.as_str(), error.message.as_str()), ("55006", "slot is active"));
+        assert_eq!(
+            (error.code.as_str(), error.message.as_str()),
+            ("55006", "slot is active")
+        );
     }
 
     #[test]

@@ -71,12 +71,16 @@ impl FromStr for Lsn {
 
     fn from_str(text: &str) -> Result<Self> {
         let half = |digits: &str| {
-            let hex = !digits.is_empty() && digits.len() <= 8 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+            let hex = !digits.is_empty()
+                && digits.len() <= 8
+                && digits.bytes().all(|b| b.is_ascii_hexdigit());
             hex.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
         };
         text.split_once('/')
             .and_then(|(high, low)| Some(Self(half(high)? << 32 | half(low)?)))
-            .ok_or_else(|| Error::corrupt("cannot read a WAL position: expected a position like 0/16B3748"))
+            .ok_or_else(|| {
+                Error::corrupt("cannot read a WAL position: expected a position like 0/16B3748")
+            })
     }
 }
 
@@ -94,7 +98,17 @@ mod tests {
         assert_eq!(lsn.position().to_string(), "@00000000/016B3748");
         assert_eq!(Lsn::of(&lsn.position().plus(7)).unwrap(), Some(lsn));
         assert_eq!(Lsn::of(&Position::Start).unwrap(), None);
-        for wrong in ["", "/", "0", "0/", "/0", "+1/0", "1/123456789", "g/0", "0/0/0"] {
+        for wrong in [
+            "",
+            "/",
+            "0",
+            "0/",
+            "/0",
+            "+1/0",
+            "1/123456789",
+            "g/0",
+            "0/0/0",
+        ] {
             assert!(wrong.parse::<Lsn>().is_err(), "{wrong}");
         }
         for wrong in ["", "00000000-016B3748", "00000000/016b3748", "0/16B3748"] {

@@ -200,10 +200,16 @@ pub(crate) fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
 #[inline]
 pub(crate) fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
     let mut rest = WireReader(message);
-    parse_from(&mut rest, streamed).filter(|_| rest.0.is_empty()).ok_or_else(|| {
-        let kind = message.first().map_or_else(String::new, |&kind| format!(" of kind {:?}", char::from(kind)));
-        Error::corrupt(format!("cannot read the PostgreSQL stream: a message{kind} is damaged or unknown"))
-    })
+    parse_from(&mut rest, streamed)
+        .filter(|_| rest.0.is_empty())
+        .ok_or_else(|| {
+            let kind = message.first().map_or_else(String::new, |&kind| {
+                format!(" of kind {:?}", char::from(kind))
+            });
+            Error::corrupt(format!(
+                "cannot read the PostgreSQL stream: a message{kind} is damaged or unknown"
+            ))
+        })
 }
 
 #[inline]
@@ -214,13 +220,22 @@ fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, Mes
     let message = match kind {
         b'I' => {
             let relation = rest.u32()?;
-            Message::Insert { relation, new: new_tuple(rest)? }
+            Message::Insert {
+                relation,
+                new: new_tuple(rest)?,
+            }
         }
         b'U' => update(rest)?,
-        b'D' => Message::Delete { relation: rest.u32()?, old: old_tuple(rest)? },
+        b'D' => Message::Delete {
+            relation: rest.u32()?,
+            old: old_tuple(rest)?,
+        },
         b'B' => {
             rest.u64()?;
-            Message::Begin { at: micros(rest)?, xid: rest.u32()? }
+            Message::Begin {
+                at: micros(rest)?,
+                xid: rest.u32()?,
+            }
         }
         b'C' => {
             rest.take(1 + 8)?;
@@ -237,7 +252,11 @@ fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, Mes
 
 fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
     Some(match kind {
-        b'Y' => Message::Type { oid: rest.u32()?, schema: rest.text()?, name: rest.text()? },
+        b'Y' => Message::Type {
+            oid: rest.u32()?,
+            schema: rest.text()?,
+            name: rest.text()?,
+        },
         b'O' => {
             rest.u64()?;
             rest.text()?;
@@ -250,15 +269,25 @@ fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
             rest.take(length as usize)?;
             Message::Logical
         }
-        b'S' => Message::StreamStart { xid: rest.u32()?, first: rest.u8()? != 0 },
+        b'S' => Message::StreamStart {
+            xid: rest.u32()?,
+            first: rest.u8()? != 0,
+        },
         b'E' => Message::StreamStop,
         b'c' => {
             let xid = rest.u32()?;
             rest.take(1 + 8)?;
-            Message::StreamCommit { xid, end: Lsn(rest.u64()?), at: micros(rest)? }
+            Message::StreamCommit {
+                xid,
+                end: Lsn(rest.u64()?),
+                at: micros(rest)?,
+            }
         }
         b'A' => {
-            let abort = Message::StreamAbort { xid: rest.u32()?, sub: rest.u32()? };
+            let abort = Message::StreamAbort {
+                xid: rest.u32()?,
+                sub: rest.u32()?,
+            };
             // With `streaming 'parallel'` (version 4), the position and the time of the abort follow.
             if !rest.0.is_empty() {
                 rest.take(8 + 8)?;
@@ -280,7 +309,11 @@ fn update<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
         b'N' => Old::Same,
         _ => old_tuple(rest)?,
     };
-    Some(Message::Update { relation, old, new: new_tuple(rest)? })
+    Some(Message::Update {
+        relation,
+        old,
+        new: new_tuple(rest)?,
+    })
 }
 
 fn truncate<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
@@ -297,12 +330,24 @@ fn relation<'a>(rest: &mut WireReader<'a>) -> Option<Relation<'a>> {
     for _ in 0..columns {
         relation_column(rest)?;
     }
-    Some(Relation { oid, schema, name, identity, columns, bytes })
+    Some(Relation {
+        oid,
+        schema,
+        name,
+        identity,
+        columns,
+        bytes,
+    })
 }
 
 fn relation_column<'a>(rest: &mut WireReader<'a>) -> Option<RelationColumn<'a>> {
     let key = rest.u8()? & 1 != 0;
-    Some(RelationColumn { key, name: rest.text()?, type_oid: rest.u32()?, typmod: rest.i32()? })
+    Some(RelationColumn {
+        key,
+        name: rest.text()?,
+        type_oid: rest.u32()?,
+        typmod: rest.i32()?,
+    })
 }
 
 fn micros(rest: &mut WireReader<'_>) -> Option<Micros> {
@@ -342,7 +387,11 @@ fn tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
         }
     }
     let body = whole.get(..whole.len() - rest.0.len())?;
-    Some(Tuple { body, columns, has_omitted })
+    Some(Tuple {
+        body,
+        columns,
+        has_omitted,
+    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,10 @@ use super::*;
 
 fn bytes(hex: &str) -> Vec<u8> {
     let digits: Vec<u8> = hex.bytes().filter(|b| !b.is_ascii_whitespace()).collect();
-    digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
+    digits
+        .chunks(2)
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())
+        .collect()
 }
 
 /// Messages recorded from PostgreSQL 15.18 (version 3, streaming, binary). `true` marks messages from within a streamed
@@ -57,41 +60,181 @@ fn read_through(message: &[u8], streamed: bool) {
 #[test]
 fn recorded_messages_are_parsed() {
     let all = recorded();
-    let parsed: Vec<_> = all.iter().map(|(streamed, message)| parse(message, *streamed).unwrap()).collect();
-    let text = parsed.iter().map(|(xid, message)| format!("{xid} {message:?}\n")).collect::<String>();
+    let parsed: Vec<_> = all
+        .iter()
+        .map(|(streamed, message)| parse(message, *streamed).unwrap())
+        .collect();
+    let text = parsed
+        .iter()
+        .map(|(xid, message)| format!("{xid} {message:?}\n"))
+        .collect::<String>();
     let at = 946_684_800_000_000 + 0x0003_03c3_8e2b_39e0_i64;
-    assert!(matches!(parsed[0].1, Message::Begin { at: found, xid: 0x2dc } if found == at), "{text}");
-    assert!(matches!(parsed[1].1, Message::Type { oid: 0x4002, schema: "public", name: "mood" }), "{text}");
-    let Message::Relation(relation) = parsed[2].1 else { panic!("{text}") };
-    assert_eq!((relation.oid, relation.schema, relation.name, relation.identity), (0x4007, "public", "kv", b'd'));
-    let columns: Vec<_> = relation.columns().map(|c| (c.key, c.name, c.type_oid, c.typmod)).collect();
-    let expected =
-        [(true, "key", 17, -1), (false, "value", 17, -1), (false, "expires", 1184, -1), (false, "m", 16386, -1)];
+    assert!(
+        matches!(parsed[0].1, Message::Begin { at: found, xid: 0x2dc } if found == at),
+        "{text}"
+    );
+    assert!(
+        matches!(
+            parsed[1].1,
+            Message::Type {
+                oid: 0x4002,
+                schema: "public",
+                name: "mood"
+            }
+        ),
+        "{text}"
+    );
+    let Message::Relation(relation) = parsed[2].1 else {
+        panic!("{text}")
+    };
+    assert_eq!(
+        (
+            relation.oid,
+            relation.schema,
+            relation.name,
+            relation.identity
+        ),
+        (0x4007, "public", "kv", b'd')
+    );
+    let columns: Vec<_> = relation
+        .columns()
+        .map(|c| (c.key, c.name, c.type_oid, c.typmod))
+        .collect();
+    let expected = [
+        (true, "key", 17, -1),
+        (false, "value", 17, -1),
+        (false, "expires", 1184, -1),
+        (false, "m", 16386, -1),
+    ];
     assert_eq!(columns, expected);
     assert!(
-        matches!(parsed[3].1, Message::Update { old: Old::Same, new: Tuple { has_omitted: true, columns: 4, .. }, .. }),
+        matches!(
+            parsed[3].1,
+            Message::Update {
+                old: Old::Same,
+                new: Tuple {
+                    has_omitted: true,
+                    columns: 4,
+                    ..
+                },
+                ..
+            }
+        ),
         "{text}"
     );
-    assert!(matches!(parsed[4].1, Message::Commit { end: Lsn(0x0192_bad8) }), "{text}");
     assert!(
-        matches!(parsed[5].1, Message::Update { old: Old::Key(_), new: Tuple { has_omitted: false, .. }, .. }),
+        matches!(
+            parsed[4].1,
+            Message::Commit {
+                end: Lsn(0x0192_bad8)
+            }
+        ),
         "{text}"
     );
-    let Message::Delete { relation: 0x4007, old: Old::Key(old) } = parsed[6].1 else { panic!("{text}") };
+    assert!(
+        matches!(
+            parsed[5].1,
+            Message::Update {
+                old: Old::Key(_),
+                new: Tuple {
+                    has_omitted: false,
+                    ..
+                },
+                ..
+            }
+        ),
+        "{text}"
+    );
+    let Message::Delete {
+        relation: 0x4007,
+        old: Old::Key(old),
+    } = parsed[6].1
+    else {
+        panic!("{text}")
+    };
     assert_eq!(old.body, &bytes("0004 62 00000002 2f62 6e 6e 6e")[..]);
-    let Message::Truncate(relations) = parsed[7].1 else { panic!("{text}") };
+    let Message::Truncate(relations) = parsed[7].1 else {
+        panic!("{text}")
+    };
     assert_eq!(relations.oids().collect::<Vec<_>>(), [0x4007, 0x400e]);
     assert!(matches!(parsed[8].1, Message::Logical), "{text}");
-    assert!(matches!(parsed[9].1, Message::StreamStart { xid: 0x2e5, first: true }), "{text}");
+    assert!(
+        matches!(
+            parsed[9].1,
+            Message::StreamStart {
+                xid: 0x2e5,
+                first: true
+            }
+        ),
+        "{text}"
+    );
     assert!(matches!(parsed[10].1, Message::StreamStop), "{text}");
-    assert!(matches!(parsed[11].1, Message::StreamAbort { xid: 0x2e5, sub: 0x2e6 }), "{text}");
-    assert!(matches!(parsed[12], (0x2e7, Message::Type { oid: 0x4002, .. })), "{text}");
-    let (0x2e7, Message::Insert { relation: 0x4007, new }) = parsed[13] else { panic!("{text}") };
-    assert_eq!(new.body, &bytes("0004 62 00000003 2f7431 62 00000002 7a7a 6e 6e")[..]);
-    assert!(matches!(parsed[14].1, Message::StreamCommit { xid: 0x2e5, end: Lsn(0x019a_4ae8), .. }), "{text}");
-    assert!(matches!(parsed[15].1, Message::StreamAbort { xid: 0x2e5, sub: 0x2e5 }), "{text}");
-    assert!(matches!(parsed[16].1, Message::Update { old: Old::Row(_), .. }), "{text}");
-    assert!(matches!((parsed[17].1, parsed[18].1), (Message::Origin, Message::TwoPhase)), "{text}");
+    assert!(
+        matches!(
+            parsed[11].1,
+            Message::StreamAbort {
+                xid: 0x2e5,
+                sub: 0x2e6
+            }
+        ),
+        "{text}"
+    );
+    assert!(
+        matches!(parsed[12], (0x2e7, Message::Type { oid: 0x4002, .. })),
+        "{text}"
+    );
+    let (
+        0x2e7,
+        Message::Insert {
+            relation: 0x4007,
+            new,
+        },
+    ) = parsed[13]
+    else {
+        panic!("{text}")
+    };
+    assert_eq!(
+        new.body,
+        &bytes("0004 62 00000003 2f7431 62 00000002 7a7a 6e 6e")[..]
+    );
+    assert!(
+        matches!(
+            parsed[14].1,
+            Message::StreamCommit {
+                xid: 0x2e5,
+                end: Lsn(0x019a_4ae8),
+                ..
+            }
+        ),
+        "{text}"
+    );
+    assert!(
+        matches!(
+            parsed[15].1,
+            Message::StreamAbort {
+                xid: 0x2e5,
+                sub: 0x2e5
+            }
+        ),
+        "{text}"
+    );
+    assert!(
+        matches!(
+            parsed[16].1,
+            Message::Update {
+                old: Old::Row(_),
+                ..
+            }
+        ),
+        "{text}"
+    );
+    assert!(
+        matches!(
+            (parsed[17].1, parsed[18].1),
+            (Message::Origin, Message::TwoPhase)
+        ),
+        "{text}"
+    );
 }
 
 #[test]
@@ -102,7 +245,10 @@ fn message_of_the_wrong_length_is_corrupt() {
         // The decoder ignores everything after the header of a two-phase message.
         if message[0] != b'P' {
             assert!(parse(&longer, streamed).is_err(), "{longer:?}");
-            assert!(parse(&message[..message.len() - 1], streamed).is_err(), "{message:?}");
+            assert!(
+                parse(&message[..message.len() - 1], streamed).is_err(),
+                "{message:?}"
+            );
         }
     }
 }

@@ -68,10 +68,20 @@ pub(crate) fn key_values(
     key: &[u8],
     value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
 ) -> Result<usize> {
-    for (position, (column, &index)) in key_columns(&binding.shape, key).zip(&binding.shape.key).enumerate() {
+    for (position, (column, &index)) in key_columns(&binding.shape, key)
+        .zip(&binding.shape.key)
+        .enumerate()
+    {
         let binary = binding.key_form(index) == Form::Binary;
         let column = column?;
-        value(position, if binary { Value::Binary(column) } else { Value::Text(column) })?;
+        value(
+            position,
+            if binary {
+                Value::Binary(column)
+            } else {
+                Value::Text(column)
+            },
+        )?;
     }
     Ok(binding.shape.key.len())
 }
@@ -81,12 +91,20 @@ impl Rows for Projection<'_> {
         self.rows.len()
     }
 
-    fn each(&self, index: usize, value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>) -> Result<usize> {
+    fn each(
+        &self,
+        index: usize,
+        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+    ) -> Result<usize> {
         let index = self.rows[index];
         let (mut position, mut bytes) = (0, 0);
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
-            let key = if which == Key::Old { row.from.unwrap_or(row.key) } else { row.key };
+            let key = if which == Key::Old {
+                row.from.unwrap_or(row.key)
+            } else {
+                row.key
+            };
             position = key_values(self.binding, key, value)?;
             bytes += key.len();
         }
@@ -107,7 +125,12 @@ impl Rows for Projection<'_> {
 
 impl Sender<'_> {
     /// Sends the statements that write the changes of `sorted`. `copying`: the commit holds only pages of a first copy.
-    pub(crate) async fn apply(&mut self, sorted: &mut Sorted<'_>, way: Way, copying: bool) -> Result<(), Failure> {
+    pub(crate) async fn apply(
+        &mut self,
+        sorted: &mut Sorted<'_>,
+        way: Way,
+        copying: bool,
+    ) -> Result<(), Failure> {
         self.clear(sorted).await?;
         self.fill(sorted, way).await?;
         for group in &sorted.groups {
@@ -144,23 +167,48 @@ impl Sender<'_> {
         for group in sorted.groups.iter().filter(|group| group.clear) {
             let target = &group.binding.target;
             self.pipeline.about = Some(Arc::clone(target));
-            let verb = if target.truncate { "truncate" } else { "delete from" };
-            self.execute(&format!("{verb} {}", target.rows), Vec::new(), Step::Clear).await?;
+            let verb = if target.truncate {
+                "truncate"
+            } else {
+                "delete from"
+            };
+            self.execute(&format!("{verb} {}", target.rows), Vec::new(), Step::Clear)
+                .await?;
         }
         self.control(locks::RESTORE_TIMEOUT).await;
         Ok(())
     }
 
-    async fn delete(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
+    async fn delete(
+        &mut self,
+        sorted: &Sorted<'_>,
+        group: &Group,
+        rows: &[u32],
+    ) -> Result<(), Failure> {
         let binding = &*group.binding;
-        self.delete_keys(binding, &Projection { sorted, binding, rows, key: Some(Key::New), columns: &[] }).await
+        self.delete_keys(
+            binding,
+            &Projection {
+                sorted,
+                binding,
+                rows,
+                key: Some(Key::New),
+                columns: &[],
+            },
+        )
+        .await
     }
 
     /// Deletes the destination's rows that have one of the `keys`.
-    pub(crate) async fn delete_keys(&mut self, binding: &Binding, keys: &dyn Rows) -> Result<(), Failure> {
+    pub(crate) async fn delete_keys(
+        &mut self,
+        binding: &Binding,
+        keys: &dyn Rows,
+    ) -> Result<(), Failure> {
         let key = &binding.shape.key;
         let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
-        self.run(binding, key, key.len(), keys, Step::Data, &text).await
+        self.run(binding, key, key.len(), keys, Step::Data, &text)
+            .await
     }
 
     /// Reads from the destination the values that the stream left out (unchanged TOAST values). Only updates that are
@@ -182,7 +230,12 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn read_missing(&mut self, sorted: &mut Sorted<'_>, binding: &Binding, rows: &[u32]) -> Result<(), Failure> {
+    async fn read_missing(
+        &mut self,
+        sorted: &mut Sorted<'_>,
+        binding: &Binding,
+        rows: &[u32],
+    ) -> Result<(), Failure> {
         let mut missing: Vec<usize> = Vec::new();
         for &row in rows {
             for column in missing_columns(sorted.body(row), binding)? {
@@ -201,7 +254,13 @@ impl Sender<'_> {
             .into());
         }
         let selected = binding.selection(&missing);
-        let input = Projection { sorted, binding, rows, key: Some(Key::Old), columns: &[] };
+        let input = Projection {
+            sorted,
+            binding,
+            rows,
+            key: Some(Key::Old),
+            columns: &[],
+        };
         let key = &binding.shape.key;
         let text = |feed: &sql::Feed<'_>| sql::read(&binding.target.rows, feed, &selected);
         let found = self.query_about(&input, key, key.len(), &text).await?;
@@ -218,7 +277,9 @@ impl Sender<'_> {
                 });
                 older.insert(column, value);
             }
-            sorted.fill(*index, |column| older.get(&column).copied().unwrap_or(Value::Unchanged))?;
+            sorted.fill(*index, |column| {
+                older.get(&column).copied().unwrap_or(Value::Unchanged)
+            })?;
         }
         Ok(())
     }
@@ -233,15 +294,22 @@ impl Sender<'_> {
         keys: usize,
         text: &(dyn Fn(&sql::Feed<'_>) -> String + Sync),
     ) -> Result<Vec<(u32, tokio_postgres::Row)>, Failure> {
-        let (_, feed, arrays) = self.array_feed(input.binding, columns, keys, input, 0, usize::MAX)?;
-        let statement = self.pipeline.check(self.session.prepare(&text(&feed)).await, Step::Data).await?;
+        let (_, feed, arrays) =
+            self.array_feed(input.binding, columns, keys, input, 0, usize::MAX)?;
+        let statement = self
+            .pipeline
+            .check(self.session.prepare(&text(&feed)).await, Step::Data)
+            .await?;
         let parameters: Vec<&(dyn ToSql + Sync)> = arrays.iter().map(|array| array as _).collect();
         let found = self.session.client.query(&statement, &parameters).await;
         let found = self.pipeline.check(found, Step::Data).await?;
         let with_change = |row: tokio_postgres::Row| {
             let ordinal: i64 = get(&row, 0)?;
-            let change = usize::try_from(ordinal - 1).ok().and_then(|position| input.rows.get(position).copied());
-            let unknown = || Error::corrupt("cannot read rows: the server returned an unknown row number");
+            let change = usize::try_from(ordinal - 1)
+                .ok()
+                .and_then(|position| input.rows.get(position).copied());
+            let unknown =
+                || Error::corrupt("cannot read rows: the server returned an unknown row number");
             Ok((change.ok_or_else(unknown)?, row))
         };
         Ok(found.into_iter().map(with_change).collect::<Result<_>>()?)
@@ -254,8 +322,13 @@ impl Sender<'_> {
         let mut alike: HashMap<Vec<usize>, Vec<u32>> = HashMap::new();
         for &row in &group.patches {
             let missing_columns = missing_columns(sorted.body(row), binding)?;
-            let set = |column: &usize| !missing_columns.contains(column) && !binding.shape.key.contains(column);
-            alike.entry((0..binding.map.len()).filter(set).collect()).or_default().push(row);
+            let set = |column: &usize| {
+                !missing_columns.contains(column) && !binding.shape.key.contains(column)
+            };
+            alike
+                .entry((0..binding.map.len()).filter(set).collect())
+                .or_default()
+                .push(row);
         }
         for (set, rows) in alike {
             if set.is_empty() {
@@ -263,14 +336,27 @@ impl Sender<'_> {
             }
             let key = binding.shape.key.len();
             let columns: Vec<usize> = binding.shape.key.iter().chain(&set).copied().collect();
-            let rows = Projection { sorted, binding, rows: &rows, key: Some(Key::New), columns: &set };
+            let rows = Projection {
+                sorted,
+                binding,
+                rows: &rows,
+                key: Some(Key::New),
+                columns: &set,
+            };
             let text = |feed: &sql::Feed<'_>| sql::update(&binding.target.rows, feed, key);
-            self.run(binding, &columns, key, &rows, Step::Patch, &text).await?;
+            self.run(binding, &columns, key, &rows, Step::Patch, &text)
+                .await?;
         }
         Ok(())
     }
 
-    async fn put(&mut self, sorted: &Sorted<'_>, group: &Group, way: Way, copying: bool) -> Result<(), Failure> {
+    async fn put(
+        &mut self,
+        sorted: &Sorted<'_>,
+        group: &Group,
+        way: Way,
+        copying: bool,
+    ) -> Result<(), Failure> {
         let binding = &*group.binding;
         let target = &*binding.target;
         let rest: Vec<u32> = [&group.puts[..], &group.moved].concat();
@@ -284,8 +370,11 @@ impl Sender<'_> {
             return self.insert(sorted, group, &rows).await;
         }
         let new_table = copying && target.was_empty && !self.bindings.has_collided(target);
-        let (new, rest) =
-            if new_table { ([&rest[..], &group.fresh].concat(), Vec::new()) } else { (group.fresh.clone(), rest) };
+        let (new, rest) = if new_table {
+            ([&rest[..], &group.fresh].concat(), Vec::new())
+        } else {
+            (group.fresh.clone(), rest)
+        };
         let direct = way == Way::Direct
             && new.len() >= COPY_ROWS
             && binding.one_form().is_some()
@@ -298,29 +387,67 @@ impl Sender<'_> {
         self.insert(sorted, group, &new).await
     }
 
-    async fn upsert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
+    async fn upsert(
+        &mut self,
+        sorted: &Sorted<'_>,
+        group: &Group,
+        rows: &[u32],
+    ) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let rows = Projection { sorted, binding, rows, key: None, columns: &columns };
+        let rows = Projection {
+            sorted,
+            binding,
+            rows,
+            key: None,
+            columns: &columns,
+        };
         let (key, overriding) = (&binding.shape.key, binding.overriding());
-        let text = |feed: &sql::Feed<'_>| sql::upsert(&binding.target.sql, feed, key, overriding, binding.skip_equal);
-        self.run(binding, &columns, 0, &rows, Step::Data, &text).await
+        let text = |feed: &sql::Feed<'_>| {
+            sql::upsert(
+                &binding.target.sql,
+                feed,
+                key,
+                overriding,
+                binding.skip_equal,
+            )
+        };
+        self.run(binding, &columns, 0, &rows, Step::Data, &text)
+            .await
     }
 
     /// Inserts rows whose keys do not exist in the table.
-    async fn insert(&mut self, sorted: &Sorted<'_>, group: &Group, rows: &[u32]) -> Result<(), Failure> {
+    async fn insert(
+        &mut self,
+        sorted: &Sorted<'_>,
+        group: &Group,
+        rows: &[u32],
+    ) -> Result<(), Failure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let bodies = Projection { sorted, binding, rows, key: None, columns: &columns };
+        let bodies = Projection {
+            sorted,
+            binding,
+            rows,
+            key: None,
+            columns: &columns,
+        };
         if rows.len() >= COPY_ROWS
             && let Some(form) = binding.one_form()
         {
-            let names: Vec<&str> = columns.iter().map(|&column| &*binding.column(column).quoted).collect();
+            let names: Vec<&str> = columns
+                .iter()
+                .map(|&column| &*binding.column(column).quoted)
+                .collect();
             let text = sql::copy(&binding.target.sql, &names, form);
-            return self.copy(&text, form, &bodies, &binding.forms(&columns, 0)).await;
+            return self
+                .copy(&text, form, &bodies, &binding.forms(&columns, 0))
+                .await;
         }
-        let text = |feed: &sql::Feed<'_>| sql::insert(&binding.target.sql, feed, binding.overriding());
-        self.run(binding, &columns, 0, &bodies, Step::Data, &text).await
+        let text =
+            |feed: &sql::Feed<'_>| sql::insert(&binding.target.sql, feed, binding.overriding());
+        self.run(binding, &columns, 0, &bodies, Step::Data, &text)
+            .await
     }
 }
 

@@ -63,7 +63,13 @@ impl Array {
     pub(crate) fn new(buffers: &BufferPool) -> Self {
         let mut bytes = buffers.take();
         bytes.resize(HEADER, 0);
-        Self { bytes, rows: 0, nulls: false, form: None, buffers: buffers.clone() }
+        Self {
+            bytes,
+            rows: 0,
+            nulls: false,
+            form: None,
+            buffers: buffers.clone(),
+        }
     }
 
     /// Appends the value of the next row.
@@ -101,7 +107,11 @@ impl Array {
             self.bytes.truncate(HEADER - 8);
             self.bytes[8..].copy_from_slice(&element.to_be_bytes());
         } else {
-            let element = if self.form(unknown) == Form::Binary { element } else { TEXT_OID };
+            let element = if self.form(unknown) == Form::Binary {
+                element
+            } else {
+                TEXT_OID
+            };
             let mut header = &mut self.bytes[..HEADER];
             header.put_i32(1);
             header.put_i32(i32::from(self.nulls));
@@ -109,12 +119,18 @@ impl Array {
             header.put_u32(self.rows);
             header.put_i32(1);
         }
-        Parameter { bytes: self.bytes, buffers: self.buffers }
+        Parameter {
+            bytes: self.bytes,
+            buffers: self.buffers,
+        }
     }
 }
 
 fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
-    out.put_i32(i32::try_from(bytes.len()).map_err(|_| Error::corrupt("cannot send a value: it is over 2 GiB"))?);
+    out.put_i32(
+        i32::try_from(bytes.len())
+            .map_err(|_| Error::corrupt("cannot send a value: it is over 2 GiB"))?,
+    );
     out.put_slice(bytes);
     Ok(())
 }
@@ -130,13 +146,21 @@ impl Parameter {
     pub(crate) fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
         let mut taken = buffers.take();
         taken.extend_from_slice(bytes);
-        Self { bytes: taken, buffers: buffers.clone() }
+        Self {
+            bytes: taken,
+            buffers: buffers.clone(),
+        }
     }
 
     /// Creates a parameter that is an array of texts.
-    pub(crate) fn texts<'t>(texts: impl IntoIterator<Item = &'t str>, buffers: &BufferPool) -> Result<Self> {
+    pub(crate) fn texts<'t>(
+        texts: impl IntoIterator<Item = &'t str>,
+        buffers: &BufferPool,
+    ) -> Result<Self> {
         let mut array = Array::new(buffers);
-        texts.into_iter().try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
+        texts
+            .into_iter()
+            .try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
         Ok(array.finish(TEXT_OID, Form::Text))
     }
 }
@@ -155,7 +179,11 @@ impl fmt::Debug for Parameter {
 }
 
 impl ToSql for Parameter {
-    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn StdError + Sync + Send>> {
+    fn to_sql(
+        &self,
+        _: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn StdError + Sync + Send>> {
         out.extend_from_slice(&self.bytes);
         Ok(IsNull::No)
     }
@@ -238,7 +266,10 @@ pub(crate) fn copy_value(
 
 fn escape(out: &mut BytesMut, bytes: &[u8]) {
     let mut rest = bytes;
-    while let Some(position) = rest.iter().position(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t')) {
+    while let Some(position) = rest
+        .iter()
+        .position(|byte| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t'))
+    {
         let (plain, special) = rest.split_at(position);
         out.put_slice(plain);
         out.put_u8(b'\\');
@@ -264,13 +295,20 @@ mod tests {
         array.push(Value::Binary(&7i32.to_be_bytes())).unwrap();
         array.push(Value::Null).unwrap();
         let mut out = BytesMut::new();
-        array.finish(23, Form::Text).to_sql(&Type::INT4_ARRAY, &mut out).unwrap();
+        array
+            .finish(23, Form::Text)
+            .to_sql(&Type::INT4_ARRAY, &mut out)
+            .unwrap();
         let mut wanted = vec![];
         for number in [1, 1, 23, 2, 1, 4, 7, -1] {
             wanted.put_i32(number);
         }
         assert_eq!(&out[..], &wanted[..]);
-        assert_eq!(Array::new(&buffers).bytes.len(), HEADER, "a reused buffer is empty");
+        assert_eq!(
+            Array::new(&buffers).bytes.len(),
+            HEADER,
+            "a reused buffer is empty"
+        );
     }
 
     #[test]
@@ -279,13 +317,29 @@ mod tests {
         array.push(Value::Text(b"7")).unwrap();
         assert!(array.push(Value::Binary(b"7")).is_err());
         assert!(array.push(Value::Unchanged).is_err());
-        assert!(copy_value(&mut BytesMut::new(), Form::Binary, Some(Form::Binary), Value::Text(b"7"), false).is_err());
+        assert!(
+            copy_value(
+                &mut BytesMut::new(),
+                Form::Binary,
+                Some(Form::Binary),
+                Value::Text(b"7"),
+                false
+            )
+            .is_err()
+        );
     }
 
     #[test]
     fn copy_text_escapes_field_and_row_separators() {
         let mut out = BytesMut::new();
-        copy_value(&mut out, Form::Text, Some(Form::Text), Value::Text(b"a\tb\\N\r\n"), false).unwrap();
+        copy_value(
+            &mut out,
+            Form::Text,
+            Some(Form::Text),
+            Value::Text(b"a\tb\\N\r\n"),
+            false,
+        )
+        .unwrap();
         copy_value(&mut out, Form::Text, Some(Form::Text), Value::Null, true).unwrap();
         assert_eq!(&out[..], b"a\\tb\\\\N\\r\\n\t\\N\n");
     }

@@ -50,7 +50,11 @@ impl Bindings {
         table: &Arc<Table>,
     ) -> Result<Arc<Binding>> {
         let layout = to.layout;
-        if let Some(known) = self.bound.iter().rfind(|bound| Arc::ptr_eq(&bound.table, table)) {
+        if let Some(known) = self
+            .bound
+            .iter()
+            .rfind(|bound| Arc::ptr_eq(&bound.table, table))
+        {
             return Ok(Arc::clone(known));
         }
         let shape = self.shape(session, layout, table)?;
@@ -73,7 +77,13 @@ impl Bindings {
             accept(to, &target, &shape)?;
         }
         let latest = to.fitted(&target.name);
-        let binding = Arc::new(Binding::new(table, shape, target, layout == Layout::Cluster, latest.as_deref())?);
+        let binding = Arc::new(Binding::new(
+            table,
+            shape,
+            target,
+            layout == Layout::Cluster,
+            latest.as_deref(),
+        )?);
         if self.bound.len() == Self::KEPT {
             self.bound.clear();
         }
@@ -94,14 +104,21 @@ impl Bindings {
         }
     }
 
-    pub(super) async fn target(&mut self, session: &Session, schema: &str, name: &str) -> Result<Arc<Target>> {
+    pub(super) async fn target(
+        &mut self,
+        session: &Session,
+        schema: &str,
+        name: &str,
+    ) -> Result<Arc<Target>> {
         let full = name::text(schema, name);
         if let Some(known) = self.targets.iter().find(|target| target.name == full) {
             return Ok(Arc::clone(known));
         }
         let found = Target::find(session, schema, name).await?;
         let target = Arc::new(found.ok_or_else(|| {
-            Error::refused(format!("cannot write to table {full:?} of the destination: there is no such table"))
+            Error::refused(format!(
+                "cannot write to table {full:?} of the destination: there is no such table"
+            ))
         })?);
         self.targets.push(Arc::clone(&target));
         Ok(target)

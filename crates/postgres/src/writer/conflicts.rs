@@ -80,7 +80,11 @@ impl Rows for Keys<'_> {
         self.keys.len()
     }
 
-    fn each(&self, index: usize, value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>) -> Result<usize> {
+    fn each(
+        &self,
+        index: usize,
+        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+    ) -> Result<usize> {
         key_values(self.binding, &self.keys[index], value)?;
         Ok(self.keys[index].len())
     }
@@ -89,23 +93,36 @@ impl Rows for Keys<'_> {
 impl Sender<'_> {
     /// Deletes the destination's outdated rows that conflict with rows of `group`. Returns the rows of `group` that may
     /// be written.
-    pub(crate) async fn make_room(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<Vec<u32>, Failure> {
+    pub(crate) async fn make_room(
+        &mut self,
+        sorted: &Sorted<'_>,
+        group: &Group,
+    ) -> Result<Vec<u32>, Failure> {
         let (binding, mut rows) = (&*group.binding, group.written());
         for constraint in self.constraints(binding).await? {
-            let columns: Option<Vec<usize>> =
-                constraint.columns.iter().map(|name| binding.shape.column(name)).collect();
+            let columns: Option<Vec<usize>> = constraint
+                .columns
+                .iter()
+                .map(|name| binding.shape.column(name))
+                .collect();
             // Skip the constraint if the stream lacks one of its columns, or if such a column has an array type. The
             // server then refuses a row that violates the constraint.
-            let Some(mut columns) = columns.filter(|columns| binding.in_arrays(columns)) else { continue };
+            let Some(mut columns) = columns.filter(|columns| binding.in_arrays(columns)) else {
+                continue;
+            };
             columns.sort_unstable();
-            let pairs = self.pairs(sorted, binding, &rows, &constraint, &columns).await?;
+            let pairs = self
+                .pairs(sorted, binding, &rows, &constraint, &columns)
+                .await?;
             if pairs.is_empty() {
                 continue;
             }
             let (mut outdated, mut left_out) = (Vec::new(), HashSet::new());
             for pairs in pairs.chunks(PAIRS) {
-                let keys: HashSet<&[u8]> =
-                    pairs.iter().flat_map(|pair| [pair.key.as_slice(), sorted.key(pair.row)]).collect();
+                let keys: HashSet<&[u8]> = pairs
+                    .iter()
+                    .flat_map(|pair| [pair.key.as_slice(), sorted.key(pair.row)])
+                    .collect();
                 let keys: Vec<&[u8]> = keys.into_iter().collect();
                 // Read both rows at once. Between two reads, a value could move from one row to the other, and so
                 // appear in both.
@@ -116,7 +133,10 @@ impl Sender<'_> {
                 let now = SourceRows::of(&now, binding, &columns)?;
                 for pair in pairs {
                     let own = body_values(sorted.body(pair.row), &columns)?;
-                    match (now.has(&pair.key, &pair.values)?, now.has(sorted.key(pair.row), &own)?) {
+                    match (
+                        now.has(&pair.key, &pair.values)?,
+                        now.has(sorted.key(pair.row), &own)?,
+                    ) {
                         (true, true) => return Err(both_rows_current(binding, &constraint).into()),
                         (true, false) if self.follows_changes => {
                             left_out.insert(pair.row);
@@ -130,19 +150,35 @@ impl Sender<'_> {
                 "deleted or skipped outdated rows that would violate a unique constraint; the stream delivers the \
                  current version of these rows later"
             );
-            self.delete_keys(binding, &Keys { binding, keys: &outdated }).await?;
+            self.delete_keys(
+                binding,
+                &Keys {
+                    binding,
+                    keys: &outdated,
+                },
+            )
+            .await?;
             rows.retain(|row| !left_out.contains(row));
         }
         Ok(rows)
     }
 
     async fn constraints(&mut self, binding: &Binding) -> Result<Vec<Constraint>, Failure> {
-        let found = self.session.client.rows(CONSTRAINTS, &[&binding.target.oid]).await;
+        let found = self
+            .session
+            .client
+            .rows(CONSTRAINTS, &[&binding.target.oid])
+            .await;
         let found = self.pipeline.check(found, Step::Data).await?;
         let constraint = |row: &tokio_postgres::Row| {
             let (expressions, operators): (Vec<String>, Vec<String>) = (get(row, 1)?, get(row, 2)?);
             let elements = expressions.into_iter().zip(operators).collect();
-            Ok(Constraint { name: get(row, 0)?, elements, predicate: get(row, 3)?, columns: get(row, 4)? })
+            Ok(Constraint {
+                name: get(row, 0)?,
+                elements,
+                predicate: get(row, 3)?,
+                columns: get(row, 4)?,
+            })
         };
         Ok(found.iter().map(constraint).collect::<Result<_>>()?)
     }
@@ -156,20 +192,36 @@ impl Sender<'_> {
         constraint: &Constraint,
         columns: &[usize],
     ) -> Result<Vec<Pair>, Failure> {
-        let input = Projection { sorted, binding, rows, key: None, columns };
+        let input = Projection {
+            sorted,
+            binding,
+            rows,
+            key: None,
+            columns,
+        };
         let key = &binding.shape.key;
         let selected = binding.selection(&[&key[..], columns].concat());
         let (elements, within) = (&constraint.elements, constraint.predicate.as_deref());
-        let text = |feed: &sql::Feed<'_>| sql::conflicts(&binding.target.rows, feed, elements, within, &selected);
+        let text = |feed: &sql::Feed<'_>| {
+            sql::conflicts(&binding.target.rows, feed, elements, within, &selected)
+        };
         let found = self.query_about(&input, columns, 0, &text).await?;
         let pair = |(change, row): &(u32, tokio_postgres::Row)| {
-            let value = |at: usize| get::<Option<RawValue<'_>>>(row, at + 1).map(|raw| raw.map(|raw| raw.0.to_vec()));
+            let value = |at: usize| {
+                get::<Option<RawValue<'_>>>(row, at + 1).map(|raw| raw.map(|raw| raw.0.to_vec()))
+            };
             let mut other = Vec::new();
             for position in 0..key.len() {
                 push_bytes(&mut other, &value(position)?.unwrap_or_default());
             }
-            let values = (key.len()..selected.len()).map(value).collect::<Result<_>>()?;
-            Ok(Pair { row: *change, key: other, values })
+            let values = (key.len()..selected.len())
+                .map(value)
+                .collect::<Result<_>>()?;
+            Ok(Pair {
+                row: *change,
+                key: other,
+                values,
+            })
         };
         Ok(found.iter().map(pair).collect::<Result<_>>()?)
     }
@@ -190,8 +242,11 @@ impl<'a> SourceRows<'a> {
             Some(row) => {
                 let shape = Shape::of(row.table)?;
                 // The source may have dropped a column since this change. Then no current row has that column.
-                let position =
-                    |&column: &usize| shape.column(&binding.shape.columns[column].name).unwrap_or(usize::MAX);
+                let position = |&column: &usize| {
+                    shape
+                        .column(&binding.shape.columns[column].name)
+                        .unwrap_or(usize::MAX)
+                };
                 columns.iter().map(position).collect()
             }
         };
@@ -200,7 +255,9 @@ impl<'a> SourceRows<'a> {
 
     /// Whether the source has a row with this `key` that has these `values` in the constraint's columns.
     fn has(&self, key: &[u8], values: &[Option<Vec<u8>>]) -> Result<bool> {
-        let Some(row) = self.rows.get(key) else { return Ok(false) };
+        let Some(row) = self.rows.get(key) else {
+            return Ok(false);
+        };
         Ok(body_values(row.body, &self.columns)? == values)
     }
 }
@@ -208,7 +265,14 @@ impl<'a> SourceRows<'a> {
 /// Returns the values of `body` in `columns`.
 fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
     let all = Columns::of(body)?.collect::<Result<Vec<_>>>()?;
-    Ok(columns.iter().map(|&column| all.get(column).and_then(|value| value.bytes()).map(<[u8]>::to_vec)).collect())
+    Ok(columns
+        .iter()
+        .map(|&column| {
+            all.get(column)
+                .and_then(|value| value.bytes())
+                .map(<[u8]>::to_vec)
+        })
+        .collect())
 }
 
 fn both_rows_current(binding: &Binding, constraint: &Constraint) -> Error {

@@ -47,7 +47,14 @@ impl Destination {
     /// # Errors
     /// Config for a connection string that cannot be read.
     pub(crate) fn new(options: &Options, schema: Option<Schema>) -> Result<Self> {
-        let Options { layout, is_audit, has_siblings, memory, is_schema_manual, .. } = *options;
+        let Options {
+            layout,
+            is_audit,
+            has_siblings,
+            memory,
+            is_schema_manual,
+            ..
+        } = *options;
         let endpoint = Endpoint::new(options)?;
         let (generation, fitted, source) = Default::default();
         Ok(Self {
@@ -106,18 +113,31 @@ impl Destination {
     pub(crate) async fn save_fits(&self, client: &Client, shapes: &[Arc<Shape>]) -> Result<()> {
         const SAVE: &str = "insert into driftless.fitted as f select * from unnest($1, $2) \
             on conflict (name) do update set shape = excluded.shape where f.shape <> excluded.shape";
-        let fitted = shapes.iter().filter_map(|shape| self.fitted(&shape.full_name()));
-        let (names, shapes): (Vec<_>, Vec<_>) = fitted.map(|shape| (shape.full_name(), shape.encode())).unzip();
+        let fitted = shapes
+            .iter()
+            .filter_map(|shape| self.fitted(&shape.full_name()));
+        let (names, shapes): (Vec<_>, Vec<_>) = fitted
+            .map(|shape| (shape.full_name(), shape.encode()))
+            .unzip();
         let saved = client.rows(SAVE, &[&names, &shapes]).await;
-        saved.map(drop).map_err(|error| translate(&error, "record the columns of the destination's tables"))
+        saved
+            .map(drop)
+            .map_err(|error| translate(&error, "record the columns of the destination's tables"))
     }
 
     /// Takes over what an earlier process has stored with [`Destination::save_fits`].
     pub(crate) async fn load_fits(&self, client: &Client) -> Result<()> {
-        let stored = client.values::<Vec<u8>>("select shape from driftless.fitted", &[]).await;
-        for shape in stored.map_err(|error| translate(&error, "look up the columns of the destination's tables"))? {
+        let stored = client
+            .values::<Vec<u8>>("select shape from driftless.fitted", &[])
+            .await;
+        for shape in stored
+            .map_err(|error| translate(&error, "look up the columns of the destination's tables"))?
+        {
             let shape = Shape::decode(&shape)?;
-            self.fitted.lock().entry(shape.full_name()).or_insert_with(|| Arc::new(shape));
+            self.fitted
+                .lock()
+                .entry(shape.full_name())
+                .or_insert_with(|| Arc::new(shape));
         }
         Ok(())
     }

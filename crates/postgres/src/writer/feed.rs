@@ -12,7 +12,9 @@ use driftless_core::model::Op;
 use driftless_core::store::Store;
 use futures_util::SinkExt;
 
-use super::arrays::{Array, BufferPool, Parameter, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value};
+use super::arrays::{
+    Array, BufferPool, Parameter, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value,
+};
 use super::bindings::Bindings;
 use super::pipeline::{Failure, Pipeline, Step};
 use super::session::{Session, start};
@@ -52,7 +54,11 @@ pub(crate) trait Rows: Sync {
     /// Number of rows.
     fn count(&self) -> usize;
     /// Calls `value` for each value of row `index`, with its index in the row. Returns the number of bytes.
-    fn each(&self, index: usize, value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>) -> Result<usize>;
+    fn each(
+        &self,
+        index: usize,
+        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+    ) -> Result<usize>;
 }
 
 impl Sender<'_> {
@@ -73,11 +79,14 @@ impl Sender<'_> {
             return Ok(());
         }
         if !binding.in_arrays(columns) || self.session.must_hide(&binding.shape) {
-            return self.run_temporary(binding, columns, keys, rows, step, text).await;
+            return self
+                .run_temporary(binding, columns, keys, rows, step, text)
+                .await;
         }
         let mut next = 0;
         while next < rows.count() {
-            let (count, feed, mut parameters) = self.array_feed(binding, columns, keys, rows, next, STATEMENT_BYTES)?;
+            let (count, feed, mut parameters) =
+                self.array_feed(binding, columns, keys, rows, next, STATEMENT_BYTES)?;
             next += count;
             parameters.extend(self.row_count_parameter(step, count));
             self.execute(&text(&feed), parameters, step).await?;
@@ -100,17 +109,38 @@ impl Sender<'_> {
         let mut arrays: Vec<Array> = columns.iter().map(|_| Array::new(&self.buffers)).collect();
         let (mut count, mut bytes) = (0, 0);
         while from + count < rows.count() && bytes < limit {
-            bytes += rows.each(from + count, &mut |column, value| match arrays.get_mut(column) {
-                Some(array) => array.push(value),
-                None => Err(Error::corrupt("cannot write a row: it has more columns than its table")),
-            })?;
+            bytes += rows.each(
+                from + count,
+                &mut |column, value| match arrays.get_mut(column) {
+                    Some(array) => array.push(value),
+                    None => Err(Error::corrupt(
+                        "cannot write a row: it has more columns than its table",
+                    )),
+                },
+            )?;
             count += 1;
         }
         let encoded = |((&index, array), form): ((&usize, Array), Form)| {
-            (binding.feed_column(index, array.form(form)), array.finish(binding.column(index).oid, form))
+            (
+                binding.feed_column(index, array.form(form)),
+                array.finish(binding.column(index).oid, form),
+            )
         };
-        let (columns, parameters) = columns.iter().zip(arrays).zip(binding.forms(columns, keys)).map(encoded).unzip();
-        Ok((count, Feed { columns, temporary: None, constants: &binding.backfills }, parameters))
+        let (columns, parameters) = columns
+            .iter()
+            .zip(arrays)
+            .zip(binding.forms(columns, keys))
+            .map(encoded)
+            .unzip();
+        Ok((
+            count,
+            Feed {
+                columns,
+                temporary: None,
+                constants: &binding.backfills,
+            },
+            parameters,
+        ))
     }
 
     /// Sets the sequences that have changed.
@@ -121,7 +151,9 @@ impl Sender<'_> {
         let [mut schemas, mut names, mut values] = [(); 3].map(|()| Array::new(&self.buffers));
         for &index in &sorted.sequences {
             let row = sorted.changes.row(index as usize);
-            let name = std::str::from_utf8(row.key).ok().and_then(|name| name.parse::<TableName>().ok());
+            let name = std::str::from_utf8(row.key)
+                .ok()
+                .and_then(|name| name.parse::<TableName>().ok());
             if let (Op::Put, Some(name)) = (row.op, name) {
                 schemas.push(Value::Text(name.schema.as_bytes()))?;
                 names.push(Value::Text(name.name.as_bytes()))?;
@@ -129,7 +161,8 @@ impl Sender<'_> {
             }
         }
         let parameters = [schemas, names, values].map(|array| array.finish(TEXT_OID, Form::Text));
-        self.execute(&sql::sequences(true), parameters.into(), Step::Data).await
+        self.execute(&sql::sequences(true), parameters.into(), Step::Data)
+            .await
     }
 
     /// Returns the number of rows as the last parameter of a patch statement; `None` for other statements.
@@ -145,8 +178,16 @@ impl Sender<'_> {
     }
 
     /// Sends a statement, and returns before it is answered.
-    pub(crate) async fn execute(&mut self, text: &str, parameters: Vec<Parameter>, step: Step) -> Result<(), Failure> {
-        let statement = self.pipeline.check(self.session.prepare(text).await, step).await?;
+    pub(crate) async fn execute(
+        &mut self,
+        text: &str,
+        parameters: Vec<Parameter>,
+        step: Step,
+    ) -> Result<(), Failure> {
+        let statement = self
+            .pipeline
+            .check(self.session.prepare(text).await, step)
+            .await?;
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.execute_raw(&statement, parameters).await }).await;
         self.pipeline.push(step, pending);
@@ -163,23 +204,47 @@ impl Sender<'_> {
         text: &(dyn Fn(&Feed<'_>) -> String + Sync),
     ) -> Result<(), Failure> {
         let forms = binding.forms(columns, keys);
-        let columns: Vec<FeedColumn<'_>> =
-            columns.iter().zip(&forms).map(|(&index, &form)| binding.feed_column(index, form)).collect();
+        let columns: Vec<FeedColumn<'_>> = columns
+            .iter()
+            .zip(&forms)
+            .map(|(&index, &form)| binding.feed_column(index, form))
+            .collect();
         // The binary form of type text is the text, so values of both forms fit one COPY.
         let source = |(i, column): (usize, &FeedColumn<'_>)| match column.form {
             Form::Binary => format!("{} as c{i}", column.name),
             Form::Text => format!("null::text as c{i}"),
         };
         let sources: Vec<String> = columns.iter().enumerate().map(source).collect();
-        let source = format!("as select {} from {} with no data", sources.join(", "), binding.target.sql);
+        let source = format!(
+            "as select {} from {} with no data",
+            sources.join(", "),
+            binding.target.sql
+        );
         let table = self.session.temporary(&source);
-        let made = format!("create temp table if not exists {table} on commit delete rows {source}; truncate {table}");
-        self.pipeline.check(self.session.client.batch_execute(&made).await, step).await?;
+        let made = format!(
+            "create temp table if not exists {table} on commit delete rows {source}; truncate {table}"
+        );
+        self.pipeline
+            .check(self.session.client.batch_execute(&made).await, step)
+            .await?;
         let names: Vec<String> = (0..columns.len()).map(|i| format!("c{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        self.copy(&sql::copy(&table, &names, Form::Binary), Form::Binary, rows, &forms).await?;
-        let feed = Feed { columns, temporary: Some(&table), constants: &binding.backfills };
-        let parameters = self.row_count_parameter(step, rows.count()).into_iter().collect();
+        self.copy(
+            &sql::copy(&table, &names, Form::Binary),
+            Form::Binary,
+            rows,
+            &forms,
+        )
+        .await?;
+        let feed = Feed {
+            columns,
+            temporary: Some(&table),
+            constants: &binding.backfills,
+        };
+        let parameters = self
+            .row_count_parameter(step, rows.count())
+            .into_iter()
+            .collect();
         self.execute(&text(&feed), parameters, step).await
     }
 
@@ -197,7 +262,10 @@ impl Sender<'_> {
         if self.pipeline.writes_rows() {
             self.pipeline.drain().await?;
         }
-        let statement = self.pipeline.check(self.session.prepare(text).await, Step::Data).await?;
+        let statement = self
+            .pipeline
+            .check(self.session.prepare(text).await, Step::Data)
+            .await?;
         let sink = self.session.client.copy_in::<_, Bytes>(&statement).await;
         self.out_of_sync |= sink.is_err();
         let mut sink = Box::pin(self.pipeline.check(sink, Step::Data).await?);
@@ -207,7 +275,13 @@ impl Sender<'_> {
         for index in 0..rows.count() {
             copy_row(&mut out, form, columns)?;
             rows.each(index, &mut |column, value| {
-                copy_value(&mut out, form, forms.get(column).copied(), value, column + 1 == columns)
+                copy_value(
+                    &mut out,
+                    form,
+                    forms.get(column).copied(),
+                    value,
+                    column + 1 == columns,
+                )
             })?;
             if out.len() >= COPY_BYTES {
                 // Ignore this error: the server's answer to the COPY says what failed.

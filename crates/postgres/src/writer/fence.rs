@@ -38,7 +38,8 @@ const END: &str = "\
 
 /// SQL expression that takes the lane's lock for this session. It is part of a statement that updates the lane's row.
 /// Parameters: pipeline, lane.
-pub(crate) const HOLD: &str = "pg_advisory_lock_shared(hashtext('driftless lane ' || $1::text), $2::int)";
+pub(crate) const HOLD: &str =
+    "pg_advisory_lock_shared(hashtext('driftless lane ' || $1::text), $2::int)";
 
 /// Records this session's server process for the lane; returns the lane's commit number. Parameters: pipeline, lane,
 /// epoch.
@@ -51,7 +52,11 @@ const RECORD: &str = "\
 ///
 /// # Errors
 /// Transient if a session does not end in time.
-pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(i32, i64)>) -> Result<()> {
+pub(crate) async fn end_sessions(
+    client: &Client,
+    pipeline: &str,
+    lane: Option<(i32, i64)>,
+) -> Result<()> {
     let (lane, epoch) = lane.unzip();
     let attempt = format!("end the session that previously wrote pipeline {pipeline}");
     let broken = |error| translate(&error, &attempt);
@@ -59,7 +64,10 @@ pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(
         loop {
             // Within a transaction, the server would return the same list of sessions each time.
             client.send("select pg_stat_clear_snapshot()");
-            let left = client.rows(END, &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
+            let left = client
+                .rows(END, &[&pipeline, &lane, &epoch])
+                .await
+                .map_err(broken)?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -67,7 +75,11 @@ pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(
         }
     };
     let ended = tokio::time::timeout(TIMEOUT, end).await;
-    ended.unwrap_or_else(|_| Err(Error::transient(format!("cannot {attempt}: the session is still open"))))
+    ended.unwrap_or_else(|_| {
+        Err(Error::transient(format!(
+            "cannot {attempt}: the session is still open"
+        )))
+    })
 }
 
 /// After a reconnect, ends the lane's earlier session and registers the session `client`, under the same epoch. Returns
@@ -76,16 +88,30 @@ pub(crate) async fn end_sessions(client: &Client, pipeline: &str, lane: Option<(
 /// # Errors
 /// Fenced if another epoch has begun. StageLost if the destination has lost commits, as after a failover to a replica
 /// that lagged; the pipeline then continues from what that replica has.
-pub(crate) async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i64, landed: u64) -> Result<u64> {
+pub(crate) async fn rejoin(
+    client: &Client,
+    pipeline: &str,
+    lane: i32,
+    epoch: i64,
+    landed: u64,
+) -> Result<u64> {
     end_sessions(client, pipeline, Some((lane, epoch))).await?;
     let broken = |error| translate(&error, format!("resume lane {lane} of pipeline {pipeline}"));
-    let row = client.first_row(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch]).await.map_err(broken)?;
+    let row = client
+        .first_row(&format!("{RECORD}, {HOLD}"), &[&pipeline, &lane, &epoch])
+        .await
+        .map_err(broken)?;
     let number = row.map(|row| unsigned(get(&row, 0)?)).transpose()?;
     let is_behind = match number {
         Some(number) => number < landed,
         None => {
-            let text = "select from driftless.lane where pipeline = $1 and lane = $2 and epoch < $3";
-            client.first_row(text, &[&pipeline, &lane, &epoch]).await.map_err(broken)?.is_some()
+            let text =
+                "select from driftless.lane where pipeline = $1 and lane = $2 and epoch < $3";
+            client
+                .first_row(text, &[&pipeline, &lane, &epoch])
+                .await
+                .map_err(broken)?
+                .is_some()
         }
     };
     if is_behind {
@@ -100,5 +126,7 @@ pub(crate) async fn rejoin(client: &Client, pipeline: &str, lane: i32, epoch: i6
 
 /// Returns the error for a lane that another process has claimed.
 pub(crate) fn fenced(pipeline: &str, lane: i32) -> Error {
-    Error::fenced(format!("cannot write to lane {lane} of pipeline {pipeline}: another process has claimed the lane"))
+    Error::fenced(format!(
+        "cannot write to lane {lane} of pipeline {pipeline}: another process has claimed the lane"
+    ))
 }

@@ -61,14 +61,20 @@ pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job
         match job {
             None => {
                 // The writer was dropped. Wait for the commits in flight before this task ends the session.
-                for answer in flights.iter_mut().filter_map(|flight: &mut Flight| flight.answer.as_mut()) {
+                for answer in flights
+                    .iter_mut()
+                    .filter_map(|flight: &mut Flight| flight.answer.as_mut())
+                {
                     drop(answer.await);
                 }
                 return;
             }
             Some(Job::Commit(commit, done)) => {
                 // Send nothing after a transaction that was left open: the commit would become part of it.
-                let before = flights.iter().all(|flight| flight.whole).then_some(flights.len());
+                let before = flights
+                    .iter()
+                    .all(|flight| flight.whole)
+                    .then_some(flights.len());
                 let flight = send(&mut lane, commit, done, before).await;
                 flights.push_back(flight);
             }
@@ -91,7 +97,15 @@ async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option
         None => Ok(None),
     };
     // If the commit cannot be sent now, it is retried after the earlier commits, and reports its error then.
-    let Ok(Some(sent)) = sent else { return Flight { commit, done, answer: None, whole: false, out_of_sync: false } };
+    let Ok(Some(sent)) = sent else {
+        return Flight {
+            commit,
+            done,
+            answer: None,
+            whole: false,
+            out_of_sync: false,
+        };
+    };
     let (whole, out_of_sync) = (sent.applied.is_ok(), sent.out_of_sync);
     let answer: Fut<'static, Outcome> = Box::pin(async move {
         Ok(match sent.answer().await {
@@ -100,7 +114,13 @@ async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option
             Err(_) => Outcome::Refused,
         })
     });
-    Flight { commit, done, answer: Some(answer), whole, out_of_sync }
+    Flight {
+        commit,
+        done,
+        answer: Some(answer),
+        whole,
+        out_of_sync,
+    }
 }
 
 /// Waits for the answer to the oldest commit. Returns at once if that commit was not sent; waits forever if there is no
@@ -108,7 +128,10 @@ async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option
 async fn oldest_answer(flights: &mut VecDeque<Flight>) -> Outcome {
     match flights.front_mut() {
         None => std::future::pending().await,
-        Some(Flight { answer: Some(answer), .. }) => answer.await.unwrap_or_else(Outcome::Lost),
+        Some(Flight {
+            answer: Some(answer),
+            ..
+        }) => answer.await.unwrap_or_else(Outcome::Lost),
         Some(Flight { answer: None, .. }) => Outcome::Refused,
     }
 }
@@ -116,7 +139,9 @@ async fn oldest_answer(flights: &mut VecDeque<Flight>) -> Outcome {
 /// Handles the answer to the oldest commit. After a refusal, that commit and all later ones are tried again one by one.
 async fn handle_answer(lane: &mut PgLane, flights: &mut VecDeque<Flight>, end: Outcome) {
     if matches!(end, Outcome::Landed) {
-        let Some(flight) = flights.pop_front() else { return };
+        let Some(flight) = flights.pop_front() else {
+            return;
+        };
         lane.landed(&flight.commit);
         drop(flight.done.send(Ok(())));
         return;
@@ -130,16 +155,23 @@ async fn handle_answer(lane: &mut PgLane, flights: &mut VecDeque<Flight>, end: O
         }
     }
     if sent {
-        lane.clean_up(out_of_sync || matches!(end, Outcome::Lost(_))).await;
+        lane.clean_up(out_of_sync || matches!(end, Outcome::Lost(_)))
+            .await;
     }
-    let mut failed = if let Outcome::Lost(error) = end { Some(error) } else { None };
+    let mut failed = if let Outcome::Lost(error) = end {
+        Some(error)
+    } else {
+        None
+    };
     for flight in flights.drain(..) {
         let result = match failed.take() {
             None => Box::pin(lane.commit(&flight.commit)).await,
             Some(error) => Err(error),
         };
         if result.is_err() {
-            failed = Some(Error::transient("cannot write to the destination: the previous commit failed"));
+            failed = Some(Error::transient(
+                "cannot write to the destination: the previous commit failed",
+            ));
         }
         drop(flight.done.send(result));
     }

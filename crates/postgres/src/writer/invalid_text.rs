@@ -39,5 +39,9 @@ fn invalid_column(shape: &Shape, body: &[u8]) -> Option<usize> {
         Ok(Value::Binary(bytes)) => is_text(column) && std::str::from_utf8(bytes).is_err(),
         Ok(Value::Null | Value::Unchanged) | Err(_) => false,
     };
-    shape.columns.iter().zip(Columns::of(body).ok()?).position(is_invalid)
+    shape
+        .columns
+        .iter()
+        .zip(Columns::of(body).ok()?)
+        .position(is_invalid)
 }

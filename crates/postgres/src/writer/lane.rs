@@ -114,22 +114,36 @@ impl PgLane {
     /// Updates `highest` and `entries` from a commit that the lane is about to write.
     fn record_commit(&mut self, commit: &Commit) {
         self.highest = self.highest.max(commit.number);
-        self.entries.retain(|partition| !commit.forget.contains(partition));
+        self.entries
+            .retain(|partition| !commit.forget.contains(partition));
         self.entries.merge(&commit.upto);
         self.entries.retain(|partition| {
-            matches!(CheckpointEntry::of(partition), Some(Settled(_) | Stale(_) | Walk(WalkId::Clone(_))))
+            matches!(
+                CheckpointEntry::of(partition),
+                Some(Settled(_) | Stale(_) | Walk(WalkId::Clone(_)))
+            )
         });
     }
 
     /// Whether rows of `tables` may be outdated, because the copy or one of these tables is not consistent yet.
     fn is_unsettled(&self, tables: &[String]) -> bool {
-        !self.entries.entries().any(|(entry, _)| matches!(entry, Settled(_)))
-            || tables.iter().any(|table| self.entries.names(&Stale(table).id()))
+        !self
+            .entries
+            .entries()
+            .any(|(entry, _)| matches!(entry, Settled(_)))
+            || tables
+                .iter()
+                .any(|table| self.entries.names(&Stale(table).id()))
     }
 
     fn commit_state(&self, number: u64) -> Result<CommitState> {
         let state = CommitState::of(self.number, number, self.highest);
-        let attempt = || format!("apply commit {number} on lane {} of pipeline {}", self.lane, self.pipeline);
+        let attempt = || {
+            format!(
+                "apply commit {number} on lane {} of pipeline {}",
+                self.lane, self.pipeline
+            )
+        };
         state.map_err(|error| error.during(attempt()))
     }
 
@@ -147,7 +161,11 @@ impl PgLane {
 
     /// Reconnects if the session is gone. Clears the cached table definitions if driftless has changed tables.
     async fn ready(&mut self) -> Result<()> {
-        if self.session.as_ref().is_none_or(|session| session.client.is_closed()) {
+        if self
+            .session
+            .as_ref()
+            .is_none_or(|session| session.client.is_closed())
+        {
             if self.staged == Staged::Open {
                 self.staged = Staged::Lost;
             }
@@ -156,7 +174,14 @@ impl PgLane {
             let session = Session::open(&self.destination).await?;
             // A crash of the server empties unlogged tables.
             refuse_unlogged(&session, &self.destination).await?;
-            self.number = fence::rejoin(&session.client, &self.pipeline, self.lane, self.epoch, self.number).await?;
+            self.number = fence::rejoin(
+                &session.client,
+                &self.pipeline,
+                self.lane,
+                self.epoch,
+                self.number,
+            )
+            .await?;
             self.bindings = Bindings::default();
             self.session = Some(session);
         }
@@ -174,7 +199,11 @@ impl PgLane {
     fn stage_lost(&mut self) -> Error {
         self.staged = Staged::Nothing;
         let attempt = format!("write to lane {} of pipeline {}", self.lane, self.pipeline);
-        Error::new(Fault::StageLost, "the open transaction was lost with its connection").during(attempt)
+        Error::new(
+            Fault::StageLost,
+            "the open transaction was lost with its connection",
+        )
+        .during(attempt)
     }
 
     async fn commit_whole(&mut self, commit: &Commit) -> Result<()> {
@@ -248,7 +277,11 @@ impl PgLane {
             // After any other error the transaction is useless.
             self.session = None;
             self.staged = Staged::Nothing;
-            return Err(if failure.fault() == Fault::Transient { self.stage_lost().because(failure) } else { failure });
+            return Err(if failure.fault() == Fault::Transient {
+                self.stage_lost().because(failure)
+            } else {
+                failure
+            });
         }
     }
 
@@ -259,7 +292,10 @@ impl PgLane {
         }
         let parameters = self.advance(commit)?;
         let mut sender = self.sender()?;
-        let ended = match sender.execute(sql::ADVANCE, parameters, Step::Advance).await {
+        let ended = match sender
+            .execute(sql::ADVANCE, parameters, Step::Advance)
+            .await
+        {
             Ok(()) => {
                 sender.control("commit").await;
                 sender.pipeline.drain().await
@@ -281,7 +317,9 @@ impl PgLane {
                 // Whether the commit landed is unknown until the record is read back.
                 self.session = None;
                 self.staged = Staged::Lost;
-                self.ready().await.map_err(|error| error.about(failure.into_error()))?;
+                self.ready()
+                    .await
+                    .map_err(|error| error.about(failure.into_error()))?;
                 match self.commit_state(commit.number)? {
                     CommitState::Landed => {
                         self.staged = Staged::Nothing;
@@ -294,7 +332,12 @@ impl PgLane {
     }
 
     /// Sends changes like [`PgLane::send`], and waits for the answers.
-    async fn attempt(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<(), Failure> {
+    async fn attempt(
+        &mut self,
+        changes: &Changes,
+        whole: Option<&Commit>,
+        way: Way,
+    ) -> Result<(), Failure> {
         let sent = self.send(changes, whole, way).await?;
         let out_of_sync = sent.out_of_sync;
         let result = match sent.answer().await {
@@ -318,26 +361,48 @@ impl PgLane {
         if whole.is_none() {
             sender.control("savepoint driftless").await;
         }
-        let mut sorted = Box::pin(Sorted::new(changes, sender.session, &to, sender.bindings)).await?;
+        let mut sorted =
+            Box::pin(Sorted::new(changes, sender.session, &to, sender.bindings)).await?;
         if whole.is_some() {
             sender.control("begin").await;
         } else if sender.bindings.widened != widened {
             // A column was just added. Move the savepoint, so that the column stays if these rows are rolled back and
             // retried.
-            sender.control("release driftless; savepoint driftless").await;
+            sender
+                .control("release driftless; savepoint driftless")
+                .await;
         }
         let mut applied = match advance {
-            Some(parameters) => sender.execute(sql::ADVANCE, parameters, Step::Advance).await,
+            Some(parameters) => {
+                sender
+                    .execute(sql::ADVANCE, parameters, Step::Advance)
+                    .await
+            }
             None => Ok(()),
         };
         if applied.is_ok() {
-            applied = Box::pin(sender.apply(&mut sorted, way, whole.is_some_and(copies_only))).await;
+            applied =
+                Box::pin(sender.apply(&mut sorted, way, whole.is_some_and(copies_only))).await;
         }
         if applied.is_ok() {
-            sender.control(if whole.is_some() { "commit" } else { "release driftless" }).await;
+            sender
+                .control(if whole.is_some() {
+                    "commit"
+                } else {
+                    "release driftless"
+                })
+                .await;
         }
-        let Sender { pipeline, out_of_sync, .. } = sender;
-        Ok(Sent { pipeline, applied, out_of_sync })
+        let Sender {
+            pipeline,
+            out_of_sync,
+            ..
+        } = sender;
+        Ok(Sent {
+            pipeline,
+            applied,
+            out_of_sync,
+        })
     }
 
     /// Sends a commit while `before` earlier commits are still unanswered. Returns `None` if this commit must wait for
@@ -346,18 +411,27 @@ impl PgLane {
     ///
     /// # Errors
     /// As [`PgLane::commit`]. The transaction that was begun may still be open.
-    pub(crate) async fn send_pipelined(&mut self, commit: &Commit, before: usize) -> Result<Option<Sent>> {
+    pub(crate) async fn send_pipelined(
+        &mut self,
+        commit: &Commit,
+        before: usize,
+    ) -> Result<Option<Sent>> {
         if before == 0 {
             self.ready().await?;
         }
         let follows = commit.number.checked_sub(self.number) == Some(before as u64 + 1);
-        let usable = self.session.as_ref().is_some_and(|session| !session.client.is_closed());
+        let usable = self
+            .session
+            .as_ref()
+            .is_some_and(|session| !session.client.is_closed());
         let is_current = self.generation == self.destination.generation();
         if !(follows && usable && is_current && self.staged == Staged::Nothing) {
             return Ok(None);
         }
         self.record_commit(commit);
-        self.send(&commit.changes, Some(commit), Way::Direct).await.map(Some)
+        self.send(&commit.changes, Some(commit), Way::Direct)
+            .await
+            .map(Some)
     }
 
     /// Records that `commit`, which [`PgLane::send_pipelined`] has sent, has landed.
@@ -380,18 +454,31 @@ impl PgLane {
     ///
     /// # Errors
     /// `failure`, if no other way is left.
-    async fn another_way(&mut self, changes: &Changes, way: Way, failure: Failure) -> Result<Way, Failure> {
+    async fn another_way(
+        &mut self,
+        changes: &Changes,
+        way: Way,
+        failure: Failure,
+    ) -> Result<Way, Failure> {
         match failure {
-            Failure::Conflict(ref error) => self.way_after_conflict(way, error.tables()).ok_or(failure),
+            Failure::Conflict(ref error) => {
+                self.way_after_conflict(way, error.tables()).ok_or(failure)
+            }
             Failure::InvalidValue(_) => {
-                let added = types::add_missing(&self.destination, changes).await.map_err(Failure::Other)?;
+                let added = types::add_missing(&self.destination, changes)
+                    .await
+                    .map_err(Failure::Other)?;
                 if added { Ok(way) } else { Err(failure) }
             }
             // The next session begins by creating the missing partition.
             Failure::Other(error)
-                if self.destination.schema().is_some() && crate::conn::errors::lacks_partition(&error) =>
+                if self.destination.schema().is_some()
+                    && crate::conn::errors::lacks_partition(&error) =>
             {
-                Err(Failure::Other(Error::new(Fault::StageLost, error.to_string())))
+                Err(Failure::Other(Error::new(
+                    Fault::StageLost,
+                    error.to_string(),
+                )))
             }
             failure => Err(failure),
         }
@@ -405,7 +492,11 @@ impl PgLane {
             Way::Direct | Way::Upsert => Some(Way::Replace),
             // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
             // is consistent. After that, such a conflict means that the source has dropped the constraint.
-            Way::Replace if !self.foreign && self.is_unsettled(tables) && self.destination.layout == Layout::Raw => {
+            Way::Replace
+                if !self.foreign
+                    && self.is_unsettled(tables)
+                    && self.destination.layout == Layout::Raw =>
+            {
                 Some(Way::MakeRoom)
             }
             Way::Replace | Way::MakeRoom => None,
@@ -422,13 +513,18 @@ impl PgLane {
             pipeline: Pipeline::default(),
             buffers: self.buffers.clone(),
             source: self.destination.source(),
-            follows_changes: !self.entries.entries().any(|(entry, _)| matches!(entry, Walk(WalkId::Clone(_)))),
+            follows_changes: !self
+                .entries
+                .entries()
+                .any(|(entry, _)| matches!(entry, Walk(WalkId::Clone(_)))),
             out_of_sync: false,
         })
     }
 
     async fn command(&mut self, text: &str) -> Result<()> {
-        let Some(session) = &self.session else { return Ok(()) };
+        let Some(session) = &self.session else {
+            return Ok(());
+        };
         let done = session.client.batch_execute(text).await;
         done.map_err(|error| {
             self.session = None;
@@ -449,20 +545,41 @@ impl PgLane {
         let buffers = &self.buffers;
         let mut parameters = self.identity();
         parameters.push(Parameter::raw(&commit.number.to_be_bytes(), buffers));
-        parameters.push(Parameter::texts(commit.forget.iter().map(|partition| partition.as_str()), buffers)?);
-        let positions: Vec<String> = commit.upto.iter().map(|(_, position)| position.to_string()).collect();
-        parameters.push(Parameter::texts(commit.upto.iter().map(|(partition, _)| partition.as_str()), buffers)?);
-        parameters.push(Parameter::texts(positions.iter().map(String::as_str), buffers)?);
+        parameters.push(Parameter::texts(
+            commit.forget.iter().map(|partition| partition.as_str()),
+            buffers,
+        )?);
+        let positions: Vec<String> = commit
+            .upto
+            .iter()
+            .map(|(_, position)| position.to_string())
+            .collect();
+        parameters.push(Parameter::texts(
+            commit.upto.iter().map(|(partition, _)| partition.as_str()),
+            buffers,
+        )?);
+        parameters.push(Parameter::texts(
+            positions.iter().map(String::as_str),
+            buffers,
+        )?);
         Ok(parameters)
     }
 
     /// Finds out why the lane's record refused commit `number`. Returns no error if the commit has already landed.
     async fn check_refused_commit(&mut self, number: u64) -> Result<()> {
         self.ready().await?;
-        let Some(session) = &self.session else { return Err(fence::fenced(&self.pipeline, self.lane)) };
-        let text = "select number from driftless.lane where pipeline = $1 and lane = $2 and epoch = $3";
-        let found = session.client.values(text, &[&self.pipeline, &self.lane, &self.epoch]).await;
-        let found = found.map_err(|error| translate(&error, "read the lane's record"))?.pop();
+        let Some(session) = &self.session else {
+            return Err(fence::fenced(&self.pipeline, self.lane));
+        };
+        let text =
+            "select number from driftless.lane where pipeline = $1 and lane = $2 and epoch = $3";
+        let found = session
+            .client
+            .values(text, &[&self.pipeline, &self.lane, &self.epoch])
+            .await;
+        let found = found
+            .map_err(|error| translate(&error, "read the lane's record"))?
+            .pop();
         self.number = unsigned(found.ok_or_else(|| fence::fenced(&self.pipeline, self.lane))?)?;
         match self.commit_state(number)? {
             CommitState::Landed => Ok(()),
@@ -477,5 +594,9 @@ impl PgLane {
 
 /// Whether a commit holds only pages of a first copy.
 fn copies_only(commit: &Commit) -> bool {
-    !commit.upto.is_empty() && commit.upto.iter().all(|(name, _)| matches!(WalkId::of(name), Some(WalkId::Snapshot(_))))
+    !commit.upto.is_empty()
+        && commit
+            .upto
+            .iter()
+            .all(|(name, _)| matches!(WalkId::of(name), Some(WalkId::Snapshot(_))))
 }

@@ -75,11 +75,15 @@ pub(crate) fn is_locked(error: &Error) -> bool {
 }
 
 /// Adds the names of the sessions that hold a lock on `table` to `error`, which reports a lock timeout.
-pub(crate) async fn with_lock_holder(destination: &Destination, error: Error, table: &str) -> Error {
+pub(crate) async fn with_lock_holder(
+    destination: &Destination,
+    error: Error,
+    table: &str,
+) -> Error {
     match tokio::time::timeout(CHECK_TIMEOUT, lock_holders(destination, table)).await {
-        Ok(Ok(Some(who))) => {
-            error.with(format!("the table is in use by {who}; driftless tries again until it is free"))
-        }
+        Ok(Ok(Some(who))) => error.with(format!(
+            "the table is in use by {who}; driftless tries again until it is free"
+        )),
         Ok(Ok(None) | Err(_)) | Err(_) => error,
     }
 }
@@ -88,7 +92,9 @@ const ATTEMPT: &str = "ask the destination which session holds a lock";
 
 async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
-    let holders = client.value(&format!("{TABLE_USERS} {NAMES}"), &[&table]).await;
+    let holders = client
+        .value(&format!("{TABLE_USERS} {NAMES}"), &[&table])
+        .await;
     holders.map_err(|error| translate(&error, ATTEMPT))
 }
 
@@ -96,10 +102,16 @@ async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<S
 async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
     let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
     let broken = |error| translate(&error, ATTEMPT);
-    let holder: Option<String> = client.value(&format!("{BLOCKING} {NAMES}"), &[]).await.map_err(broken)?;
+    let holder: Option<String> = client
+        .value(&format!("{BLOCKING} {NAMES}"), &[])
+        .await
+        .map_err(broken)?;
     match holder {
         Some(holder) => Ok(Some(format!("{holder} holds a lock that driftless needs"))),
-        None => client.query_opt_scalar(LONGEST_RUNNING, &[]).await.map_err(broken),
+        None => client
+            .query_opt_scalar(LONGEST_RUNNING, &[])
+            .await
+            .map_err(broken),
     }
 }
 
@@ -112,13 +124,17 @@ pub(crate) struct LockWait {
 impl LockWait {
     /// Starts the clock, before the first try.
     pub(crate) fn begin() -> Self {
-        Self { begun: Instant::now(), waits: None }
+        Self {
+            begun: Instant::now(),
+            waits: None,
+        }
     }
 
     /// Pauses after a try that did not get the lock, to let readers through.
     pub(crate) async fn pause(&mut self, error: &Error) {
-        let waits =
-            self.waits.get_or_insert_with(|| Waiting::since(self.begun, "a lock on a table of the destination"));
+        let waits = self.waits.get_or_insert_with(|| {
+            Waiting::since(self.begun, "a lock on a table of the destination")
+        });
         waits.describe(format!("a lock on a table of the destination: {error}"));
         tokio::time::sleep(PAUSE).await;
     }
@@ -139,7 +155,8 @@ pub(crate) async fn run_exclusive(
         match session.client.batch_execute(&with_short_timeout(sql)).await {
             Err(error) if error.code().is_some_and(|code| code.code() == LOCKED) => {
                 let error = translate(&error, format!("build keys and indexes of table {table}"));
-                wait.pause(&with_lock_holder(destination, error, table).await).await;
+                wait.pause(&with_lock_holder(destination, error, table).await)
+                    .await;
             }
             done => return done,
         }
@@ -168,7 +185,11 @@ pub(crate) async fn watched<T>(
     }
 }
 
-async fn poll_blockers(destination: &Destination, what: &'static str, holder: &mut Option<String>) -> Infallible {
+async fn poll_blockers(
+    destination: &Destination,
+    what: &'static str,
+    holder: &mut Option<String>,
+) -> Infallible {
     let (begun, mut waits) = (Instant::now(), None);
     tokio::time::sleep(FIRST_CHECK).await;
     loop {
@@ -180,7 +201,9 @@ async fn poll_blockers(destination: &Destination, what: &'static str, holder: &m
         match &why {
             None => waits = None,
             Some(why) => {
-                waits.get_or_insert_with(|| Waiting::since(begun, what)).describe(format!("{what}: {why}"));
+                waits
+                    .get_or_insert_with(|| Waiting::since(begun, what))
+                    .describe(format!("{what}: {why}"));
             }
         }
         *holder = why;

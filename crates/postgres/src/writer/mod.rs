@@ -62,14 +62,18 @@ impl PgWriter {
     pub(crate) fn start(lane: PgLane) -> Self {
         let (jobs, inbox) = mpsc::unbounded_channel();
         let destination = Arc::clone(&lane.destination);
-        tokio::spawn(of_pipeline(lane.pipeline.as_str().into(), flights::work(lane, inbox)));
+        tokio::spawn(of_pipeline(
+            lane.pipeline.as_str().into(),
+            flights::work(lane, inbox),
+        ));
         Self { jobs, destination }
     }
 
     fn hand_over(&self, job: impl FnOnce(Done) -> Job, what: &'static str) -> Fut<'static, ()> {
         let (done, answer) = oneshot::channel();
         let destination = Arc::clone(&self.destination);
-        let stopped = || Error::transient("cannot write to the destination: the writer's task has ended");
+        let stopped =
+            || Error::transient("cannot write to the destination: the writer's task has ended");
         let sent = self.jobs.send(job(done)).map_err(|_| stopped());
         Box::pin(async move {
             sent?;
@@ -86,6 +90,9 @@ impl Writer for PgWriter {
     }
 
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
-        self.hand_over(|done| Job::Commit(commit, done), "the destination to take a commit")
+        self.hand_over(
+            |done| Job::Commit(commit, done),
+            "the destination to take a commit",
+        )
     }
 }

@@ -53,27 +53,45 @@ pub(crate) enum Failure {
 
 impl Failure {
     /// Translates the driver's error for a statement. `about` is the table that the statement uses, if any.
-    pub(crate) fn of(error: &tokio_postgres::Error, step: Step, about: Option<&Arc<Target>>) -> Self {
+    pub(crate) fn of(
+        error: &tokio_postgres::Error,
+        step: Step,
+        about: Option<&Arc<Target>>,
+    ) -> Self {
         let attempt = match about {
             Some(target) => format!("write to table {:?} of the destination", target.name),
             None => "write to the destination".to_owned(),
         };
-        let Some(db) = error.as_db_error() else { return Self::Lost(translate(error, attempt)) };
+        let Some(db) = error.as_db_error() else {
+            return Self::Lost(translate(error, attempt));
+        };
         let translated = || {
-            let error = translate_of_rows(error, attempt).in_tables(about.map(|target| &target.name));
+            let error =
+                translate_of_rows(error, attempt).in_tables(about.map(|target| &target.name));
             match about.and_then(|target| removal(db, target)) {
-                Some(sql) => error.with(format!("if the source lacks this constraint, run `{sql}` at the destination")),
+                Some(sql) => error.with(format!(
+                    "if the source lacks this constraint, run `{sql}` at the destination"
+                )),
                 None => error,
             }
         };
-        if matches!(db.parsed_severity(), Some(Severity::Fatal | Severity::Panic)) {
-            return Self::Lost(Error::transient("cannot write to the destination: the server ended the session"));
+        if matches!(
+            db.parsed_severity(),
+            Some(Severity::Fatal | Severity::Panic)
+        ) {
+            return Self::Lost(Error::transient(
+                "cannot write to the destination: the server ended the session",
+            ));
         }
         match (db.code(), step) {
             (&SqlState::DIVISION_BY_ZERO, Step::Advance) => Self::Stale,
             (&SqlState::DIVISION_BY_ZERO, Step::Patch) => Self::MissingRow,
-            (&SqlState::LOCK_NOT_AVAILABLE, Step::Clear) => Self::Locked(translated(), about.cloned()),
-            (&SqlState::UNIQUE_VIOLATION | &SqlState::EXCLUSION_VIOLATION, _) => Self::Conflict(translated()),
+            (&SqlState::LOCK_NOT_AVAILABLE, Step::Clear) => {
+                Self::Locked(translated(), about.cloned())
+            }
+            (&SqlState::UNIQUE_VIOLATION | &SqlState::EXCLUSION_VIOLATION, _) => {
+                Self::Conflict(translated())
+            }
             (&SqlState::INVALID_TEXT_REPRESENTATION, _) => Self::InvalidValue(translated()),
             (&SqlState::CHARACTER_NOT_IN_REPERTOIRE | &SqlState::UNTRANSLATABLE_CHARACTER, _) => {
                 Self::Encoding(translated())
@@ -85,9 +103,10 @@ impl Failure {
     /// Adds details to the server's error: which row holds the invalid text, or which session locks the table.
     pub(crate) async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
         match self {
-            Self::Locked(error, Some(target)) => {
-                Self::Locked(locks::with_lock_holder(destination, error, &target.sql).await, None)
-            }
+            Self::Locked(error, Some(target)) => Self::Locked(
+                locks::with_lock_holder(destination, error, &target.sql).await,
+                None,
+            ),
             Self::Encoding(error) => Self::Encoding(match describe_invalid_text(changes) {
                 Some(details) => error.with(details),
                 None => error,
@@ -123,17 +142,26 @@ fn removal(error: &DbError, target: &Target) -> Option<String> {
     let (table, schema) = (&target.sql, error.table().and(error.schema())?);
     Some(match *error.code() {
         SqlState::NOT_NULL_VIOLATION => {
-            format!("alter table {table} alter column {} drop not null", quoted(error.column()?))
+            format!(
+                "alter table {table} alter column {} drop not null",
+                quoted(error.column()?)
+            )
         }
         SqlState::UNIQUE_VIOLATION => unique_removal(target, schema, error.constraint()?),
-        _ => format!("alter table {table} drop constraint {}", quoted(error.constraint()?)),
+        _ => format!(
+            "alter table {table} drop constraint {}",
+            quoted(error.constraint()?)
+        ),
     })
 }
 
 /// The same for a unique constraint or index.
 pub(super) fn unique_removal(target: &Target, schema: &str, name: &str) -> String {
     let (schema, name) = (quoted(schema), quoted(name));
-    format!("alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}", target.sql)
+    format!(
+        "alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}",
+        target.sql
+    )
 }
 
 impl From<Error> for Failure {
@@ -162,7 +190,9 @@ impl Pipeline {
 
     /// Whether a statement that writes rows is unanswered. A constraint may still refuse it.
     pub(crate) fn writes_rows(&self) -> bool {
-        self.pending.iter().any(|(step, ..)| matches!(step, Step::Clear | Step::Data | Step::Patch))
+        self.pending
+            .iter()
+            .any(|(step, ..)| matches!(step, Step::Clear | Step::Data | Step::Patch))
     }
 
     /// Waits for the answers to all statements.

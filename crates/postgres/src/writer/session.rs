@@ -52,7 +52,9 @@ const PRIVILEGED: [(&str, &str); 7] = [
 
 /// Returns the settings of [`PRIVILEGED`] that a destination needs. Without secrets, its log is the operator's business.
 fn privileged(has_secrets: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
-    PRIVILEGED.into_iter().filter(move |(name, _)| has_secrets || !name.starts_with("log_"))
+    PRIVILEGED
+        .into_iter()
+        .filter(move |(name, _)| has_secrets || !name.starts_with("log_"))
 }
 
 /// Asks whether the server's log shows the parameters of successful statements. A server without the setting
@@ -99,7 +101,11 @@ impl Session {
     /// # Errors
     /// Transient if the server is a standby, otherwise the server's error.
     pub(crate) async fn open(destination: &Destination) -> Result<Self> {
-        let client = destination.endpoint.borrow_as(conn::Session::WRITE).await?.keep();
+        let client = destination
+            .endpoint
+            .borrow_as(conn::Session::WRITE)
+            .await?
+            .keep();
         let broken = |error| translate(&error, "set up a session at the destination");
         let names: Vec<&str> = PRIVILEGED.iter().map(|(name, _)| *name).collect();
         let (prepared, logs_parameters, primary, row, settings) = tokio::join!(
@@ -110,25 +116,41 @@ impl Session {
                 .row("select coalesce(current_schema(), ''), has_database_privilege(current_database(), 'temp')", &[]),
             async { client.rows("select name, setting from pg_settings where name = any($1)", &[&names]).await },
         );
-        let (logs_parameters, (), row) =
-            (prepared.and(logs_parameters).map_err(broken)?, primary?, row.map_err(broken)?);
+        let (logs_parameters, (), row) = (
+            prepared.and(logs_parameters).map_err(broken)?,
+            primary?,
+            row.map_err(broken)?,
+        );
         let (schema, temporaries) = (get(&row, 0)?, get(&row, 1)?);
-        let set: HashMap<String, String> =
-            settings.map_err(broken)?.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect::<Result<_>>()?;
+        let set: HashMap<String, String> = settings
+            .map_err(broken)?
+            .iter()
+            .map(|row| Ok((get(row, 0)?, get(row, 1)?)))
+            .collect::<Result<_>>()?;
         // Only members of pg_read_all_settings may see some log settings. A setting that driftless cannot see counts as
         // refused.
         let refused = privileged(destination.has_secrets)
             .filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
         let refused = refused.map(|(name, _)| name).collect();
         let (client, statements, temporary) = (Arc::new(client), HashMap::new(), Vec::new());
-        Ok(Self { client, statements, temporary, refused, logs_parameters, temporaries, schema })
+        Ok(Self {
+            client,
+            statements,
+            temporary,
+            refused,
+            logs_parameters,
+            temporaries,
+            schema,
+        })
     }
 
     /// The same for work on whole tables and catalogs, where lookups by key would be slow.
     pub(crate) async fn for_schema(destination: &Destination) -> Result<Self> {
-        Self::open(destination)
-            .await
-            .inspect(|session| session.client.send("reset enable_seqscan; reset enable_hashjoin"))
+        Self::open(destination).await.inspect(|session| {
+            session
+                .client
+                .send("reset enable_seqscan; reset enable_hashjoin")
+        })
     }
 
     /// Whether rows of the table `shape` must travel as COPY data, to stay out of the server's log. That applies only
@@ -213,15 +235,22 @@ pub(crate) async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Erro
 }
 
 /// Reads the value in column `column` of `row`. Only for rows of driftless' own queries, whose types are known.
-pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Result<T> {
-    row.try_get(column)
-        .map_err(|_| Error::corrupt("cannot read the destination's records: a column has an unexpected type"))
+pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
+    row: &'a tokio_postgres::Row,
+    column: usize,
+) -> Result<T> {
+    row.try_get(column).map_err(|_| {
+        Error::corrupt("cannot read the destination's records: a column has an unexpected type")
+    })
 }
 
 /// Converts an epoch or a counter of driftless' records from `bigint` to `u64`. Fails if it is negative.
 pub(crate) fn unsigned(number: i64) -> Result<u64> {
-    u64::try_from(number)
-        .map_err(|_| Error::corrupt(format!("cannot read a pipeline's records: a number is negative: {number}")))
+    u64::try_from(number).map_err(|_| {
+        Error::corrupt(format!(
+            "cannot read a pipeline's records: a number is negative: {number}"
+        ))
+    })
 }
 
 /// Changes each setting in `PRIVILEGED` that the role may change. Returns whether the server's log still shows
@@ -229,8 +258,13 @@ pub(crate) fn unsigned(number: i64) -> Result<u64> {
 ///
 /// # Errors
 /// The driver's errors.
-pub(crate) async fn guard(client: &Client, has_secrets: bool) -> Result<bool, tokio_postgres::Error> {
-    let pairs: Vec<String> = privileged(has_secrets).map(|(name, value)| format!("['{name}', '{value}']")).collect();
+pub(crate) async fn guard(
+    client: &Client,
+    has_secrets: bool,
+) -> Result<bool, tokio_postgres::Error> {
+    let pairs: Vec<String> = privileged(has_secrets)
+        .map(|(name, value)| format!("['{name}', '{value}']"))
+        .collect();
     let text = format!(
         "do $guarded$ declare pair text[]; begin \
          foreach pair slice 1 in array array[{}] loop \
@@ -238,6 +272,10 @@ pub(crate) async fn guard(client: &Client, has_secrets: bool) -> Result<bool, to
          end loop; end $guarded$",
         pairs.join(", ")
     );
-    let (set, logs_parameters) = tokio::join!(client.batch_execute(&text), client.value(LOGS_PARAMETERS, &[]));
-    set.and(logs_parameters).map(|logs: bool| logs && has_secrets)
+    let (set, logs_parameters) = tokio::join!(
+        client.batch_execute(&text),
+        client.value(LOGS_PARAMETERS, &[])
+    );
+    set.and(logs_parameters)
+        .map(|logs: bool| logs && has_secrets)
 }

@@ -58,7 +58,12 @@ impl<'a> Sorted<'a> {
         cache: &mut Bindings,
     ) -> Result<Self> {
         let widened = cache.widened;
-        let mut sorted = Self { changes, groups: Vec::new(), sequences: Vec::new(), filled: HashMap::new() };
+        let mut sorted = Self {
+            changes,
+            groups: Vec::new(),
+            sequences: Vec::new(),
+            filled: HashMap::new(),
+        };
         let mut last = 0;
         for (index, row) in changes.iter().enumerate() {
             let index = u32::try_from(index).expect("a commit must have fewer than 2^32 changes");
@@ -66,12 +71,21 @@ impl<'a> Sorted<'a> {
                 sorted.sequences.push(index);
                 continue;
             }
-            if !sorted.groups.get(last).is_some_and(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
-                last = match sorted.groups.iter().position(|group| Arc::ptr_eq(&group.binding.table, row.table)) {
+            if !sorted
+                .groups
+                .get(last)
+                .is_some_and(|group| Arc::ptr_eq(&group.binding.table, row.table))
+            {
+                last = match sorted
+                    .groups
+                    .iter()
+                    .position(|group| Arc::ptr_eq(&group.binding.table, row.table))
+                {
                     Some(position) => position,
                     None => {
                         let binding = cache.get(session, to, row.table).await;
-                        let binding = binding.map_err(|error| error.in_tables([&row.table.name]))?;
+                        let binding =
+                            binding.map_err(|error| error.in_tables([&row.table.name]))?;
                         sorted.groups.push(Group::new(binding));
                         sorted.groups.len() - 1
                     }
@@ -91,11 +105,20 @@ impl<'a> Sorted<'a> {
             // `get` has added a column to the destination. Bind all groups again, so that they write it, too.
             for group in &mut sorted.groups {
                 let table = Arc::clone(&group.binding.table);
-                group.binding = cache.get(session, to, &table).await.map_err(|error| error.in_tables([&table.name]))?;
+                group.binding = cache
+                    .get(session, to, &table)
+                    .await
+                    .map_err(|error| error.in_tables([&table.name]))?;
             }
         }
         for group in &mut sorted.groups {
-            for rows in [&mut group.deletes, &mut group.puts, &mut group.fresh, &mut group.patches, &mut group.moved] {
+            for rows in [
+                &mut group.deletes,
+                &mut group.puts,
+                &mut group.fresh,
+                &mut group.patches,
+                &mut group.moved,
+            ] {
                 changes.sort_by_key(rows);
             }
         }
@@ -119,14 +142,25 @@ impl<'a> Sorted<'a> {
     ///
     /// # Errors
     /// Corrupt if the change's body is broken.
-    pub(crate) fn fill<'v>(&mut self, index: u32, value: impl Fn(usize) -> Value<'v>) -> Result<()> {
+    pub(crate) fn fill<'v>(
+        &mut self,
+        index: u32,
+        value: impl Fn(usize) -> Value<'v>,
+    ) -> Result<()> {
         let body = self.changes.row(index as usize).body;
         let columns = Columns::of(body)?;
         let mut filled = Vec::with_capacity(body.len());
         begin(&mut filled, columns.len());
         for (column, own) in columns.enumerate() {
             let own = own?;
-            push(&mut filled, if own == Value::Unchanged { value(column) } else { own });
+            push(
+                &mut filled,
+                if own == Value::Unchanged {
+                    value(column)
+                } else {
+                    own
+                },
+            );
         }
         self.filled.insert(index, filled);
         Ok(())
@@ -136,7 +170,15 @@ impl<'a> Sorted<'a> {
 impl Group {
     fn new(binding: Arc<Binding>) -> Self {
         let (deletes, puts, fresh, patches, moved) = Default::default();
-        Self { binding, clear: false, deletes, puts, fresh, patches, moved }
+        Self {
+            binding,
+            clear: false,
+            deletes,
+            puts,
+            fresh,
+            patches,
+            moved,
+        }
     }
 
     /// Returns all changes of this group that insert or update a row.

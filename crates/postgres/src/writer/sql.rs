@@ -54,7 +54,11 @@ impl Feed<'_> {
             Form::Text => format!("${}::text[]", i + 1),
         });
         let names = list(0..self.columns.len(), |i| format!("c{i}"));
-        let end = if numbered { format!("with ordinality as s({names}, ord)") } else { format!("as s({names})") };
+        let end = if numbered {
+            format!("with ordinality as s({names}, ord)")
+        } else {
+            format!("as s({names})")
+        };
         format!("unnest({arrays}) {end}")
     }
 
@@ -68,7 +72,12 @@ impl Feed<'_> {
 
     fn join(&self, columns: Range<usize>) -> String {
         let equal = |i: usize| {
-            let FeedColumn { name, to_enum, equality, .. } = self.columns[i];
+            let FeedColumn {
+                name,
+                to_enum,
+                equality,
+                ..
+            } = self.columns[i];
             format!("t.{name}{to_enum} {equality} {}{to_enum}", self.value(i))
         };
         columns.map(equal).collect::<Vec<_>>().join(" and ")
@@ -82,20 +91,40 @@ fn list(items: impl IntoIterator<Item = usize>, one: impl Fn(usize) -> String) -
 /// Returns the statement that inserts all rows of the feed. Their keys must not exist yet.
 pub(crate) fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
     let all = || 0..feed.columns.len();
-    let (mut names, mut values) = (list(all(), |i| feed.columns[i].name.to_owned()), list(all(), |i| feed.value(i)));
+    let (mut names, mut values) = (
+        list(all(), |i| feed.columns[i].name.to_owned()),
+        list(all(), |i| feed.value(i)),
+    );
     for (name, value) in feed.constants {
         names.push_str(&format!(", {name}"));
         values.push_str(&format!(", {value}"));
     }
-    let overriding = if overriding { "overriding system value " } else { "" };
-    format!("insert into {table} as t ({names}) {overriding}select {values} from {}", feed.relation(false))
+    let overriding = if overriding {
+        "overriding system value "
+    } else {
+        ""
+    };
+    format!(
+        "insert into {table} as t ({names}) {overriding}select {values} from {}",
+        feed.relation(false)
+    )
 }
 
 /// Returns the statement that inserts the rows of the feed, and updates all columns of a row whose key exists. With
 /// `skip_equal`, the statement does not write rows that are already equal.
-pub(crate) fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bool, skip_equal: bool) -> String {
+pub(crate) fn upsert(
+    table: &str,
+    feed: &Feed<'_>,
+    key: &[usize],
+    overriding: bool,
+    skip_equal: bool,
+) -> String {
     let name = |i: usize| feed.columns[i].name.to_owned();
-    let insert = format!("{} on conflict ({})", insert(table, feed, overriding), list(key.iter().copied(), name));
+    let insert = format!(
+        "{} on conflict ({})",
+        insert(table, feed, overriding),
+        list(key.iter().copied(), name)
+    );
     let rest = || (0..feed.columns.len()).filter(|i| !key.contains(i));
     if rest().next().is_none() {
         return format!("{insert} do nothing");
@@ -103,22 +132,36 @@ pub(crate) fn upsert(table: &str, feed: &Feed<'_>, key: &[usize], overriding: bo
     let sets = list(rest(), |i| format!("{0} = excluded.{0}", name(i)));
     let row = |alias: &str| list(rest(), |i| format!("{alias}.{}", name(i)));
     match skip_equal {
-        true => format!("{insert} do update set {sets} where ({}) is distinct from ({})", row("t"), row("excluded")),
+        true => format!(
+            "{insert} do update set {sets} where ({}) is distinct from ({})",
+            row("t"),
+            row("excluded")
+        ),
         false => format!("{insert} do update set {sets}"),
     }
 }
 
 /// Returns the statement that deletes the rows that match a row of the feed in all its columns.
 pub(crate) fn delete(table: &str, feed: &Feed<'_>) -> String {
-    format!("delete from {table} t using {} where {}", feed.relation(false), feed.join(0..feed.columns.len()))
+    format!(
+        "delete from {table} t using {} where {}",
+        feed.relation(false),
+        feed.join(0..feed.columns.len())
+    )
 }
 
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
 /// hold its new values. The last parameter is the expected number of rows. If the statement updates another number of
 /// rows, it fails with a division by zero. Only an error can stop the COMMIT, which the writer has already sent.
 pub(crate) fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
-    let sets = list(key..feed.columns.len(), |i| format!("{} = {}", feed.columns[i].name, feed.value(i)));
-    let count = if feed.temporary.is_some() { 1 } else { feed.columns.len() + 1 };
+    let sets = list(key..feed.columns.len(), |i| {
+        format!("{} = {}", feed.columns[i].name, feed.value(i))
+    });
+    let count = if feed.temporary.is_some() {
+        1
+    } else {
+        feed.columns.len() + 1
+    };
     format!(
         "with u as (update {table} t set {sets} from {} where {} returning 1) \
          select 1 / ((select count(*) from u) = ${count}::bigint)::int",
@@ -131,16 +174,25 @@ pub(crate) fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
 /// in the feed, then the columns, each in the requested form.
 pub(crate) fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
     let all = 0..feed.columns.len();
-    format!("select s.ord{} from {} join {table} t on {}", select_list(columns), feed.relation(true), feed.join(all))
+    format!(
+        "select s.ord{} from {} join {table} t on {}",
+        select_list(columns),
+        feed.relation(true),
+        feed.join(all)
+    )
 }
 
 /// Returns `columns` of table `t` as the end of a select list, such as `, t.a, t.b`. Converts a column to the text form
 /// with SQL's `format`, because a cast to text changes the values of some types.
 fn select_list(columns: &[(&str, Form)]) -> String {
-    columns.iter().fold(String::new(), |out, (name, form)| match form {
-        Form::Binary => format!("{out}, t.{name}"),
-        Form::Text => format!("{out}, case when t.{name} is not null then pg_catalog.format('%s', t.{name}) end"),
-    })
+    columns
+        .iter()
+        .fold(String::new(), |out, (name, form)| match form {
+            Form::Binary => format!("{out}, t.{name}"),
+            Form::Text => format!(
+                "{out}, case when t.{name} is not null then pg_catalog.format('%s', t.{name}) end"
+            ),
+        })
 }
 
 /// Returns the statement that finds the existing rows that conflict with rows of the feed on a constraint. Each result
@@ -155,10 +207,15 @@ pub(crate) fn conflicts(
 ) -> String {
     // The subquery computes the constraint's values for the incoming rows. So in the rest of the statement, column
     // names can only mean those of the table.
-    let values = list(0..feed.columns.len(), |i| format!("{} as {}", feed.value(i), feed.columns[i].name));
-    let own = list(0..elements.len(), |i| format!("({}) as driftless_{i}", elements[i].0));
-    let other =
-        |(i, (expression, operator)): (usize, &(String, String))| format!("({expression}) {operator} driftless_{i}");
+    let values = list(0..feed.columns.len(), |i| {
+        format!("{} as {}", feed.value(i), feed.columns[i].name)
+    });
+    let own = list(0..elements.len(), |i| {
+        format!("({}) as driftless_{i}", elements[i].0)
+    });
+    let other = |(i, (expression, operator)): (usize, &(String, String))| {
+        format!("({expression}) {operator} driftless_{i}")
+    };
     let mut joined: Vec<String> = elements.iter().enumerate().map(other).collect();
     joined.extend(within.map(|within| format!("({within})")));
     format!(
@@ -166,7 +223,9 @@ pub(crate) fn conflicts(
          {}) r{}) n join {table} t on {}",
         select_list(columns),
         feed.relation(true),
-        within.map(|within| format!(" where {within}")).unwrap_or_default(),
+        within
+            .map(|within| format!(" where {within}"))
+            .unwrap_or_default(),
         joined.join(" and ")
     )
 }
@@ -177,7 +236,10 @@ pub(crate) fn copy(table: &str, columns: &[&str], form: Form) -> String {
         Form::Binary => "binary",
         Form::Text => "text",
     };
-    format!("copy {table} ({}) from stdin (format {format})", columns.join(", "))
+    format!(
+        "copy {table} ({}) from stdin (format {format})",
+        columns.join(", ")
+    )
 }
 
 /// Raises the commit number in the lane's record by compare-and-set, and writes the lane's positions. Returns one row
@@ -213,9 +275,22 @@ mod tests {
     use crate::name;
 
     fn feed(temporary: Option<&str>) -> Feed<'_> {
-        let column = |name, type_sql, form| FeedColumn { name, type_sql, to_enum: "", equality: "=", form };
-        let columns = vec![column("\"k\"", "bigint", Form::Binary), column("\"v\"", "jsonb", Form::Text)];
-        Feed { columns, temporary, constants: &[] }
+        let column = |name, type_sql, form| FeedColumn {
+            name,
+            type_sql,
+            to_enum: "",
+            equality: "=",
+            form,
+        };
+        let columns = vec![
+            column("\"k\"", "bigint", Form::Binary),
+            column("\"v\"", "jsonb", Form::Text),
+        ];
+        Feed {
+            columns,
+            temporary,
+            constants: &[],
+        }
     }
 
     #[test]
@@ -238,7 +313,16 @@ mod tests {
     fn a_constant_is_for_new_rows_only() {
         let constants = [("\"w\"".to_owned(), "'5'::integer".to_owned())];
         assert_eq!(
-            upsert("x", &Feed { constants: &constants, ..feed(None) }, &[0], false, false),
+            upsert(
+                "x",
+                &Feed {
+                    constants: &constants,
+                    ..feed(None)
+                },
+                &[0],
+                false,
+                false
+            ),
             "insert into x as t (\"k\", \"v\", \"w\") select s.c0, s.c1::jsonb, '5'::integer from unnest($1::bigint[], \
              $2::text[]) as s(c0, c1) on conflict (\"k\") do update set \"v\" = excluded.\"v\""
         );
@@ -256,7 +340,13 @@ mod tests {
     fn conflict_query_evaluates_incoming_and_existing_rows() {
         let elements = [("lower(k)".to_owned(), "=".to_owned())];
         assert_eq!(
-            conflicts("only x", &feed(None), &elements, Some("v > 0"), &[("\"k\"", Form::Binary)]),
+            conflicts(
+                "only x",
+                &feed(None),
+                &elements,
+                Some("v > 0"),
+                &[("\"k\"", Form::Binary)]
+            ),
             "select driftless_ord, t.\"k\" from (select driftless_ord, (lower(k)) as driftless_0 \
              from (select s.ord as driftless_ord, s.c0 as \"k\", s.c1::jsonb as \"v\" \
              from unnest($1::bigint[], $2::text[]) with ordinality as s(c0, c1, ord)) r where v > 0) n \

@@ -118,19 +118,35 @@ impl Target {
         let attempt = format!("look up table {full:?} in the destination");
         let broken = |error: tokio_postgres::Error| translate(&error, &attempt);
         let client = &session.client;
-        let Some(row) = client.first_row(TABLE, &[&schema, &name]).await.map_err(broken)? else { return Ok(None) };
-        let (oid, kind, truncate): (u32, String, bool) = (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        let Some(row) = client
+            .first_row(TABLE, &[&schema, &name])
+            .await
+            .map_err(broken)?
+        else {
+            return Ok(None);
+        };
+        let (oid, kind, truncate): (u32, String, bool) =
+            (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
         let unlogged = get(&row, 3)?;
         if kind != "r" && kind != "p" {
-            return Err(Error::config(format!("cannot {attempt}: the relation with that name is not a table")));
+            return Err(Error::config(format!(
+                "cannot {attempt}: the relation with that name is not a table"
+            )));
         }
         let sql = qualified(schema, name);
         // All rows of a partitioned table are in its partitions.
-        let rows = if kind == "p" { sql.clone() } else { format!("only {sql}") };
+        let rows = if kind == "p" {
+            sql.clone()
+        } else {
+            format!("only {sql}")
+        };
         let empty = format!("select not exists (select from {rows})");
         let table: Parameters<'_> = &[&oid];
-        let (found, unique, was_empty) =
-            tokio::join!(client.rows(COLUMNS, table), client.values(UNIQUE, table), client.value(&empty, &[]));
+        let (found, unique, was_empty) = tokio::join!(
+            client.rows(COLUMNS, table),
+            client.values(UNIQUE, table),
+            client.value(&empty, &[])
+        );
         let mut columns = Vec::new();
         for row in found.map_err(broken)? {
             let name: String = get(&row, 0)?;
@@ -151,7 +167,17 @@ impl Target {
             });
         }
         let (unique, was_empty) = (unique.map_err(broken)?, was_empty.map_err(broken)?);
-        Ok(Some(Self { name: full, sql, rows, oid, columns, unique, truncate, was_empty, unlogged }))
+        Ok(Some(Self {
+            name: full,
+            sql,
+            rows,
+            oid,
+            columns,
+            unique,
+            truncate,
+            was_empty,
+            unlogged,
+        }))
     }
 
     /// Returns the column `name`.
@@ -161,9 +187,9 @@ impl Target {
 
     /// Whether a unique index has exactly the columns `columns`, in any order.
     pub(crate) fn has_key(&self, columns: &[&str]) -> bool {
-        self.unique
-            .iter()
-            .any(|index| index.len() == columns.len() && columns.iter().all(|c| index.iter().any(|i| i == c)))
+        self.unique.iter().any(|index| {
+            index.len() == columns.len() && columns.iter().all(|c| index.iter().any(|i| i == c))
+        })
     }
 
     /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each reason is a sentence
@@ -181,18 +207,27 @@ impl Target {
         for column in &shape.columns {
             match self.column(&column.name) {
                 None => out.push(format!("lacks column {:?}", column.name)),
-                Some(existing) if existing.generated => out
-                    .push(format!("has a generated column {:?}, which is an ordinary one at the source", column.name)),
-                Some(existing) if !column.type_name.is_empty() && !same_type(existing, column) => out.push(format!(
-                    "has column {:?} as {} where the source has {}",
-                    column.name, existing.full_type, column.type_name
+                Some(existing) if existing.generated => out.push(format!(
+                    "has a generated column {:?}, which is an ordinary one at the source",
+                    column.name
                 )),
+                Some(existing) if !column.type_name.is_empty() && !same_type(existing, column) => {
+                    out.push(format!(
+                        "has column {:?} as {} where the source has {}",
+                        column.name, existing.full_type, column.type_name
+                    ))
+                }
                 Some(_) => {}
             }
         }
         for existing in self.columns.iter().filter(|existing| existing.required) {
-            if shape.column(&existing.name).is_none() && !filled.iter().any(|(name, _)| *name == existing.quoted) {
-                out.push(format!("needs a value for column {:?}, which the source does not have", existing.name));
+            if shape.column(&existing.name).is_none()
+                && !filled.iter().any(|(name, _)| *name == existing.quoted)
+            {
+                out.push(format!(
+                    "needs a value for column {:?}, which the source does not have",
+                    existing.name
+                ));
             }
         }
         out
@@ -219,9 +254,13 @@ impl Target {
 /// Config if a table of the stream is unlogged, but the source's table is not.
 pub(crate) async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> {
     let found = session.client.rows(UNLOGGED, &[]).await;
-    for row in found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))? {
+    for row in
+        found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))?
+    {
         let (schema, name): (String, String) = (get(&row, 0)?, get(&row, 1)?);
-        let Some(shape) = to.fitted(&name::text(&schema, &name)) else { continue };
+        let Some(shape) = to.fitted(&name::text(&schema, &name)) else {
+            continue;
+        };
         if let Some(target) = Target::find(session, &schema, &name).await? {
             target.fit(&shape, &[])?;
         }
@@ -268,13 +307,35 @@ impl Binding {
         skip_equal: bool,
         latest: Option<&Shape>,
     ) -> Result<Self> {
-        let backfills = latest.map_or_else(Vec::new, |latest| widen::backfills(&target, &shape, latest));
+        let backfills =
+            latest.map_or_else(Vec::new, |latest| widen::backfills(&target, &shape, latest));
         target.fit(&shape, &backfills)?;
-        let index = |column: &Column| target.columns.iter().position(|existing| existing.name == column.name);
-        let map = shape.columns.iter().map(|column| index(column).unwrap_or_default()).collect();
-        let key: Vec<&str> = shape.key.iter().map(|&index| shape.columns[index].name.as_str()).collect();
+        let index = |column: &Column| {
+            target
+                .columns
+                .iter()
+                .position(|existing| existing.name == column.name)
+        };
+        let map = shape
+            .columns
+            .iter()
+            .map(|column| index(column).unwrap_or_default())
+            .collect();
+        let key: Vec<&str> = shape
+            .key
+            .iter()
+            .map(|&index| shape.columns[index].name.as_str())
+            .collect();
         let keyed = target.has_key(&key);
-        Ok(Self { table: Arc::clone(table), keyed, shape, map, target, skip_equal, backfills })
+        Ok(Self {
+            table: Arc::clone(table),
+            keyed,
+            shape,
+            map,
+            target,
+            skip_equal,
+            backfills,
+        })
     }
 
     /// Returns the destination's column for column `index` of the source's table.
@@ -284,37 +345,68 @@ impl Binding {
 
     /// Returns the form of the values in column `index` of the source's table.
     pub(crate) fn form(&self, index: usize) -> Form {
-        if self.shape.columns[index].binary { Form::Binary } else { Form::Text }
+        if self.shape.columns[index].binary {
+            Form::Binary
+        } else {
+            Form::Text
+        }
     }
 
     /// Returns the form of the values in column `index` when they come from a key. Teleport's keys are plain bytes,
     /// which is also their binary form.
     pub(crate) fn key_form(&self, index: usize) -> Form {
-        if self.shape.flat_key { Form::Binary } else { self.form(index) }
+        if self.shape.flat_key {
+            Form::Binary
+        } else {
+            self.form(index)
+        }
     }
 
     /// Returns the form (text or binary) of each of `columns`, which are indexes into the source's table. The first
     /// `keys` columns take their values from the row's key.
     pub(crate) fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
-        let form = |(position, &index)| if position < keys { self.key_form(index) } else { self.form(index) };
+        let form = |(position, &index)| {
+            if position < keys {
+                self.key_form(index)
+            } else {
+                self.form(index)
+            }
+        };
         columns.iter().enumerate().map(form).collect()
     }
 
     /// Returns the quoted name and the form of each of `columns` of the source's table, for a select list.
     pub(crate) fn selection(&self, columns: &[usize]) -> Vec<(&str, Form)> {
-        columns.iter().map(|&index| (&*self.column(index).quoted, self.form(index))).collect()
+        columns
+            .iter()
+            .map(|&index| (&*self.column(index).quoted, self.form(index)))
+            .collect()
     }
 
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
     pub(crate) fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
-        let TargetColumn { quoted, type_sql, to_enum, equality, .. } = self.column(index);
-        FeedColumn { name: quoted, type_sql, to_enum, equality, form }
+        let TargetColumn {
+            quoted,
+            type_sql,
+            to_enum,
+            equality,
+            ..
+        } = self.column(index);
+        FeedColumn {
+            name: quoted,
+            type_sql,
+            to_enum,
+            equality,
+            form,
+        }
     }
 
     /// Whether array parameters can hold the values of `columns`.
     pub(crate) fn in_arrays(&self, columns: &[usize]) -> bool {
         // Text values always fit: the server casts each element.
-        columns.iter().all(|&index| self.form(index) == Form::Text || self.column(index).in_arrays)
+        columns
+            .iter()
+            .all(|&index| self.form(index) == Form::Text || self.column(index).in_arrays)
     }
 
     /// Returns the form in which COPY can write rows into the table itself. `None` if the columns have different forms,
@@ -327,11 +419,14 @@ impl Binding {
 
     /// Whether inserts must override a GENERATED ALWAYS identity.
     pub(crate) fn overriding(&self) -> bool {
-        self.map.iter().any(|&index| self.target.columns[index].always)
+        self.map
+            .iter()
+            .any(|&index| self.target.columns[index].always)
     }
 
     /// Whether ON CONFLICT can set every column outside the key. It cannot set a GENERATED ALWAYS identity.
     pub(crate) fn updatable(&self) -> bool {
-        (0..self.map.len()).all(|index| self.shape.key.contains(&index) || !self.column(index).always)
+        (0..self.map.len())
+            .all(|index| self.shape.key.contains(&index) || !self.column(index).always)
     }
 }

@@ -31,14 +31,26 @@ const ATTRIBUTES: &str = "\
 /// # Errors
 /// Refused if the role may not add them, Config if one of them may have been renamed; also errors of the source.
 pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) -> Result<bool> {
-    let Some(source) = destination.source() else { return Ok(false) };
-    let tables = changes.iter().map(|row| row.table).filter(|table| !table.is_pseudo());
+    let Some(source) = destination.source() else {
+        return Ok(false);
+    };
+    let tables = changes
+        .iter()
+        .map(|row| row.table)
+        .filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();
     // Use a separate session: a new label is usable only after the transaction that adds it has ended.
     let session = Session::open(destination).await?;
     let mut any = false;
-    for table in source.tables().await?.iter().filter(|table| written.contains(table.name.as_str())) {
-        any |= extend(&session, &*Shape::of(table)?).await.map_err(|error| error.in_tables([&table.name]))?;
+    for table in source
+        .tables()
+        .await?
+        .iter()
+        .filter(|table| written.contains(table.name.as_str()))
+    {
+        any |= extend(&session, &*Shape::of(table)?)
+            .await
+            .map_err(|error| error.in_tables([&table.name]))?;
     }
     Ok(any)
 }
@@ -52,21 +64,34 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
             UserTypeKind::Composite(_) => ATTRIBUTES,
         };
         let name = qualified(&one.schema, &one.name);
-        let attempt = format!("write to table {:?} of the destination: its type {name}", shape.full_name());
+        let attempt = format!(
+            "write to table {:?} of the destination: its type {name}",
+            shape.full_name()
+        );
         let failed = |error| translate(&error, format!("look up type {name} at the destination"));
-        let there: Vec<String> = session.client.value(parts, &[&name]).await.map_err(failed)?;
+        let there: Vec<String> = session
+            .client
+            .value(parts, &[&name])
+            .await
+            .map_err(failed)?;
         let statements = match &one.kind {
             UserTypeKind::Enum(labels) => additions(&name, labels, &there),
             UserTypeKind::Composite(fields) => attributes(&name, fields, &there),
         };
-        for statement in statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))? {
+        for statement in
+            statements.map_err(|why| Error::config(format!("cannot {attempt}{why}")))?
+        {
             if let Err(error) = session.client.batch_execute(&statement).await {
                 let error = translate(&error, format!("{attempt} lacks a label or an attribute"));
                 let by_hand = format!(
                     "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
                          there as the type's owner"
                 );
-                return Err(if error.fault() == Fault::Refused { Error::refused(by_hand) } else { error });
+                return Err(if error.fault() == Fault::Refused {
+                    Error::refused(by_hand)
+                } else {
+                    error
+                });
             }
             tracing::info!(
                 %statement,
@@ -79,8 +104,15 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
 }
 
 /// Returns the statements that add the source's `labels` to the enum `name`, which has the labels `there`.
-pub(crate) fn additions(name: &str, labels: &[String], there: &[String]) -> Result<Vec<String>, String> {
-    let missing: Vec<&String> = labels.iter().filter(|label| !there.contains(label)).collect();
+pub(crate) fn additions(
+    name: &str,
+    labels: &[String],
+    there: &[String],
+) -> Result<Vec<String>, String> {
+    let missing: Vec<&String> = labels
+        .iter()
+        .filter(|label| !there.contains(label))
+        .collect();
     let left = there.iter().find(|label| !labels.contains(label));
     if let (Some(new), Some(old)) = (missing.first(), left) {
         let (new, old) = (literal(new), literal(old));
@@ -97,7 +129,10 @@ pub(crate) fn additions(name: &str, labels: &[String], there: &[String]) -> Resu
             (None, Some(first)) => format!(" before {}", literal(first)),
             (None, None) => String::new(),
         };
-        format!("alter type {name} add value if not exists {}{position}", literal(label))
+        format!(
+            "alter type {name} add value if not exists {}{position}",
+            literal(label)
+        )
     };
     Ok(missing.iter().map(add).collect())
 }
@@ -107,11 +142,19 @@ pub(crate) fn additions(name: &str, labels: &[String], there: &[String]) -> Resu
 fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<String>, String> {
     let ours: Vec<&str> = fields.iter().map(|(field, ..)| field.as_str()).collect();
     if !ours.iter().take(there.len()).eq(there) {
-        let lost: Vec<_> =
-            there.iter().filter(|field| !ours.contains(&field.as_str())).map(|field| quoted(field)).collect();
-        let new: Vec<_> = ours.iter().filter(|field| there.iter().all(|other| other != *field)).collect();
+        let lost: Vec<_> = there
+            .iter()
+            .filter(|field| !ours.contains(&field.as_str()))
+            .map(|field| quoted(field))
+            .collect();
+        let new: Vec<_> = ours
+            .iter()
+            .filter(|field| there.iter().all(|other| other != *field))
+            .collect();
         let action = match (&lost[..], &new[..]) {
-            ([old], [new]) if ours.len() == there.len() => format!("rename attribute {old} to {}", quoted(new)),
+            ([old], [new]) if ours.len() == there.len() => {
+                format!("rename attribute {old} to {}", quoted(new))
+            }
             ([], _) => "…".to_owned(),
             _ => format!("drop attribute {}", lost.join(", drop attribute ")),
         };
@@ -123,7 +166,11 @@ fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<Stri
         ));
     }
     let add = |(field, kind, collation): &Field| {
-        format!("alter type {name} add attribute {} {kind}{}", quoted(field), collate(collation.as_deref()))
+        format!(
+            "alter type {name} add attribute {} {kind}{}",
+            quoted(field),
+            collate(collation.as_deref())
+        )
     };
     Ok(fields[there.len()..].iter().map(add).collect())
 }
@@ -134,11 +181,26 @@ mod tests {
 
     #[test]
     fn enum_labels_are_added_in_source_order_unless_ambiguous() {
-        let texts = |labels: &[&str]| labels.iter().map(|label| (*label).to_owned()).collect::<Vec<_>>();
+        let texts = |labels: &[&str]| {
+            labels
+                .iter()
+                .map(|label| (*label).to_owned())
+                .collect::<Vec<_>>()
+        };
         let found = additions("m", &texts(&["a", "b", "c", "d"]), &texts(&["b"])).unwrap();
         let add = |rest: &str| format!("alter type m add value if not exists {rest}");
-        assert_eq!(found, [add("'a' before 'b'"), add("'c' after 'b'"), add("'d' after 'c'")]);
-        assert_eq!(additions("m", &texts(&["a"]), &texts(&["a", "own"])).unwrap(), [""; 0]);
+        assert_eq!(
+            found,
+            [
+                add("'a' before 'b'"),
+                add("'c' after 'b'"),
+                add("'d' after 'c'")
+            ]
+        );
+        assert_eq!(
+            additions("m", &texts(&["a"]), &texts(&["a", "own"])).unwrap(),
+            [""; 0]
+        );
         let why = additions("m", &texts(&["new"]), &texts(&["old"])).unwrap_err();
         assert!(why.contains("rename value 'old' to 'new'"), "{why}");
     }

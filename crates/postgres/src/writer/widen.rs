@@ -37,10 +37,15 @@ pub(crate) async fn widen(
     target: &Target,
     shape: &Arc<Shape>,
 ) -> Result<bool> {
-    let (new, before) = (additions(destination, target, shape, false)?, destination.fitted(&target.name));
-    if let Some((column, _)) =
-        new.iter().find(|(one, _)| before.as_ref().is_some_and(|old| old.column(&one.name).is_some()))
-    {
+    let (new, before) = (
+        additions(destination, target, shape, false)?,
+        destination.fitted(&target.name),
+    );
+    if let Some((column, _)) = new.iter().find(|(one, _)| {
+        before
+            .as_ref()
+            .is_some_and(|old| old.column(&one.name).is_some())
+    }) {
         return Err(Error::position_lost(format!(
             "cannot write to table {:?} of the destination: its column {:?} was dropped there; do not add it yourself: the \
              table is resynced at its next change, or when driftless starts",
@@ -49,7 +54,9 @@ pub(crate) async fn widen(
     }
     let has_added = add_columns(session, destination, target, shape, new).await?;
     if has_added {
-        destination.save_fits(&session.client, std::slice::from_ref(shape)).await?;
+        destination
+            .save_fits(&session.client, std::slice::from_ref(shape))
+            .await?;
     }
     Ok(has_added)
 }
@@ -69,11 +76,20 @@ pub(crate) async fn add_columns(
         create_types(session, destination, shape).await?;
     }
     for (column, older) in additions {
-        let attempt = format!("add column {:?} to table {:?} of the destination", column.name, target.name);
+        let attempt = format!(
+            "add column {:?} to table {:?} of the destination",
+            column.name, target.name
+        );
         let sql = add(&target.sql, column, older);
-        if let Err(error) = session.client.batch_execute(&locks::with_short_timeout(&sql)).await {
+        if let Err(error) = session
+            .client
+            .batch_execute(&locks::with_short_timeout(&sql))
+            .await
+        {
             if error.code() == Some(&SqlState::DUPLICATE_COLUMN) {
-                return Err(Error::transient(format!("cannot {attempt}: another process has just added that column")));
+                return Err(Error::transient(format!(
+                    "cannot {attempt}: another process has just added that column"
+                )));
             }
             if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Err(Error::refused(format!(
@@ -83,7 +99,11 @@ pub(crate) async fn add_columns(
             }
             let error = translate(&error, attempt);
             let locked = locks::is_locked(&error);
-            return Err(if locked { locks::with_lock_holder(destination, error, &target.sql).await } else { error });
+            return Err(if locked {
+                locks::with_lock_holder(destination, error, &target.sql).await
+            } else {
+                error
+            });
         }
         tracing::info!(table = %target.name, column = %column.name, "added a column of the source to the destination table");
         if column.not_null && older.is_none() {
@@ -100,22 +120,42 @@ pub(crate) async fn add_columns(
 }
 
 /// Creates the types and functions that a table needs. If the destination refuses one, the statement that names it fails.
-pub(crate) async fn create_types(session: &Session, destination: &Destination, shape: &Arc<Shape>) -> Result<()> {
+pub(crate) async fn create_types(
+    session: &Session,
+    destination: &Destination,
+    shape: &Arc<Shape>,
+) -> Result<()> {
     if let Some(schema) = destination.schema() {
         let shapes = [Arc::clone(shape)];
-        let restored =
-            Box::pin(async { schema.restore(&Session::for_schema(destination).await?, &shapes, Stage::Types).await });
+        let restored = Box::pin(async {
+            schema
+                .restore(
+                    &Session::for_schema(destination).await?,
+                    &shapes,
+                    Stage::Types,
+                )
+                .await
+        });
         if shape.script.table.is_empty() {
             return restored.await.map(drop);
         }
         // The source may be gone while a journal still has changes.
-        if let Ok(Ok(_)) = tokio::time::timeout(destination.endpoint.limits().facts, restored).await {
+        if let Ok(Ok(_)) = tokio::time::timeout(destination.endpoint.limits().facts, restored).await
+        {
             return Ok(());
         }
     }
     for statement in &shape.script.needs {
-        let created = session.client.batch_execute(&create::unless_there(statement)).await;
-        match created.map_err(|error| translate(&error, format!("create what table {:?} needs", shape.full_name()))) {
+        let created = session
+            .client
+            .batch_execute(&create::unless_there(statement))
+            .await;
+        match created.map_err(|error| {
+            translate(
+                &error,
+                format!("create what table {:?} needs", shape.full_name()),
+            )
+        }) {
             Err(error) if !error.fault().is_transient() => {
                 tracing::warn!(%error, "the destination refused a part of the schema")
             }
@@ -127,7 +167,11 @@ pub(crate) async fn create_types(session: &Session, destination: &Destination, s
 
 /// Whether a column names something outside of `pg_catalog`.
 pub(crate) fn needs_objects(column: &Column) -> bool {
-    column.default.iter().chain([&column.type_name]).any(|text| text.contains('.'))
+    column
+        .default
+        .iter()
+        .chain([&column.type_name])
+        .any(|text| text.contains('.'))
 }
 
 /// Returns the columns that [`widen`] adds, each with its value in existing rows. If the table `is_resynced`
@@ -167,8 +211,14 @@ pub(crate) fn additions<'s>(
 /// # Errors
 /// PositionLost if older rows lack the source's values in these columns.
 pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
-    let Some(before) = destination.fitted(&target.name) else { return Ok(()) };
-    let mut added = shape.columns.iter().filter(|column| before.column(&column.name).is_none()).peekable();
+    let Some(before) = destination.fitted(&target.name) else {
+        return Ok(());
+    };
+    let mut added = shape
+        .columns
+        .iter()
+        .filter(|column| before.column(&column.name).is_none())
+        .peekable();
     if added.peek().is_none() || !added.all(|column| target.column(&column.name).is_some()) {
         return Ok(());
     }
@@ -188,16 +238,28 @@ pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Sha
 /// Lists the columns in which the destination's rows may lack the source's values: those that it has lost since the
 /// earlier definition `before`, and new ones to which it has given another value in older rows.
 pub(crate) fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
-    let is_unfilled = |column: &&Column| match (target.column(&column.name), before.column(&column.name)) {
-        (Some(existing), None) => older(column, shape, Some(before)) != Some(existing.older.as_deref()),
-        (None, Some(_)) => true,
-        _ => false,
-    };
-    shape.columns.iter().filter(is_unfilled).map(|column| format!("{:?}", column.name)).collect()
+    let is_unfilled =
+        |column: &&Column| match (target.column(&column.name), before.column(&column.name)) {
+            (Some(existing), None) => {
+                older(column, shape, Some(before)) != Some(existing.older.as_deref())
+            }
+            (None, Some(_)) => true,
+            _ => false,
+        };
+    shape
+        .columns
+        .iter()
+        .filter(is_unfilled)
+        .map(|column| format!("{:?}", column.name))
+        .collect()
 }
 
 fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
-    shape.columns.iter().filter(|column| target.column(&column.name).is_none()).collect()
+    shape
+        .columns
+        .iter()
+        .filter(|column| target.column(&column.name).is_none())
+        .collect()
 }
 
 /// Returns an explanation if the source may have renamed a column. driftless suspects a rename if each of the two
@@ -207,17 +269,33 @@ fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
 /// suggests a rename only if `before` has that column too.
 pub(crate) fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
     let missing = missing(target, shape);
-    let computed = |name: &str| shape.generated.iter().any(|generated| generated.column.name == name);
+    let computed = |name: &str| {
+        shape
+            .generated
+            .iter()
+            .any(|generated| generated.column.name == name)
+    };
     let is_left = |existing: &&TargetColumn| {
         let had = before.is_none_or(|before| before.column(&existing.name).is_some());
-        had && !existing.generated && shape.column(&existing.name).is_none() && !computed(&existing.name)
+        had && !existing.generated
+            && shape.column(&existing.name).is_none()
+            && !computed(&existing.name)
     };
     let left: Vec<&TargetColumn> = target.columns.iter().filter(is_left).collect();
     let needed = left.iter().filter(|existing| existing.required).count();
-    if missing.is_empty() || left.is_empty() || target.misfits(shape, &[]).len() > missing.len() + needed {
+    if missing.is_empty()
+        || left.is_empty()
+        || target.misfits(shape, &[]).len() > missing.len() + needed
+    {
         return None;
     }
-    let list = |names: Vec<&str>| names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
+    let list = |names: Vec<&str>| {
+        names
+            .iter()
+            .map(|name| format!("{name:?}"))
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
     Some(format!(
         "table {:?} of the destination: it has no column {}, and the source has no column {}: if the column was \
          renamed at the source, rename it at the destination too; if not, add the missing column yourself, {THEN}",
@@ -234,8 +312,9 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
         return Some(column.older.as_deref());
     }
     // If the source has rewritten all rows, perhaps when it added the column, each row may have its own value.
-    let same_rows =
-        |files: &String| files.is_empty() || before.is_some_and(|before| before.rewritten.as_ref() == Some(files));
+    let same_rows = |files: &String| {
+        files.is_empty() || before.is_some_and(|before| before.rewritten.as_ref() == Some(files))
+    };
     let is_always_null = column.default.is_none() && column.identity.is_none() && !column.not_null;
     (is_always_null || shape.rewritten.as_ref().is_some_and(same_rows)).then_some(None)
 }
@@ -244,7 +323,10 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
 fn add(table: &str, column: &Column, older: Option<&str>) -> String {
     let name = name::quoted(&column.name);
     let collation = name::collate(column.collation.as_deref());
-    let mut out = format!("alter table {table} add column {name} {}{collation}", column.type_name);
+    let mut out = format!(
+        "alter table {table} add column {name} {}{collation}",
+        column.type_name
+    );
     if let Some(older) = older {
         out.push_str(&format!(" default {}", name::literal(older)));
         if column.not_null {
@@ -252,8 +334,12 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
         }
     }
     match &column.default {
-        Some(default) => out.push_str(&format!("; alter table {table} alter column {name} set default {default}")),
-        None if older.is_some() => out.push_str(&format!("; alter table {table} alter column {name} drop default")),
+        Some(default) => out.push_str(&format!(
+            "; alter table {table} alter column {name} set default {default}"
+        )),
+        None if older.is_some() => out.push_str(&format!(
+            "; alter table {table} alter column {name} drop default"
+        )),
         None => {}
     }
     out
@@ -264,14 +350,23 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
 /// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
 pub(crate) fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
     let mut out = Vec::new();
-    for column in latest.columns.iter().filter(|column| shape.column(&column.name).is_none()) {
-        let Some(existing) = target.column(&column.name) else { continue };
+    for column in latest
+        .columns
+        .iter()
+        .filter(|column| shape.column(&column.name).is_none())
+    {
+        let Some(existing) = target.column(&column.name) else {
+            continue;
+        };
         let value = match older(column, latest, Some(shape)) {
             Some(Some(value)) => name::literal(value),
             Some(None) if column.default.is_some() && !column.not_null => "null".to_owned(),
             _ => continue,
         };
-        out.push((existing.quoted.clone(), format!("{value}::{}", existing.full_type)));
+        out.push((
+            existing.quoted.clone(),
+            format!("{value}::{}", existing.full_type),
+        ));
     }
     out
 }
@@ -281,7 +376,11 @@ mod tests {
     use super::*;
 
     fn column(name: &str) -> Column {
-        Column { name: name.into(), type_name: "integer".into(), ..Column::default() }
+        Column {
+            name: name.into(),
+            type_name: "integer".into(),
+            ..Column::default()
+        }
     }
 
     fn shape(names: &[&str]) -> Shape {
@@ -332,25 +431,57 @@ mod tests {
         let begin = "alter table x add column \"c\" integer";
         for (column, rest) in [
             (with(None, None, false), ""),
-            (with(None, Some("0"), false), "; alter table x alter column \"c\" set default 0"),
-            (with(Some("5"), None, true), " default '5' not null; alter table x alter column \"c\" drop default"),
-            (with(Some("5"), Some("7"), false), " default '5'; alter table x alter column \"c\" set default 7"),
-            (with(None, Some("0"), true), "; alter table x alter column \"c\" set default 0"),
+            (
+                with(None, Some("0"), false),
+                "; alter table x alter column \"c\" set default 0",
+            ),
+            (
+                with(Some("5"), None, true),
+                " default '5' not null; alter table x alter column \"c\" drop default",
+            ),
+            (
+                with(Some("5"), Some("7"), false),
+                " default '5'; alter table x alter column \"c\" set default 7",
+            ),
+            (
+                with(None, Some("0"), true),
+                "; alter table x alter column \"c\" set default 0",
+            ),
         ] {
-            assert_eq!(add("x", &column, column.older.as_deref()), format!("{begin}{rest}"));
+            assert_eq!(
+                add("x", &column, column.older.as_deref()),
+                format!("{begin}{rest}")
+            );
         }
     }
 
     #[test]
     fn existing_column_is_unfilled_if_older_rows_differ() {
-        let (before, mut now, mut target) = (shape(&["a"]), shape(&["a", "c"]), target(&["a", "c"]));
-        assert_eq!(unfilled(&target, &now, &before), [""; 0], "older rows have NULL on both sides");
+        let (before, mut now, mut target) =
+            (shape(&["a"]), shape(&["a", "c"]), target(&["a", "c"]));
+        assert_eq!(
+            unfilled(&target, &now, &before),
+            [""; 0],
+            "older rows have NULL on both sides"
+        );
         now.columns[1].older = Some("5".into());
         assert_eq!(unfilled(&target, &now, &before), ["\"c\""]);
-        assert_eq!(unfilled(&target, &now, &now), [""; 0], "the column is not new");
-        assert_eq!(unfilled(&self::target(&["a"]), &now, &now), ["\"c\""], "the destination has lost the column");
+        assert_eq!(
+            unfilled(&target, &now, &now),
+            [""; 0],
+            "the column is not new"
+        );
+        assert_eq!(
+            unfilled(&self::target(&["a"]), &now, &now),
+            ["\"c\""],
+            "the destination has lost the column"
+        );
         target.columns[1].older = Some("5".into());
-        assert_eq!(unfilled(&target, &now, &before), [""; 0], "the sink added the column with the same default");
+        assert_eq!(
+            unfilled(&target, &now, &before),
+            [""; 0],
+            "the sink added the column with the same default"
+        );
     }
 
     #[test]
@@ -359,7 +490,11 @@ mod tests {
         defaulted.default = Some("0".into());
         let (then, mut now) = (shape(&["a"]), shape(&["a", "c"]));
         assert_eq!(older(&defaulted, &now, Some(&then)), Some(None));
-        assert_eq!(older(&defaulted, &now, None), None, "the earlier shape of the table is unknown");
+        assert_eq!(
+            older(&defaulted, &now, None),
+            None,
+            "the earlier shape of the table is unknown"
+        );
         now.rewritten = Some("8".into());
         assert_eq!(older(&defaulted, &now, Some(&then)), None);
         assert_eq!(
@@ -380,11 +515,18 @@ mod tests {
         let (old, new) = (shape(&["a", "v"]), shape(&["a", "u"]));
         for before in [None, Some(&old)] {
             let why = renamed(&target(&["a", "v"]), &new, before).unwrap();
-            assert!(why.contains("no column \"u\"") && why.contains("no column \"v\""), "{why}");
+            assert!(
+                why.contains("no column \"u\"") && why.contains("no column \"v\""),
+                "{why}"
+            );
         }
         let wider = shape(&["a", "v", "w"]);
         let own = target(&["a", "v", "own"]);
-        assert_eq!(renamed(&own, &wider, Some(&old)), None, "only the destination ever had this column");
+        assert_eq!(
+            renamed(&own, &wider, Some(&old)),
+            None,
+            "only the destination ever had this column"
+        );
         assert!(renamed(&own, &wider, None).is_some());
         assert_eq!(renamed(&own, &old, None), None, "no column is missing");
     }
@@ -396,7 +538,13 @@ mod tests {
         new.columns[2].default = Some("0".into());
         let found = backfills(&target(&["a", "b", "c", "d"]), &old, &new);
         let filling = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(found, [filling("\"b\"", "'5'::integer"), filling("\"c\"", "null::integer")]);
+        assert_eq!(
+            found,
+            [
+                filling("\"b\"", "'5'::integer"),
+                filling("\"c\"", "null::integer")
+            ]
+        );
         assert_eq!(backfills(&target(&["a"]), &old, &new), []);
     }
 }

@@ -26,7 +26,11 @@ impl Fixture {
         let database = pg::primary().database(hint);
         let options = pg_options(database.clone(), pg::primary().url(&database));
         let endpoint = Endpoint::new(&options).unwrap();
-        let this = Self { database, options, endpoint };
+        let this = Self {
+            database,
+            options,
+            endpoint,
+        };
         this.psql("create table a (id int primary key, v text); insert into a values (1, 'x')");
         this
     }
@@ -36,11 +40,15 @@ impl Fixture {
     }
 
     fn slot(&self, column: &str) -> String {
-        self.psql(&format!("select {column} from pg_replication_slots where slot_name = '{}'", self.options.slot()))
+        self.psql(&format!(
+            "select {column} from pg_replication_slots where slot_name = '{}'",
+            self.options.slot()
+        ))
     }
 
     async fn snapshot_position(&self) -> Result<snapshot_position::SnapshotPosition, Error> {
-        snapshot_position::snapshot_position(&self.endpoint, &self.options, &names(&["a"]), false).await
+        snapshot_position::snapshot_position(&self.endpoint, &self.options, &names(&["a"]), false)
+            .await
     }
 
     async fn client(&self) -> Client {
@@ -48,7 +56,10 @@ impl Fixture {
     }
 
     async fn prove(&self, from: &Checkpoint) -> Result<Lsn, Error> {
-        let (client, mut conn) = (self.client().await, self.endpoint.replication().await.unwrap());
+        let (client, mut conn) = (
+            self.client().await,
+            self.endpoint.replication().await.unwrap(),
+        );
         let identity = head::identify(&mut conn).await.unwrap();
         let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
         let server = prove::Server {
@@ -72,7 +83,10 @@ impl Drop for Fixture {
 }
 
 fn names(tables: &[&str]) -> Vec<TableName> {
-    tables.iter().map(|table| TableName::new("public", *table)).collect()
+    tables
+        .iter()
+        .map(|table| TableName::new("public", *table))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +94,10 @@ async fn a_pin_creates_publication_and_slot_only_once() {
     let f = Fixture::new("pinned");
     let first = f.snapshot_position().await.unwrap();
     assert!(first.made_slot);
-    assert_eq!(f.slot("plugin || ' ' || temporary || ' ' || active"), "pgoutput false false");
+    assert_eq!(
+        f.slot("plugin || ' ' || temporary || ' ' || active"),
+        "pgoutput false false"
+    );
     assert_eq!(f.psql("select tablename from pg_publication_tables"), "a");
     assert_eq!(f.psql("select pubviaroot from pg_publication"), "t");
     let before: Lsn = f.slot("confirmed_flush_lsn").parse().unwrap();
@@ -94,7 +111,10 @@ async fn a_pin_creates_publication_and_slot_only_once() {
     let expected = format!("pg/{id}/{oid}/{}", f.options.slot());
     let checkpoint = second.checkpoint(&f.options.slot());
     let (partition, position) = checkpoint.iter().next().unwrap();
-    assert_eq!((partition.as_str(), position), (expected.as_str(), &second.at.position()));
+    assert_eq!(
+        (partition.as_str(), position),
+        (expected.as_str(), &second.at.position())
+    );
     assert_eq!(f.prove(&checkpoint).await.unwrap(), second.at);
 }
 
@@ -103,15 +123,23 @@ async fn a_pin_waits_only_for_transactions_that_were_already_open() {
     let f = Fixture::new("waiting");
     f.snapshot_position().await.unwrap();
     let writer = f.endpoint.session(&Session::WRITE).await.unwrap();
-    writer.batch_execute("begin; insert into a values (7, 'open')").await.unwrap();
+    writer
+        .batch_execute("begin; insert into a values (7, 'open')")
+        .await
+        .unwrap();
     let snapshot_position = f.snapshot_position();
     tokio::pin!(snapshot_position);
     assert!(
-        tokio::time::timeout(Duration::from_millis(600), snapshot_position.as_mut()).await.is_err(),
+        tokio::time::timeout(Duration::from_millis(600), snapshot_position.as_mut())
+            .await
+            .is_err(),
         "the pin must wait for the open transaction"
     );
     let other = f.endpoint.session(&Session::WRITE).await.unwrap();
-    other.batch_execute("begin; insert into a values (8, 'later')").await.unwrap();
+    other
+        .batch_execute("begin; insert into a values (8, 'later')")
+        .await
+        .unwrap();
     writer.batch_execute("commit").await.unwrap();
     tokio::time::timeout(PATIENCE, snapshot_position)
         .await
@@ -132,15 +160,27 @@ async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
     let source = PostgresSource::new(&options).unwrap();
     let head = async || {
         let head = source.head().await.unwrap();
-        head.iter().next().unwrap().1.to_string().trim_start_matches('@').to_owned()
+        head.iter()
+            .next()
+            .unwrap()
+            .1
+            .to_string()
+            .trim_start_matches('@')
+            .to_owned()
     };
     head().await;
     let before = server.psql(&database, "select pg_current_wal_insert_lsn()");
-    let writer = Endpoint::new(&options).unwrap().session(&Session::WRITE).await.unwrap();
+    let writer = Endpoint::new(&options)
+        .unwrap()
+        .session(&Session::WRITE)
+        .await
+        .unwrap();
     let rows = "begin; insert into a select i, repeat('x', 100) from generate_series(1, 500) i";
     writer.batch_execute(rows).await.unwrap();
     let flushed = format!("select pg_current_wal_flush_lsn() > '{before}'");
-    until("the server has flushed pages of the transaction", || server.psql(&database, &flushed) == "t");
+    until("the server has flushed pages of the transaction", || {
+        server.psql(&database, &flushed) == "t"
+    });
     let head_lies = format!("select '{}'::pg_lsn <= '{before}'", head().await);
     assert_eq!(server.psql(&database, &head_lies), "t", "{head_lies}");
     writer.batch_execute("commit").await.unwrap();
@@ -153,24 +193,46 @@ async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
 async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
     let f = Fixture::new("blocked");
     let writer = f.endpoint.session(&Session::WRITE).await.unwrap();
-    writer.batch_execute("begin; insert into a values (7, 'open')").await.unwrap();
-    let pid: i32 = writer.query_one("select pg_backend_pid()", &[]).await.unwrap().get(0);
+    writer
+        .batch_execute("begin; insert into a values (7, 'open')")
+        .await
+        .unwrap();
+    let pid: i32 = writer
+        .query_one("select pg_backend_pid()", &[])
+        .await
+        .unwrap()
+        .get(0);
     let (client, mut conn) = (f.client().await, f.endpoint.replication().await.unwrap());
     let lines = driftless_testkit::log::Lines::default();
     let made = lines.during(async {
-        let create = slot::create(&mut conn, &client, "blocked_slot", Duration::from_millis(200));
+        let create = slot::create(
+            &mut conn,
+            &client,
+            "blocked_slot",
+            Duration::from_millis(200),
+        );
         tokio::pin!(create);
         let deadline = Instant::now() + PATIENCE;
         while !lines.text().contains(&format!("process {pid} (open for")) {
-            assert!(Instant::now() < deadline, "the log names no process: {}", lines.text());
-            assert!(tokio::time::timeout(Duration::from_millis(100), create.as_mut()).await.is_err());
+            assert!(
+                Instant::now() < deadline,
+                "the log names no process: {}",
+                lines.text()
+            );
+            assert!(
+                tokio::time::timeout(Duration::from_millis(100), create.as_mut())
+                    .await
+                    .is_err()
+            );
         }
         writer.batch_execute("commit").await.unwrap();
         create.await.unwrap()
     });
     let point = made.await;
     assert_eq!(
-        f.psql("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'blocked_slot'"),
+        f.psql(
+            "select confirmed_flush_lsn from pg_replication_slots where slot_name = 'blocked_slot'"
+        ),
         point.to_string()
     );
     assert!(slot::drop(&client, "blocked_slot").await.unwrap());
@@ -182,15 +244,27 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
 async fn a_foreign_or_busy_slot_is_refused() {
     let f = Fixture::new("foreign");
     let name = f.options.slot();
-    f.psql(&format!("select pg_create_logical_replication_slot('{name}', 'test_decoding')"));
+    f.psql(&format!(
+        "select pg_create_logical_replication_slot('{name}', 'test_decoding')"
+    ));
     let error = f.snapshot_position().await.unwrap_err();
-    assert!(error.fault() == Fault::Refused && error.to_string().contains("test_decoding"), "{error}");
+    assert!(
+        error.fault() == Fault::Refused && error.to_string().contains("test_decoding"),
+        "{error}"
+    );
     f.psql(&format!("select pg_drop_replication_slot('{name}')"));
     f.snapshot_position().await.unwrap();
     // First a reader with another application name, then one with ours.
-    for (stream, fault) in [("another", Fault::Refused), (f.options.pipeline.as_str(), Fault::Transient)] {
+    for (stream, fault) in [
+        ("another", Fault::Refused),
+        (f.options.pipeline.as_str(), Fault::Transient),
+    ] {
         let options = pg_options(stream, f.options.conn_string.clone());
-        let mut reader = Endpoint::new(&options).unwrap().replication().await.unwrap();
+        let mut reader = Endpoint::new(&options)
+            .unwrap()
+            .replication()
+            .await
+            .unwrap();
         start(&mut reader, &f.options).await;
         let error = f.snapshot_position().await.unwrap_err();
         assert_eq!(error.fault(), fault, "{error}");
@@ -215,14 +289,20 @@ async fn start(conn: &mut ReplicationConn, options: &Options) {
     postgres_protocol::message::frontend::query(&sql, &mut message).unwrap();
     conn.send(&message).await.unwrap();
     let mut first = [0];
-    tokio::io::AsyncReadExt::read_exact(&mut conn.stream, &mut first).await.unwrap();
+    tokio::io::AsyncReadExt::read_exact(&mut conn.stream, &mut first)
+        .await
+        .unwrap();
     assert_eq!(first[0], b'W');
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_or_missing_slot_is_a_gap() {
     let f = Fixture::new("lost");
-    let checkpoint = f.snapshot_position().await.unwrap().checkpoint(&f.options.slot());
+    let checkpoint = f
+        .snapshot_position()
+        .await
+        .unwrap()
+        .checkpoint(&f.options.slot());
     let client = f.client().await;
     slot::drop(&client, &f.options.slot()).await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
@@ -236,28 +316,51 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
-    let server = pg::Pg::start("small-wal", &["max_slot_wal_keep_size=1MB", "min_wal_size=32MB", "max_wal_size=32MB"]);
+    let server = pg::Pg::start(
+        "small-wal",
+        &[
+            "max_slot_wal_keep_size=1MB",
+            "min_wal_size=32MB",
+            "max_wal_size=32MB",
+        ],
+    );
     let options = pg_options("small", server.url("postgres"));
     let endpoint = Endpoint::new(&options).unwrap();
     server.psql("postgres", "create table a (id int primary key, v text)");
-    let first = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false).await.unwrap();
+    let first = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false)
+        .await
+        .unwrap();
     let client = endpoint.session(&Session::ADMIN).await.unwrap();
     let deadline = Instant::now() + PATIENCE;
     let state = loop {
-        server.psql("postgres", "insert into a values (1, '') on conflict do nothing");
+        server.psql(
+            "postgres",
+            "insert into a values (1, '') on conflict do nothing",
+        );
         server.psql("postgres", "select pg_switch_wal()");
         server.psql("postgres", "checkpoint");
-        let state = slot::inspect(&client, &options.slot()).await.unwrap().unwrap();
+        let state = slot::inspect(&client, &options.slot())
+            .await
+            .unwrap()
+            .unwrap();
         if state.why_unreadable().is_some() {
             break state;
         }
         assert!(Instant::now() < deadline, "{state:?}");
     };
     assert_eq!(state.wal_status.as_deref(), Some("lost"));
-    let second = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false).await.unwrap();
+    let second = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false)
+        .await
+        .unwrap();
     assert!(second.made_slot && second.at > first.at);
-    let state = slot::inspect(&client, &options.slot()).await.unwrap().unwrap();
-    assert!(state.why_unreadable().is_none() && state.retained.is_some(), "{state:?}");
+    let state = slot::inspect(&client, &options.slot())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        state.why_unreadable().is_none() && state.retained.is_some(),
+        "{state:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -268,22 +371,51 @@ async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
     f.psql("create table b (id int primary key); create table nokey (v int); create table late (id int primary key deferrable)");
     f.psql("create table parts (id int primary key) partition by range (id)");
     f.psql("create table parts_1 partition of parts for values from (0) to (10)");
-    let published = || f.psql("select string_agg(tablename, ',' order by tablename) from pg_publication_tables");
-    assert!(publication::ensure(&client, &name, &names(&["a", "parts"]), true).await.unwrap());
+    let published = || {
+        f.psql("select string_agg(tablename, ',' order by tablename) from pg_publication_tables")
+    };
+    assert!(
+        publication::ensure(&client, &name, &names(&["a", "parts"]), true)
+            .await
+            .unwrap()
+    );
     assert_eq!(published(), "a,parts");
-    assert!(!publication::ensure(&client, &name, &names(&["parts", "a"]), true).await.unwrap());
-    assert!(publication::ensure(&client, &name, &names(&["b", "a"]), true).await.unwrap());
+    assert!(
+        !publication::ensure(&client, &name, &names(&["parts", "a"]), true)
+            .await
+            .unwrap()
+    );
+    assert!(
+        publication::ensure(&client, &name, &names(&["b", "a"]), true)
+            .await
+            .unwrap()
+    );
     assert_eq!(published(), "a,b");
     for (bad, fix) in [("nokey", "full"), ("late", "full")] {
-        let error = publication::ensure(&client, &name, &names(&["a", bad]), true).await.unwrap_err();
-        assert!(error.fault() == Fault::Config && error.to_string().contains(bad), "{error}");
+        let error = publication::ensure(&client, &name, &names(&["a", bad]), true)
+            .await
+            .unwrap_err();
+        assert!(
+            error.fault() == Fault::Config && error.to_string().contains(bad),
+            "{error}"
+        );
         assert_eq!(published(), "a,b", "a refused change must be rolled back");
         f.psql(&format!("alter table {bad} replica identity {fix}"));
-        assert!(publication::ensure(&client, &name, &names(&["a", bad]), true).await.unwrap());
-        assert!(publication::ensure(&client, &name, &names(&["a", "b"]), true).await.unwrap());
+        assert!(
+            publication::ensure(&client, &name, &names(&["a", bad]), true)
+                .await
+                .unwrap()
+        );
+        assert!(
+            publication::ensure(&client, &name, &names(&["a", "b"]), true)
+                .await
+                .unwrap()
+        );
     }
     f.psql("alter table parts_1 replica identity nothing");
-    let error = publication::ensure(&client, &name, &names(&["parts"]), true).await.unwrap_err();
+    let error = publication::ensure(&client, &name, &names(&["parts"]), true)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("parts_1"), "{error}");
     f.psql("update nokey set v = 1; update parts set id = 1");
     assert!(publication::drop(&client, &name).await.unwrap());
@@ -295,25 +427,57 @@ async fn printed_statements_create_what_driftless_may_not() {
     let f = Fixture::new("by_hand");
     let client = f.client().await;
     let (name, tables) = (f.options.publication(), names(&["a"]));
-    let error = publication::ensure(&client, &name, &tables, false).await.unwrap_err();
+    let error = publication::ensure(&client, &name, &tables, false)
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Config);
-    let unmanaged = Options { manage_slot: false, manage_publication: false, ..f.options.clone() };
-    assert!(snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false).await.is_err());
-    assert_eq!(f.psql("select count(*) from pg_publication"), "0", "P8: driftless must not create a publication");
+    let unmanaged = Options {
+        manage_slot: false,
+        manage_publication: false,
+        ..f.options.clone()
+    };
+    assert!(
+        snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false)
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        f.psql("select count(*) from pg_publication"),
+        "0",
+        "P8: driftless must not create a publication"
+    );
     let role = format!("{}_weak", f.database);
-    f.psql(&format!("create role {role} login replication password 'planted-weak'; grant select on a to {role}"));
-    let conn_string =
-        format!("host=127.0.0.1 port={} dbname={} user={role} password=planted-weak", pg::primary().port, f.database);
+    f.psql(&format!(
+        "create role {role} login replication password 'planted-weak'; grant select on a to {role}"
+    ));
+    let conn_string = format!(
+        "host=127.0.0.1 port={} dbname={} user={role} password=planted-weak",
+        pg::primary().port,
+        f.database
+    );
     let weak = pg_options(f.options.pipeline.clone(), conn_string);
     let endpoint = Endpoint::new(&weak).unwrap();
-    let error = snapshot_position::snapshot_position(&endpoint, &weak, &tables, false).await.unwrap_err().to_string();
-    let statement = error.split("run as the owner of the tables: ").nth(1).expect(&error);
+    let error = snapshot_position::snapshot_position(&endpoint, &weak, &tables, false)
+        .await
+        .unwrap_err()
+        .to_string();
+    let statement = error
+        .split("run as the owner of the tables: ")
+        .nth(1)
+        .expect(&error);
     f.psql(statement);
-    snapshot_position::snapshot_position(&endpoint, &weak, &tables, false).await.unwrap();
+    snapshot_position::snapshot_position(&endpoint, &weak, &tables, false)
+        .await
+        .unwrap();
     let slot_statement = slot::statement(&f.options.slot());
     slot::drop(&client, &f.options.slot()).await.unwrap();
     f.psql(&slot_statement);
-    assert!(!snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false).await.unwrap().made_slot);
+    assert!(
+        !snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false)
+            .await
+            .unwrap()
+            .made_slot
+    );
     f.psql(&format!("drop owned by {role}; drop role {role}"));
 }
 
@@ -321,7 +485,11 @@ async fn printed_statements_create_what_driftless_may_not() {
 async fn after_a_failover_only_positions_before_the_fork_are_valid() {
     let server = pg::Pg::start("failover", &[]);
     let options = pg_options("failover", server.url("postgres"));
-    let f = Fixture { database: "postgres".into(), endpoint: Endpoint::new(&options).unwrap(), options };
+    let f = Fixture {
+        database: "postgres".into(),
+        endpoint: Endpoint::new(&options).unwrap(),
+        options,
+    };
     server.psql("postgres", "create table a (id int primary key, v text)");
     let before = f.snapshot_position().await.unwrap();
     assert_eq!(before.identity.timeline, 1);
@@ -335,23 +503,57 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
     server.spawn(&[]);
     server.wait_ready();
     assert_eq!(server.psql("postgres", "select pg_promote()"), "t");
-    server.psql("postgres", "insert into a select g, 'x' from generate_series(1, 1000) g; checkpoint");
+    server.psql(
+        "postgres",
+        "insert into a select g, 'x' from generate_series(1, 1000) g; checkpoint",
+    );
     let mut conn = f.endpoint.replication().await.unwrap();
     let identity = head::identify(&mut conn).await.unwrap();
-    assert_eq!((identity.timeline, &identity.system), (2, &before.identity.system));
+    assert_eq!(
+        (identity.timeline, &identity.system),
+        (2, &before.identity.system)
+    );
     let ancestors = head::ancestors(&mut conn, 2).await.unwrap();
     assert_eq!((ancestors.len(), ancestors[0].timeline), (1, 1));
     let fork = ancestors[0].at;
     assert!(before.at <= fork);
-    assert_eq!(f.prove(&before.checkpoint(&f.options.slot())).await.unwrap(), before.at);
-    let beyond = snapshot_position::SnapshotPosition { at: Lsn(fork.0 + 8), ..before.clone() };
-    let error = f.prove(&beyond.checkpoint(&f.options.slot())).await.unwrap_err();
-    assert!(error.fault() == Fault::PositionLost && error.to_string().contains("timeline 1"), "{error}");
-    let ahead = snapshot_position::SnapshotPosition { at: Lsn(fork.0 + (1 << 40)), ..before };
-    let error = f.prove(&ahead.checkpoint(&f.options.slot())).await.unwrap_err();
-    assert!(error.to_string().contains("lacks changes that driftless has read"), "{error}");
+    assert_eq!(
+        f.prove(&before.checkpoint(&f.options.slot()))
+            .await
+            .unwrap(),
+        before.at
+    );
+    let beyond = snapshot_position::SnapshotPosition {
+        at: Lsn(fork.0 + 8),
+        ..before.clone()
+    };
+    let error = f
+        .prove(&beyond.checkpoint(&f.options.slot()))
+        .await
+        .unwrap_err();
+    assert!(
+        error.fault() == Fault::PositionLost && error.to_string().contains("timeline 1"),
+        "{error}"
+    );
+    let ahead = snapshot_position::SnapshotPosition {
+        at: Lsn(fork.0 + (1 << 40)),
+        ..before
+    };
+    let error = f
+        .prove(&ahead.checkpoint(&f.options.slot()))
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("lacks changes that driftless has read"),
+        "{error}"
+    );
     // The old slot holds no position after the fork.
     let after = f.snapshot_position().await.unwrap();
-    assert_eq!(f.prove(&after.checkpoint(&f.options.slot())).await.unwrap(), after.at);
+    assert_eq!(
+        f.prove(&after.checkpoint(&f.options.slot())).await.unwrap(),
+        after.at
+    );
     assert!(after.at > fork && after.made_slot && !f.snapshot_position().await.unwrap().made_slot);
 }

@@ -12,19 +12,32 @@ use crate::pg_options;
 fn errors(findings: &[Finding]) -> Vec<&Finding> {
     for finding in findings {
         let text = format!("{finding:?}");
-        assert!(!text.contains("planted") && !text.contains(pg::PASSWORD), "{text}");
+        assert!(
+            !text.contains("planted") && !text.contains(pg::PASSWORD),
+            "{text}"
+        );
     }
-    findings.iter().filter(|finding| finding.level == Level::Error).collect()
+    findings
+        .iter()
+        .filter(|finding| finding.level == Level::Error)
+        .collect()
 }
 
 fn has(findings: &[Finding], level: Level, words: &str) -> bool {
-    findings.iter().any(|finding| finding.level == level && finding.what.contains(words))
+    findings
+        .iter()
+        .any(|finding| finding.level == level && finding.what.contains(words))
 }
 
 fn raw(database: &str, user: &str, password: &str) -> Options {
     let port = pg::primary().port;
-    let conn_string = format!("host=127.0.0.1 port={port} dbname={database} user={user} password={password}");
-    Options { layout: Layout::Raw, tables: vec!["public.*".into()], ..pg_options(database, conn_string) }
+    let conn_string =
+        format!("host=127.0.0.1 port={port} dbname={database} user={user} password={password}");
+    Options {
+        layout: Layout::Raw,
+        tables: vec!["public.*".into()],
+        ..pg_options(database, conn_string)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,9 +46,18 @@ async fn a_correct_source_has_no_errors() {
     pg::primary().psql(&database, "create table a (id int primary key)");
     let findings = check::source(&raw(&database, "postgres", pg::PASSWORD)).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
-    assert!(has(&findings, Level::Warning, "max_slot_wal_keep_size is -1"), "{findings:?}");
-    assert!(has(&findings, Level::Note, "will be created"), "{findings:?}");
-    assert_eq!(pg::primary().psql(&database, "select count(*) from pg_publication"), "0");
+    assert!(
+        has(&findings, Level::Warning, "max_slot_wal_keep_size is -1"),
+        "{findings:?}"
+    );
+    assert!(
+        has(&findings, Level::Note, "will be created"),
+        "{findings:?}"
+    );
+    assert_eq!(
+        pg::primary().psql(&database, "select count(*) from pg_publication"),
+        "0"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,13 +69,36 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
     let source = PostgresSource::new(&options).unwrap();
     source.snapshot_position().await.unwrap();
     let findings = check::source(&options).await;
-    assert!(has(&findings, Level::Note, "publishes exactly the replicated tables"), "{findings:?}");
-    server.psql(&database, &format!("drop publication {}", options.publication()));
+    assert!(
+        has(
+            &findings,
+            Level::Note,
+            "publishes exactly the replicated tables"
+        ),
+        "{findings:?}"
+    );
+    server.psql(
+        &database,
+        &format!("drop publication {}", options.publication()),
+    );
     let findings = check::source(&options).await;
-    assert!(has(&findings, Level::Warning, "does not publish \"public\".\"a\""), "{findings:?}");
-    assert!(!has(&findings, Level::Note, "will be created"), "{findings:?}");
+    assert!(
+        has(
+            &findings,
+            Level::Warning,
+            "does not publish \"public\".\"a\""
+        ),
+        "{findings:?}"
+    );
+    assert!(
+        !has(&findings, Level::Note, "will be created"),
+        "{findings:?}"
+    );
     drop(source);
-    server.psql(&database, &format!("select pg_drop_replication_slot('{}')", options.slot()));
+    server.psql(
+        &database,
+        &format!("select pg_drop_replication_slot('{}')", options.slot()),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,13 +108,26 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
     server.psql(&database, "create table a (id int primary key)");
     let options = raw(&database, "postgres", pg::PASSWORD);
     let slot = options.slot();
-    server.psql(&other, &format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
+    server.psql(
+        &other,
+        &format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"),
+    );
     let belongs = format!("it belongs to database \"{other}\"");
     assert!(has(&check::source(&options).await, Level::Error, &belongs));
-    let refused = PostgresSource::new(&options).unwrap().snapshot_position().await.unwrap_err();
+    let refused = PostgresSource::new(&options)
+        .unwrap()
+        .snapshot_position()
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains(&belongs), "{refused}");
-    server.psql(&other, &format!("select pg_drop_replication_slot('{slot}')"));
-    server.psql(&database, &format!("drop publication if exists {}", options.publication()));
+    server.psql(
+        &other,
+        &format!("select pg_drop_replication_slot('{slot}')"),
+    );
+    server.psql(
+        &database,
+        &format!("drop publication if exists {}", options.publication()),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,14 +136,29 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     let server = pg::primary();
     let database = server.database("check_weak");
     let role = format!("{database}_role");
-    server.psql(&database, "create table a (id serial primary key); create table b (id int)");
-    server.psql(&database, &format!("create role {role} login password 'planted-check'"));
+    server.psql(
+        &database,
+        "create table a (id serial primary key); create table b (id int)",
+    );
+    server.psql(
+        &database,
+        &format!("create role {role} login password 'planted-check'"),
+    );
     let options = raw(&database, &role, "planted-check");
-    assert!(has(&check::source(&options).await, Level::Warning, "sequence \"public\".\"a_id_seq\": the role may not"));
-    for words in
-        ["cannot open a replication connection", "table public.b", "table \"public\".\"a\": the role may not read it"]
-    {
-        assert!(has(&check::source(&options).await, Level::Error, words), "{words}");
+    assert!(has(
+        &check::source(&options).await,
+        Level::Warning,
+        "sequence \"public\".\"a_id_seq\": the role may not"
+    ));
+    for words in [
+        "cannot open a replication connection",
+        "table public.b",
+        "table \"public\".\"a\": the role may not read it",
+    ] {
+        assert!(
+            has(&check::source(&options).await, Level::Error, words),
+            "{words}"
+        );
     }
     for _ in 0..5 {
         let findings = check::source(&options).await;
@@ -100,11 +173,24 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     }
     let findings = check::source(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
-    let sequence = findings.iter().find(|finding| finding.what.starts_with("sequence")).unwrap();
+    let sequence = findings
+        .iter()
+        .find(|finding| finding.what.starts_with("sequence"))
+        .unwrap();
     server.psql(&database, &sequence.advice.clone());
-    assert!(!has(&check::source(&options).await, Level::Warning, "sequence"));
-    server.psql(&database, &format!("drop publication {}", options.publication()));
-    server.psql(&database, &format!("drop owned by {role}; drop role {role}"));
+    assert!(!has(
+        &check::source(&options).await,
+        Level::Warning,
+        "sequence"
+    ));
+    server.psql(
+        &database,
+        &format!("drop publication {}", options.publication()),
+    );
+    server.psql(
+        &database,
+        &format!("drop owned by {role}; drop role {role}"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,20 +199,55 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     let server = pg::primary();
     let database = server.database("check_dst");
     let role = format!("{database}_role");
-    server.psql(&database, &format!("create role {role} login password 'planted-check'"));
-    server.psql(&database, "create table a (id int primary key); create table b (id int references a)");
-    let options = Options { is_audit: true, ..raw(&database, &role, "planted-check") };
+    server.psql(
+        &database,
+        &format!("create role {role} login password 'planted-check'"),
+    );
+    server.psql(
+        &database,
+        "create table a (id int primary key); create table b (id int references a)",
+    );
+    let options = Options {
+        is_audit: true,
+        ..raw(&database, &role, "planted-check")
+    };
     let findings = check::destination(&options).await;
-    assert!(has(&findings, Level::Error, "schema driftless"), "{findings:?}");
-    assert!(has(&findings, Level::Error, "table \"public\".\"a\": the role may not write it"), "{findings:?}");
-    assert!(has(&findings, Level::Warning, "triggers and foreign keys will act"), "{findings:?}");
-    assert!(has(&findings, Level::Warning, "can appear in its server's log"), "{findings:?}");
+    assert!(
+        has(&findings, Level::Error, "schema driftless"),
+        "{findings:?}"
+    );
+    assert!(
+        has(
+            &findings,
+            Level::Error,
+            "table \"public\".\"a\": the role may not write it"
+        ),
+        "{findings:?}"
+    );
+    assert!(
+        has(
+            &findings,
+            Level::Warning,
+            "triggers and foreign keys will act"
+        ),
+        "{findings:?}"
+    );
+    assert!(
+        has(&findings, Level::Warning, "can appear in its server's log"),
+        "{findings:?}"
+    );
     for finding in errors(&findings) {
         server.psql(&database, &finding.advice.clone().replace("<role>", &role));
     }
-    let version: u32 = server.psql(&database, "show server_version_num").parse().unwrap();
+    let version: u32 = server
+        .psql(&database, "show server_version_num")
+        .parse()
+        .unwrap();
     if version >= 150_000 {
-        for finding in findings.iter().filter(|finding| finding.level == Level::Warning) {
+        for finding in findings
+            .iter()
+            .filter(|finding| finding.level == Level::Warning)
+        {
             if finding.advice.starts_with("grant set") {
                 let grant = &finding.advice;
                 server.psql(&database, grant);
@@ -135,9 +256,15 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     }
     let findings = check::destination(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
-    assert!(version < 150_000 || has(&findings, Level::Note, "will show no replicated rows"), "{findings:?}");
+    assert!(
+        version < 150_000 || has(&findings, Level::Note, "will show no replicated rows"),
+        "{findings:?}"
+    );
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
-    assert!(errors(&findings).is_empty() && !has(&findings, Level::Warning, "triggers"), "{findings:?}");
+    assert!(
+        errors(&findings).is_empty() && !has(&findings, Level::Warning, "triggers"),
+        "{findings:?}"
+    );
     server.psql(
         &database,
         "create function f() returns trigger language plpgsql as 'begin return null; end'; \
@@ -145,14 +272,23 @@ async fn missing_write_permissions_at_the_destination_are_found() {
          create rule log as on delete to a do also notify a; alter table a enable replica rule log",
     );
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
-    let acting: Vec<&Finding> = findings.iter().filter(|finding| finding.what.contains("may change them")).collect();
+    let acting: Vec<&Finding> = findings
+        .iter()
+        .filter(|finding| finding.what.contains("may change them"))
+        .collect();
     assert_eq!(acting.len(), 2, "{findings:?}");
     for finding in acting {
         server.psql(&database, finding.advice.split_once(';').unwrap().0);
     }
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
-    assert!(has(&findings, Level::Note, "from acting on replicated rows"), "{findings:?}");
-    server.psql(&database, &format!("drop owned by {role}; drop role {role}"));
+    assert!(
+        has(&findings, Level::Note, "from acting on replicated rows"),
+        "{findings:?}"
+    );
+    server.psql(
+        &database,
+        &format!("drop owned by {role}; drop role {role}"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,24 +297,63 @@ async fn a_server_log_that_would_show_rows_is_found() {
     let server = pg::primary();
     let database = server.database("check_log");
     let role = format!("{database}_role");
-    server.psql(&database, &format!("create role {role} login password 'planted-check'"));
-    server.psql(&database, &format!("alter role {role} set log_min_duration_statement = '1h'"));
-    let options = Options { is_audit: true, ..raw(&database, &role, "planted-check") };
+    server.psql(
+        &database,
+        &format!("create role {role} login password 'planted-check'"),
+    );
+    server.psql(
+        &database,
+        &format!("alter role {role} set log_min_duration_statement = '1h'"),
+    );
+    let options = Options {
+        is_audit: true,
+        ..raw(&database, &role, "planted-check")
+    };
     let findings = check::destination(&options).await;
-    assert!(has(&findings, Level::Error, "the server's log will contain all replicated rows"), "{findings:?}");
-    let teleport = Options { layout: Layout::Cluster, tables: Vec::new(), ..options.clone() };
-    assert!(has(&check::destination(&teleport).await, Level::Warning, "driftless writes items by COPY"));
-    let found = findings.iter().find(|finding| finding.what.contains("all replicated rows")).unwrap();
+    assert!(
+        has(
+            &findings,
+            Level::Error,
+            "the server's log will contain all replicated rows"
+        ),
+        "{findings:?}"
+    );
+    let teleport = Options {
+        layout: Layout::Cluster,
+        tables: Vec::new(),
+        ..options.clone()
+    };
+    assert!(has(
+        &check::destination(&teleport).await,
+        Level::Warning,
+        "driftless writes items by COPY"
+    ));
+    let found = findings
+        .iter()
+        .find(|finding| finding.what.contains("all replicated rows"))
+        .unwrap();
     server.psql(&database, &found.advice);
     let findings = check::destination(&options).await;
-    assert!(has(&findings, Level::Note, "shows no parameters"), "{findings:?}");
-    server.psql(&database, &format!("drop owned by {role}; drop role {role}"));
+    assert!(
+        has(&findings, Level::Note, "shows no parameters"),
+        "{findings:?}"
+    );
+    server.psql(
+        &database,
+        &format!("drop owned by {role}; drop role {role}"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_server_is_a_single_error() {
-    let options = pg_options("s", "host=127.0.0.1 port=1 user=u password=planted-1 dbname=d connect_timeout=2");
-    for findings in [check::source(&options).await, check::destination(&options).await] {
+    let options = pg_options(
+        "s",
+        "host=127.0.0.1 port=1 user=u password=planted-1 dbname=d connect_timeout=2",
+    );
+    for findings in [
+        check::source(&options).await,
+        check::destination(&options).await,
+    ] {
         assert_eq!(errors(&findings).len(), 1, "{findings:?}");
         assert!(has(&findings, Level::Error, "127.0.0.1:1"), "{findings:?}");
     }

@@ -29,7 +29,11 @@ fn run(server: &Pg, database: &str, sql: &str) {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    psql.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
+    psql.stdin
+        .take()
+        .unwrap()
+        .write_all(sql.as_bytes())
+        .unwrap();
     assert!(psql.wait().unwrap().success(), "psql failed");
 }
 
@@ -45,12 +49,18 @@ fn writes(all: &[Write]) -> String {
         ),
         None => format!("delete from kv where key = '\\x{}';\n", hex(key)),
     };
-    format!("begin;\n{}commit;\n", all.iter().map(one).collect::<String>())
+    format!(
+        "begin;\n{}commit;\n",
+        all.iter().map(one).collect::<String>()
+    )
 }
 
 async fn rig() -> Rig {
     let (source, sink) = (pg::primary(), pg::secondary());
-    let (from, to) = (source.database("contracts_from"), sink.database("contracts_to"));
+    let (from, to) = (
+        source.database("contracts_from"),
+        sink.database("contracts_to"),
+    );
     source.psql(&from, TELEPORT);
     let state = tempfile::tempdir().unwrap();
     let options = |server: &Pg, database: &str| {
@@ -67,7 +77,9 @@ async fn rig() -> Rig {
         store: Arc::new(PgStore::source(&endpoint, scope, Need::Scan)),
         sink: Arc::new(PgSink::new(&sink_options).unwrap()),
         control: Some(Arc::new(PgSink::new(&sink_options).unwrap())),
-        sink_store: Arc::new(PgStore::teleport_sink(&Endpoint::new(&sink_options).unwrap())),
+        sink_store: Arc::new(PgStore::teleport_sink(
+            &Endpoint::new(&sink_options).unwrap(),
+        )),
         write: Box::new(move |all| run(source, &from, &writes(all))),
         held: <[u8]>::to_vec,
         guard: Box::new(state),

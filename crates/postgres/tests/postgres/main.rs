@@ -15,5 +15,8 @@ use driftless_testkit::timing::timing;
 
 /// The default options of a PostgreSQL side, with [`timing`].
 fn pg_options(stream: impl Into<String>, conn_string: impl Into<String>) -> Options {
-    Options { timing: timing(), ..Options::new(stream, conn_string) }
+    Options {
+        timing: timing(),
+        ..Options::new(stream, conn_string)
+    }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Fault};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Level, Op, Owner, PartitionId, PipelineId, Position,
-    Scope, Steps, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Level, Op, Owner, PartitionId,
+    PipelineId, Position, Scope, Steps, Table,
 };
 use driftless_core::sink::{Sink, Writer};
 use driftless_core::store::Store;
@@ -39,7 +39,11 @@ pub(crate) fn raw_sink(server: &Pg, database: &str) -> PgSink {
 
 /// A sink of tables whose values must stay out of the server's log.
 fn secret_sink(server: &Pg, database: &str) -> PgSink {
-    PgSink::new(&Options { is_audit: true, ..options(server, database, Layout::Raw) }).unwrap()
+    PgSink::new(&Options {
+        is_audit: true,
+        ..options(server, database, Layout::Raw)
+    })
+    .unwrap()
 }
 
 fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
@@ -47,14 +51,22 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
         pipeline: PipelineId::new(PIPELINE),
         lane,
         owner: Owner("owner".into()),
-        scope: Scope { layout: "test".into(), extent: "all".into(), lanes, history: None },
+        scope: Scope {
+            layout: "test".into(),
+            extent: "all".into(),
+            lanes,
+            history: None,
+        },
         seen_epoch,
         seen_commit: None,
         foreign: false,
     }
 }
 
-pub(crate) async fn claimed(sink: &PgSink, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
+pub(crate) async fn claimed(
+    sink: &PgSink,
+    seen_epoch: Option<u64>,
+) -> (LaneRecord, Box<dyn Writer>) {
     sink.claim(&claim(0, 1, seen_epoch)).await.unwrap()
 }
 
@@ -70,7 +82,12 @@ fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
              and attgenerated = '' order by attnum"
         ),
     );
-    let mut shape = Shape { schema: "public".into(), name: name.into(), binary, ..Shape::default() };
+    let mut shape = Shape {
+        schema: "public".into(),
+        name: name.into(),
+        binary,
+        ..Shape::default()
+    };
     let mut key = Vec::new();
     for (index, line) in listed.lines().enumerate() {
         let fields: Vec<&str> = line.split('|').collect();
@@ -93,11 +110,25 @@ fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
 
 /// Returns all tables as a topic or a journal gets them.
 pub(crate) async fn recorded_tables(server: &Pg, database: &str) -> Vec<Arc<Table>> {
-    let options =
-        Options { records_schema: true, tables: vec!["*.*".into()], ..options(server, database, Layout::Raw) };
-    let store = PgStore::source(&Endpoint::new(&options).unwrap(), catalog::Scope::of(&options).unwrap(), Need::Scan);
-    let tables = store.with_scripts_of(&PostgresSource::new(&options).unwrap()).tables().await.unwrap();
-    tables.into_iter().filter(|table| !table.is_pseudo()).collect()
+    let options = Options {
+        records_schema: true,
+        tables: vec!["*.*".into()],
+        ..options(server, database, Layout::Raw)
+    };
+    let store = PgStore::source(
+        &Endpoint::new(&options).unwrap(),
+        catalog::Scope::of(&options).unwrap(),
+        Need::Scan,
+    );
+    let tables = store
+        .with_scripts_of(&PostgresSource::new(&options).unwrap())
+        .tables()
+        .await
+        .unwrap();
+    tables
+        .into_iter()
+        .filter(|table| !table.is_pseudo())
+        .collect()
 }
 
 fn text_table(server: &Pg, database: &str, name: &str) -> Arc<Table> {
@@ -122,7 +153,10 @@ fn body(values: &[Option<&str>]) -> Vec<u8> {
 }
 
 fn key(values: &[&str]) -> Vec<u8> {
-    values.iter().flat_map(|value| [&(value.len() as u32).to_be_bytes()[..], value.as_bytes()].concat()).collect()
+    values
+        .iter()
+        .flat_map(|value| [&(value.len() as u32).to_be_bytes()[..], value.as_bytes()].concat())
+        .collect()
 }
 
 /// One change of a commit.
@@ -136,8 +170,19 @@ struct Do {
 }
 
 fn act(op: Op, table: &Arc<Table>, key_values: &[&str], values: &[Option<&str>]) -> Do {
-    let body = if values.is_empty() { Vec::new() } else { body(values) };
-    Do { op, fresh: false, table: Arc::clone(table), key: key(key_values), body, from: None }
+    let body = if values.is_empty() {
+        Vec::new()
+    } else {
+        body(values)
+    };
+    Do {
+        op,
+        fresh: false,
+        table: Arc::clone(table),
+        key: key(key_values),
+        body,
+        from: None,
+    }
 }
 
 fn put(table: &Arc<Table>, values: &[Option<&str>]) -> Do {
@@ -145,7 +190,10 @@ fn put(table: &Arc<Table>, values: &[Option<&str>]) -> Do {
 }
 
 fn insert(table: &Arc<Table>, values: &[Option<&str>]) -> Do {
-    Do { fresh: true, ..put(table, values) }
+    Do {
+        fresh: true,
+        ..put(table, values)
+    }
 }
 
 fn delete(table: &Arc<Table>, key: &str) -> Do {
@@ -153,7 +201,10 @@ fn delete(table: &Arc<Table>, key: &str) -> Do {
 }
 
 fn patch(table: &Arc<Table>, values: &[Option<&str>], from: Option<&str>) -> Do {
-    Do { from: from.map(|from| key(&[from])), ..act(Op::Patch, table, &[values[0].unwrap()], values) }
+    Do {
+        from: from.map(|from| key(&[from])),
+        ..act(Op::Patch, table, &[values[0].unwrap()], values)
+    }
 }
 
 fn clear(table: &Arc<Table>) -> Do {
@@ -169,7 +220,15 @@ fn changes(all: Vec<Do>) -> Changes {
     batch.begin(&partition(), Position::Start, Steps::Ordinal);
     for one in &all {
         let table = batch.table(&one.table);
-        batch.push_moved(one.op, one.fresh, table, &one.key, &one.body, one.from.as_deref(), 0);
+        batch.push_moved(
+            one.op,
+            one.fresh,
+            table,
+            &one.key,
+            &one.body,
+            one.from.as_deref(),
+            0,
+        );
     }
     let batch = Arc::new(batch);
     let mut changes = Changes::default();
@@ -181,8 +240,15 @@ fn changes(all: Vec<Do>) -> Changes {
 }
 
 fn commit(number: u64, all: Vec<Do>) -> Arc<Commit> {
-    let upto = [(partition(), Position::at(format!("{number:08}")))].into_iter().collect();
-    Arc::new(Commit { number, changes: changes(all), forget: Vec::new(), upto })
+    let upto = [(partition(), Position::at(format!("{number:08}")))]
+        .into_iter()
+        .collect();
+    Arc::new(Commit {
+        number,
+        changes: changes(all),
+        forget: Vec::new(),
+        upto,
+    })
 }
 
 fn position(server: &Pg, database: &str) -> String {
@@ -207,18 +273,33 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
     let server = pg::secondary();
     let database = server.database("sink");
     let sink = raw_sink(server, &database);
-    assert_eq!(sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap(), None);
-    assert_eq!(server.psql(&database, "select count(*) from pg_namespace where nspname = 'driftless'"), "0");
+    assert_eq!(
+        sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap(),
+        None
+    );
+    assert_eq!(
+        server.psql(
+            &database,
+            "select count(*) from pg_namespace where nspname = 'driftless'"
+        ),
+        "0"
+    );
 
     let (record, _writer) = claimed(&sink, None).await;
-    assert_eq!((record.epoch, record.number, record.checkpoint.len()), (1, 0, 0));
-    let row =
-        "select name, manifest->>'format', manifest->>'owner', manifest#>>'{scope,extent}' from driftless.pipeline";
+    assert_eq!(
+        (record.epoch, record.number, record.checkpoint.len()),
+        (1, 0, 0)
+    );
+    let row = "select name, manifest->>'format', manifest->>'owner', manifest#>>'{scope,extent}' from driftless.pipeline";
     assert_eq!(server.psql(&database, row), "s|2|owner|all");
     let row = "select pipeline, lane, epoch, number from driftless.lane";
     assert_eq!(server.psql(&database, row), "s|0|1|0");
 
-    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
+    let known = sink
+        .inspect(&PipelineId::new(PIPELINE))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(known.lanes, [record]);
     assert_eq!(known.owner, Owner("owner".into()));
     assert_eq!(sink.inspect(&PipelineId::new("other")).await.unwrap(), None);
@@ -229,19 +310,40 @@ async fn a_commit_lands_once_and_together_with_its_checkpoint() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let first = commit(1, vec![insert(&table, &[Some("1"), Some("a")]), put(&table, &[Some("2"), None])]);
+    let first = commit(
+        1,
+        vec![
+            insert(&table, &[Some("1"), Some("a")]),
+            put(&table, &[Some("2"), None]),
+        ],
+    );
     writer.commit(Arc::clone(&first)).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from t order by id"), "1|a\n2|");
+    assert_eq!(
+        server.psql(&database, "select * from t order by id"),
+        "1|a\n2|"
+    );
     assert_eq!(position(server, &database), "1 pg/1/1/slot@00000001");
 
     // The row changes between the two attempts. The second attempt must not write it again.
     server.psql(&database, "update t set v = 'touched' where id = 1");
     writer.commit(Arc::clone(&first)).await.unwrap();
-    assert_eq!(server.psql(&database, "select v from t where id = 1"), "touched");
+    assert_eq!(
+        server.psql(&database, "select v from t where id = 1"),
+        "touched"
+    );
 
-    let error = writer.commit(commit(3, vec![delete(&table, "1")])).await.unwrap_err();
+    let error = writer
+        .commit(commit(3, vec![delete(&table, "1")]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Bug, "{error}");
-    writer.commit(commit(2, vec![delete(&table, "1"), put(&table, &[Some("2"), Some("b")])])).await.unwrap();
+    writer
+        .commit(commit(
+            2,
+            vec![delete(&table, "1"), put(&table, &[Some("2"), Some("b")])],
+        ))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&database, "select * from t"), "2|b");
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000002");
 }
@@ -254,7 +356,9 @@ async fn in_pieces(server: &'static Pg) -> u16 {
         while let Ok((client, _)) = listener.accept().await {
             client.set_nodelay(true).unwrap();
             let (mut requests, mut answers) = client.into_split();
-            let server = TcpStream::connect(("127.0.0.1", server.port)).await.unwrap();
+            let server = TcpStream::connect(("127.0.0.1", server.port))
+                .await
+                .unwrap();
             let (mut from, mut to) = server.into_split();
             tokio::spawn(async move { copy(&mut requests, &mut to).await });
             tokio::spawn(async move {
@@ -275,18 +379,33 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
     let (server, database, first) = plain_table();
     server.psql(&database, "create table other (id int primary key, v text)");
     let other = text_table(server, &database, "other");
-    let through = server.url(&database).replace(&server.port.to_string(), &in_pieces(server).await.to_string());
+    let through = server.url(&database).replace(
+        &server.port.to_string(),
+        &in_pieces(server).await.to_string(),
+    );
     let mut options = pg_options(PIPELINE, through);
     options.layout = Layout::Raw;
     let (_, mut writer) = claimed(&PgSink::new(&options).unwrap(), None).await;
     let row = [Some("1"), Some("a")];
-    let commits = [vec![put(&first, &row), put(&other, &row)], vec![delete(&first, "1"), delete(&other, "1")]];
-    let commits = commits.into_iter().zip(1..).map(|(rows, number)| writer.commit(commit(number, rows)));
+    let commits = [
+        vec![put(&first, &row), put(&other, &row)],
+        vec![delete(&first, "1"), delete(&other, "1")],
+    ];
+    let commits = commits
+        .into_iter()
+        .zip(1..)
+        .map(|(rows, number)| writer.commit(commit(number, rows)));
     let answers = futures_util::future::join_all(commits);
     for answer in tokio::time::timeout(PATIENCE, answers).await.unwrap() {
         answer.unwrap();
     }
-    assert_eq!(server.psql(&database, "select (select count(*) from t) + (select count(*) from other)"), "0");
+    assert_eq!(
+        server.psql(
+            &database,
+            "select (select count(*) from t) + (select count(*) from other)"
+        ),
+        "0"
+    );
 }
 
 /// Ends the lane's session and retries commit 3 until a new session has read the lane's record. Returns that
@@ -301,9 +420,14 @@ async fn error_of_a_new_session(
     let ended = server.psql(database, backend);
     server.psql(database, &format!("select pg_terminate_backend({ended})"));
     let left = format!("select count(*) from pg_stat_activity where pid = {ended}");
-    until("the session has ended", || server.psql(database, &left) == "0");
+    until("the session has ended", || {
+        server.psql(database, &left) == "0"
+    });
     loop {
-        let error = writer.commit(commit(3, vec![put(table, &[Some("1"), Some("lost")])])).await.unwrap_err();
+        let error = writer
+            .commit(commit(3, vec![put(table, &[Some("1"), Some("lost")])]))
+            .await
+            .unwrap_err();
         if server.psql(database, backend) != ended {
             return error;
         }
@@ -315,16 +439,25 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     // Simulates that the same commit has landed over a connection unknown to the writer.
     server.psql(&database, "update driftless.lane set number = 2");
-    writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("twin")])])).await.unwrap();
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("1"), Some("twin")])]))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&database, "select v from t"), "a");
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000001");
 
     // No process can have committed more than was sent.
     server.psql(&database, "update driftless.lane set number = 4");
-    let error = writer.commit(commit(3, vec![put(&table, &[Some("1"), Some("lost")])])).await.unwrap_err();
+    let error = writer
+        .commit(commit(3, vec![put(&table, &[Some("1"), Some("lost")])]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Bug, "{error}");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
     assert_eq!(refused.fault(), Fault::Bug, "{refused}");
@@ -341,46 +474,76 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
 #[tokio::test]
 async fn a_failed_commit_leaves_neither_rows_nor_a_checkpoint() {
     let (server, database, table) = plain_table();
-    server.psql(&database, "alter table t add constraint short check (length(v) < 5)");
+    server.psql(
+        &database,
+        "alter table t add constraint short check (length(v) < 5)",
+    );
     let sink = secret_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let bad = vec![put(&table, &[Some("1"), Some("a")]), put(&table, &[Some("2"), Some("planted-value-in-a-row")])];
+    let bad = vec![
+        put(&table, &[Some("1"), Some("a")]),
+        put(&table, &[Some("2"), Some("planted-value-in-a-row")]),
+    ];
     let error = writer.commit(commit(1, bad)).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Rejected, "{error}");
-    assert!(error.to_string().contains("short") && !error.to_string().contains("planted"), "{error}");
+    assert!(
+        error.to_string().contains("short") && !error.to_string().contains("planted"),
+        "{error}"
+    );
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
 
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     assert_eq!(position(server, &database), "1 pg/1/1/slot@00000001");
     let log = std::fs::read_to_string(&server.log).unwrap();
-    assert!(!log.contains("planted-value-in-a-row"), "the server's log shows a value of a failing statement");
+    assert!(
+        !log.contains("planted-value-in-a-row"),
+        "the server's log shows a value of a failing statement"
+    );
 }
 
 #[tokio::test]
 async fn concurrent_commits_land_in_order() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
-    assert!(sink.limits().in_flight > 1, "with one commit at a time, this test would prove nothing");
+    assert!(
+        sink.limits().in_flight > 1,
+        "with one commit at a time, this test would prove nothing"
+    );
     let (_, mut writer) = claimed(&sink, None).await;
     let answers: Vec<_> = (1..=40u64)
         .map(|number| {
             let (own, text) = ((100 + number).to_string(), number.to_string());
-            let rows = vec![put(&table, &[Some("1"), Some(&text)]), put(&table, &[Some(&own), Some("x")])];
+            let rows = vec![
+                put(&table, &[Some("1"), Some(&text)]),
+                put(&table, &[Some(&own), Some("x")]),
+            ];
             writer.commit(commit(number, rows))
         })
         .collect();
     for answer in answers {
         answer.await.unwrap();
     }
-    assert_eq!(server.psql(&database, "select count(*), max(v) filter (where id = 1) from t"), "41|40");
+    assert_eq!(
+        server.psql(
+            &database,
+            "select count(*), max(v) filter (where id = 1) from t"
+        ),
+        "41|40"
+    );
     assert_eq!(position(server, &database), "40 pg/1/1/slot@00000040");
 }
 
 #[tokio::test]
 async fn commits_sent_after_a_refused_one_do_not_land() {
     let (server, database, table) = plain_table();
-    server.psql(&database, "alter table t add constraint short check (length(v) < 5)");
+    server.psql(
+        &database,
+        "alter table t add constraint short check (length(v) < 5)",
+    );
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     let first = writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("too long")])]));
@@ -389,8 +552,14 @@ async fn commits_sent_after_a_refused_one_do_not_land() {
     assert_eq!(second.await.unwrap_err().fault(), Fault::Transient);
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
-    writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]))
+        .await
+        .unwrap();
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000002");
 }
 
@@ -404,7 +573,10 @@ async fn a_partly_sent_commit_does_not_land_with_the_next_one() {
     // Rows of the first table are already sent when the broken row of the second one is found.
     let mut broken = put(&other, &[Some("7"), Some("x")]);
     broken.body.truncate(broken.body.len() - 1);
-    let first = writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("half")]), broken]));
+    let first = writer.commit(commit(
+        1,
+        vec![put(&table, &[Some("1"), Some("half")]), broken],
+    ));
     let second = writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]));
     assert_eq!(first.await.unwrap_err().fault(), Fault::Corrupt);
     assert!(second.await.is_err());
@@ -420,13 +592,27 @@ async fn a_commit_that_needs_another_method_is_repeated_with_its_successors() {
     let table = text_table(server, &database, "w");
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let swapped = vec![put(&table, &[Some("1"), Some("b")]), put(&table, &[Some("2"), Some("a")])];
+    let swapped = vec![
+        put(&table, &[Some("1"), Some("b")]),
+        put(&table, &[Some("2"), Some("a")]),
+    ];
     let first = writer.commit(commit(1, swapped));
     let rows: Vec<String> = (10..1_500).map(|n| n.to_string()).collect();
-    let second = writer.commit(commit(2, rows.iter().map(|n| insert(&table, &[Some(n), Some(n)])).collect()));
+    let second = writer.commit(commit(
+        2,
+        rows.iter()
+            .map(|n| insert(&table, &[Some(n), Some(n)]))
+            .collect(),
+    ));
     first.await.unwrap();
     second.await.unwrap();
-    assert_eq!(server.psql(&database, "select string_agg(v, '' order by id) from w where id < 3"), "ba");
+    assert_eq!(
+        server.psql(
+            &database,
+            "select string_agg(v, '' order by id) from w where id < 3"
+        ),
+        "ba"
+    );
     assert_eq!(server.psql(&database, "select count(*) from w"), "1492");
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000002");
 }
@@ -436,14 +622,41 @@ async fn partitions_are_forgotten_before_positions_are_written() {
     let (server, database, _) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let (a, b, c) = (PartitionId::new("a"), PartitionId::new("b"), PartitionId::new("c"));
+    let (a, b, c) = (
+        PartitionId::new("a"),
+        PartitionId::new("b"),
+        PartitionId::new("c"),
+    );
     let to = |all: &[(&PartitionId, &str)]| -> Checkpoint {
-        all.iter().map(|(partition, at)| ((*partition).clone(), Position::at(at))).collect()
+        all.iter()
+            .map(|(partition, at)| ((*partition).clone(), Position::at(at)))
+            .collect()
     };
-    let send = |number, forget, upto| Arc::new(Commit { number, changes: Changes::default(), forget, upto });
-    writer.commit(send(1, vec![], to(&[(&a, "1"), (&b, "1")]))).await.unwrap();
-    writer.commit(send(2, vec![a.clone(), b.clone()], to(&[(&b, "0"), (&c, "7#%")]))).await.unwrap();
-    let record = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
+    let send = |number, forget, upto| {
+        Arc::new(Commit {
+            number,
+            changes: Changes::default(),
+            forget,
+            upto,
+        })
+    };
+    writer
+        .commit(send(1, vec![], to(&[(&a, "1"), (&b, "1")])))
+        .await
+        .unwrap();
+    writer
+        .commit(send(
+            2,
+            vec![a.clone(), b.clone()],
+            to(&[(&b, "0"), (&c, "7#%")]),
+        ))
+        .await
+        .unwrap();
+    let record = sink
+        .inspect(&PipelineId::new(PIPELINE))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(record.lanes[0].checkpoint, to(&[(&b, "0"), (&c, "7#%")]));
 }
 
@@ -452,21 +665,40 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut old) = claimed(&sink, None).await;
-    old.commit(commit(1, vec![put(&table, &[Some("1"), Some("old")])])).await.unwrap();
+    old.commit(commit(1, vec![put(&table, &[Some("1"), Some("old")])]))
+        .await
+        .unwrap();
 
     let error = sink.claim(&claim(0, 1, None)).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
-    old.commit(commit(2, vec![put(&table, &[Some("1"), Some("still")])])).await.unwrap();
+    old.commit(commit(2, vec![put(&table, &[Some("1"), Some("still")])]))
+        .await
+        .unwrap();
 
     let (record, mut new) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 2));
-    assert_eq!(record.checkpoint.get(&partition()), &Position::at("00000002"));
-    let error = old.commit(commit(3, vec![put(&table, &[Some("1"), Some("zombie")])])).await.unwrap_err();
+    assert_eq!(
+        record.checkpoint.get(&partition()),
+        &Position::at("00000002")
+    );
+    let error = old
+        .commit(commit(3, vec![put(&table, &[Some("1"), Some("zombie")])]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
     let owner = "select count(*) from pg_stat_activity join driftless.lane on backend_pid = pid";
-    assert_eq!(server.psql(&database, owner), "1", "the old owner must not end the session of the new one");
-    new.commit(commit(3, vec![put(&table, &[Some("2"), Some("new")])])).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from t order by id"), "1|still\n2|new");
+    assert_eq!(
+        server.psql(&database, owner),
+        "1",
+        "the old owner must not end the session of the new one"
+    );
+    new.commit(commit(3, vec![put(&table, &[Some("2"), Some("new")])]))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select * from t order by id"),
+        "1|still\n2|new"
+    );
 }
 
 #[tokio::test]
@@ -475,11 +707,18 @@ async fn a_claim_ends_an_owner_with_an_open_transaction() {
     server.psql(&database, "insert into t values (1, 'first')");
     let sink = raw_sink(server, &database);
     let (_, mut old) = claimed(&sink, None).await;
-    old.stage(&Arc::new(changes(vec![put(&table, &[Some("1"), Some("staged")])]))).await.unwrap();
+    old.stage(&Arc::new(changes(vec![put(
+        &table,
+        &[Some("1"), Some("staged")],
+    )])))
+    .await
+    .unwrap();
 
     let (record, mut new) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 0));
-    new.commit(commit(1, vec![put(&table, &[Some("1"), Some("new")])])).await.unwrap();
+    new.commit(commit(1, vec![put(&table, &[Some("1"), Some("new")])]))
+        .await
+        .unwrap();
     let error = old.commit(commit(1, vec![])).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "new");
@@ -495,7 +734,10 @@ async fn only_one_of_two_concurrent_first_claims_succeeds() {
     let (won, mut lost) = if a.is_ok() { (a, b) } else { (b, a) };
     assert!(won.is_ok(), "{:?}", won.err());
     // Both may have created the records at the same moment. The server refuses one of them, and it claims again.
-    if lost.as_ref().is_err_and(|error| error.fault() == Fault::Transient) {
+    if lost
+        .as_ref()
+        .is_err_and(|error| error.fault() == Fault::Transient)
+    {
         lost = one.claim(&asked).await;
     }
     assert_eq!(lost.err().map(|error| error.fault()), Some(Fault::Fenced));
@@ -510,21 +752,54 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     other.scope.layout = "another".into();
     let error = sink.claim(&other).await.err().unwrap();
     assert_eq!(error.fault(), Fault::Config, "{error}");
-    server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 0)");
-    assert_eq!(sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err().fault(), Fault::Config);
-    server.psql(&database, "update driftless.pipeline set manifest = json_build_object('format', 9)");
+    server.psql(
+        &database,
+        "update driftless.pipeline set manifest = json_build_object('format', 0)",
+    );
+    assert_eq!(
+        sink.inspect(&PipelineId::new(PIPELINE))
+            .await
+            .unwrap_err()
+            .fault(),
+        Fault::Config
+    );
+    server.psql(
+        &database,
+        "update driftless.pipeline set manifest = json_build_object('format', 9)",
+    );
     let error = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err();
-    assert!(error.fault() == Fault::Config && error.to_string().contains("format 9"), "{error}");
-    assert_eq!(sink.claim(&claim(0, 1, Some(1))).await.err().unwrap().fault(), Fault::Config);
+    assert!(
+        error.fault() == Fault::Config && error.to_string().contains("format 9"),
+        "{error}"
+    );
+    assert_eq!(
+        sink.claim(&claim(0, 1, Some(1)))
+            .await
+            .err()
+            .unwrap()
+            .fault(),
+        Fault::Config
+    );
 }
 
 /// A sink with its own role, which may write to table `t`. With `maker`, it may also create schemas.
 fn sink_of(server: &Pg, database: &str, role: &str, maker: bool) -> (PgSink, Options) {
-    server.psql(database, &format!("create role {role} login password 'planted-role'"));
+    server.psql(
+        database,
+        &format!("create role {role} login password 'planted-role'"),
+    );
     if maker {
-        server.psql(database, &format!("grant create on database {database} to {role}; alter table t owner to {role}"));
+        server.psql(
+            database,
+            &format!(
+                "grant create on database {database} to {role}; alter table t owner to {role}"
+            ),
+        );
     }
-    let url = server.url(database).replace(&format!("postgres:{}", pg::PASSWORD), &format!("{role}:planted-role"));
+    let url = server.url(database).replace(
+        &format!("postgres:{}", pg::PASSWORD),
+        &format!("{role}:planted-role"),
+    );
     let mut options = pg_options(PIPELINE, url);
     options.layout = Layout::Raw;
     (PgSink::new(&options).unwrap(), options)
@@ -536,15 +811,26 @@ async fn a_foreign_session_with_the_recorded_process_id_is_left_alone() {
     let (sink, _) = sink_of(server, &database, &format!("{database}_one"), true);
     drop(claimed(&sink, None).await);
     let mut stranger = Command::new(server.psql_program())
-        .args(["-X", "-q", &server.url(&database), "-c", "select pg_sleep(600)"])
+        .args([
+            "-X",
+            "-q",
+            &server.url(&database),
+            "-c",
+            "select pg_sleep(600)",
+        ])
         .spawn()
         .unwrap();
     let sleeps = "select pid from pg_stat_activity where datname = current_database() and query like '%pg_sleep(600)%' \
         and pid <> pg_backend_pid()";
-    until("the other session is running", || !server.psql(&database, sleeps).is_empty());
+    until("the other session is running", || {
+        !server.psql(&database, sleeps).is_empty()
+    });
     let pid = server.psql(&database, sleeps);
     // As after a restart of the server, which assigns process ids from the beginning again.
-    server.psql(&database, &format!("update driftless.lane set backend_pid = {pid}"));
+    server.psql(
+        &database,
+        &format!("update driftless.lane set backend_pid = {pid}"),
+    );
     let (record, _writer) = claimed(&sink, Some(1)).await;
     assert_eq!(record.epoch, 2);
     assert_eq!(server.psql(&database, sleeps), pid);
@@ -558,7 +844,9 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
     let (server, database, table) = plain_table();
     let (first, _) = sink_of(server, &database, &format!("{database}_one"), true);
     let (_, mut old) = claimed(&first, None).await;
-    old.commit(commit(1, vec![put(&table, &[Some("1"), Some("one")])])).await.unwrap();
+    old.commit(commit(1, vec![put(&table, &[Some("1"), Some("one")])]))
+        .await
+        .unwrap();
     let (second, options) = sink_of(server, &database, &format!("{database}_two"), false);
     let errors = async || {
         let mut found = check::destination(&options).await;
@@ -574,8 +862,13 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
     // The second role may not end the session of the first one, which is still connected.
     let (record, mut new) = claimed(&second, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 1));
-    new.commit(commit(2, vec![put(&table, &[Some("1"), Some("two")])])).await.unwrap();
-    let error = old.commit(commit(2, vec![put(&table, &[Some("1"), Some("late")])])).await.unwrap_err();
+    new.commit(commit(2, vec![put(&table, &[Some("1"), Some("two")])]))
+        .await
+        .unwrap();
+    let error = old
+        .commit(commit(2, vec![put(&table, &[Some("1"), Some("late")])]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "two");
 }
@@ -586,7 +879,10 @@ async fn a_destination_that_lost_commits_restarts_the_lane() {
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     writer.commit(commit(1, vec![])).await.unwrap();
-    writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     // As after the promotion of a replica that was behind.
     server.psql(&database, "update driftless.lane set number = 1");
     let error = error_of_a_new_session(&mut writer, server, &database, &table).await;
@@ -612,8 +908,14 @@ async fn a_commit_applies_clears_deletes_patches_and_puts_in_order() {
         patch(&wide, &[Some("1"), Some("\0"), Some("22")], Some("2")),
     ];
     writer.commit(commit(1, all)).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from t order by id"), "1|after");
-    assert_eq!(server.psql(&database, "select * from w order by id"), "1|large two|22\n2|large one|11");
+    assert_eq!(
+        server.psql(&database, "select * from t order by id"),
+        "1|after"
+    );
+    assert_eq!(
+        server.psql(&database, "select * from w order by id"),
+        "1|large two|22\n2|large one|11"
+    );
 
     let all = vec![
         patch(&wide, &[Some("1"), Some("\0"), Some("5")], None),
@@ -621,7 +923,10 @@ async fn a_commit_applies_clears_deletes_patches_and_puts_in_order() {
         delete(&wide, "2"),
     ];
     writer.commit(commit(2, all)).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from w order by id"), "1|large two|5\n9|large one|");
+    assert_eq!(
+        server.psql(&database, "select * from w order by id"),
+        "1|large two|5\n9|large one|"
+    );
 
     for (from, id) in [(None, "77"), (Some("77"), "78")] {
         let lost = vec![patch(&wide, &[Some(id), Some("\0"), Some("5")], from)];
@@ -649,51 +954,105 @@ async fn unique_values_can_move_between_rows() {
         put(&table, &[Some("3"), Some("mail1"), Some("three")]),
     ];
     writer.commit(commit(1, swap)).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from u order by id"), "1|mail2|one\n2|mail3|big2\n3|mail1|three");
+    assert_eq!(
+        server.psql(&database, "select * from u order by id"),
+        "1|mail2|one\n2|mail3|big2\n3|mail1|three"
+    );
 
     // The same in an open transaction, which must keep what was staged before.
-    writer.stage(&Arc::new(changes(vec![insert(&table, &[Some("4"), Some("mail4"), None])]))).await.unwrap();
-    let swap = vec![put(&table, &[Some("1"), Some("mail3"), None]), put(&table, &[Some("2"), Some("mail2"), None])];
+    writer
+        .stage(&Arc::new(changes(vec![insert(
+            &table,
+            &[Some("4"), Some("mail4"), None],
+        )])))
+        .await
+        .unwrap();
+    let swap = vec![
+        put(&table, &[Some("1"), Some("mail3"), None]),
+        put(&table, &[Some("2"), Some("mail2"), None]),
+    ];
     writer.stage(&Arc::new(changes(swap))).await.unwrap();
-    writer.commit(commit(2, vec![delete(&table, "3")])).await.unwrap();
-    assert_eq!(server.psql(&database, "select id, email from u order by id"), "1|mail3\n2|mail2\n4|mail4");
+    writer
+        .commit(commit(2, vec![delete(&table, "3")]))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select id, email from u order by id"),
+        "1|mail3\n2|mail2\n4|mail4"
+    );
 
     // A first copy reads row 5 after that row took over the value of row 4. The change of row 4 is still to come.
-    writer.commit(commit(3, vec![put(&table, &[Some("5"), Some("mail4"), None])])).await.unwrap();
-    assert_eq!(server.psql(&database, "select id, email from u where id > 3 order by id"), "5|mail4");
+    writer
+        .commit(commit(
+            3,
+            vec![put(&table, &[Some("5"), Some("mail4"), None])],
+        ))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(
+            &database,
+            "select id, email from u where id > 3 order by id"
+        ),
+        "5|mail4"
+    );
 }
 
 #[tokio::test]
 async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
     let server = pg::secondary();
     let database = server.database("sink");
-    server.psql(&database, "create table u (id int primary key, email text unique)");
+    server.psql(
+        &database,
+        "create table u (id int primary key, email text unique)",
+    );
     let table = text_table(server, &database, "u");
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("mail")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("mail")])]))
+        .await
+        .unwrap();
     let points = |number, forget: &[&str], upto: &str, position| {
         let forget = forget.iter().map(|name| PartitionId::new(*name)).collect();
         let upto = [(PartitionId::new(upto), position)].into_iter().collect();
-        Arc::new(Commit { number, changes: Changes::default(), forget, upto })
+        Arc::new(Commit {
+            number,
+            changes: Changes::default(),
+            forget,
+            upto,
+        })
     };
     let refused = async |writer: &mut Box<dyn Writer>, number, table: &Arc<Table>| {
-        let error = writer.commit(commit(number, vec![put(table, &[Some("2"), Some("mail")])])).await.unwrap_err();
+        let error = writer
+            .commit(commit(number, vec![put(table, &[Some("2"), Some("mail")])]))
+            .await
+            .unwrap_err();
         assert_eq!(error.fault(), Fault::Rejected, "{error}");
         assert!(
-            error.to_string().contains("u_email_key") && error.to_string().contains("drop constraint if exists"),
+            error.to_string().contains("u_email_key")
+                && error.to_string().contains("drop constraint if exists"),
             "{error}"
         );
         assert_eq!(server.psql(&database, "select * from u"), "1|mail");
     };
-    writer.commit(points(2, &[], "!settled/1", Position::End)).await.unwrap();
+    writer
+        .commit(points(2, &[], "!settled/1", Position::End))
+        .await
+        .unwrap();
     refused(&mut writer, 3, &table).await;
     let (_, mut writer) = claimed(&sink, Some(1)).await;
     refused(&mut writer, 3, &table).await;
 
     // During a resync, a row that the sweep has yet to delete may be in the way.
-    writer.commit(points(3, &["!settled/1"], "!snapshot/2", Position::Start)).await.unwrap();
-    writer.commit(commit(4, vec![put(&table, &[Some("2"), Some("mail")])])).await.unwrap();
+    writer
+        .commit(points(3, &["!settled/1"], "!snapshot/2", Position::Start))
+        .await
+        .unwrap();
+    writer
+        .commit(commit(4, vec![put(&table, &[Some("2"), Some("mail")])]))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&database, "select * from u"), "2|mail");
 }
 
@@ -701,7 +1060,10 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
 async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
     let (source, server) = (pg::primary(), pg::secondary());
     let (from, to) = (source.database("rivals"), server.database("rivals"));
-    source.psql(&from, "create table u (id int primary key, mail text); insert into u values (1, 'b'), (2, 'A')");
+    source.psql(
+        &from,
+        "create table u (id int primary key, mail text); insert into u values (1, 'b'), (2, 'A')",
+    );
     server.psql(
         &to,
         "create table u (id int primary key, mail text); create unique index only_here on u (lower(mail)) where id > 0; \
@@ -713,23 +1075,56 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
     let table = store.tables().await.unwrap().remove(0);
     let row = |id: i32, mail: &str| {
         let key = [&4_u32.to_be_bytes()[..], &id.to_be_bytes()].concat();
-        let mail = [&b"b"[..], &(mail.len() as u32).to_be_bytes(), mail.as_bytes()].concat();
+        let mail = [
+            &b"b"[..],
+            &(mail.len() as u32).to_be_bytes(),
+            mail.as_bytes(),
+        ]
+        .concat();
         let body = [&2_u16.to_be_bytes()[..], b"b", &key, &mail].concat();
-        Do { op: Op::Put, fresh: false, table: Arc::clone(&table), key, body, from: None }
+        Do {
+            op: Op::Put,
+            fresh: false,
+            table: Arc::clone(&table),
+            key,
+            body,
+            from: None,
+        }
     };
     let sink = raw_sink(server, &to);
     sink.attach_source(&store);
     let (_, mut writer) = claimed(&sink, None).await;
     let rows = || server.psql(&to, "select * from u order by id");
     writer.commit(commit(1, vec![row(2, "A")])).await.unwrap();
-    assert_eq!(rows(), "2|A", "row 1 was deleted, because the source has another value for it");
-    writer.commit(commit(2, vec![row(1, "a"), row(3, "c")])).await.unwrap();
-    assert_eq!(rows(), "2|A\n3|c", "row 1 was skipped, because the source has another value for it");
+    assert_eq!(
+        rows(),
+        "2|A",
+        "row 1 was deleted, because the source has another value for it"
+    );
+    writer
+        .commit(commit(2, vec![row(1, "a"), row(3, "c")]))
+        .await
+        .unwrap();
+    assert_eq!(
+        rows(),
+        "2|A\n3|c",
+        "row 1 was skipped, because the source has another value for it"
+    );
 
     source.psql(&from, "update u set mail = 'a' where id = 1");
-    let error = writer.commit(commit(3, vec![row(1, "a")])).await.unwrap_err();
-    assert!(error.fault() == Fault::Rejected && error.to_string().contains("only_here"), "{error}");
-    assert_eq!(rows(), "2|A\n3|c", "the source has both rows, so neither is deleted");
+    let error = writer
+        .commit(commit(3, vec![row(1, "a")]))
+        .await
+        .unwrap_err();
+    assert!(
+        error.fault() == Fault::Rejected && error.to_string().contains("only_here"),
+        "{error}"
+    );
+    assert_eq!(
+        rows(),
+        "2|A\n3|c",
+        "the source has both rows, so neither is deleted"
+    );
 }
 
 #[tokio::test]
@@ -739,17 +1134,30 @@ async fn existing_rows_do_not_fail_a_commit_that_copies_twice() {
     later.oid += 1;
     let later = later.table();
     let rows = |from: u32, value: &str| -> Vec<Do> {
-        let row =
-            |id: u32| insert(if id < from + 600 { &table } else { &later }, &[Some(&id.to_string()), Some(value)]);
+        let row = |id: u32| {
+            insert(
+                if id < from + 600 { &table } else { &later },
+                &[Some(&id.to_string()), Some(value)],
+            )
+        };
         (from..from + 1200).map(row).collect()
     };
-    server.psql(&database, "insert into t values (7, 'there'), (2007, 'there')");
+    server.psql(
+        &database,
+        "insert into t values (7, 'there'), (2007, 'there')",
+    );
     let (_, mut writer) = claimed(&raw_sink(server, &database), None).await;
     writer.commit(commit(1, rows(1, "new"))).await.unwrap();
     let (_, mut writer) = claimed(&raw_sink(server, &database), Some(1)).await;
-    writer.stage(&Arc::new(changes(rows(2001, "new")))).await.unwrap();
+    writer
+        .stage(&Arc::new(changes(rows(2001, "new"))))
+        .await
+        .unwrap();
     writer.commit(commit(2, Vec::new())).await.unwrap();
-    assert_eq!(server.psql(&database, "select v, count(*) from t group by v"), "new|2400");
+    assert_eq!(
+        server.psql(&database, "select v, count(*) from t group by v"),
+        "new|2400"
+    );
 }
 
 #[tokio::test]
@@ -758,36 +1166,65 @@ async fn staged_changes_are_invisible_until_the_commit() {
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     let rows = |from: i32| -> Vec<Do> {
-        (from..from + 1000).map(|i| insert(&table, &[Some(&i.to_string()), Some("x")])).collect()
+        (from..from + 1000)
+            .map(|i| insert(&table, &[Some(&i.to_string()), Some("x")]))
+            .collect()
     };
     writer.stage(&Arc::new(changes(rows(0)))).await.unwrap();
     writer.stage(&Arc::new(changes(rows(1000)))).await.unwrap();
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
-    writer.commit(commit(1, vec![delete(&table, "7")])).await.unwrap();
+    writer
+        .commit(commit(1, vec![delete(&table, "7")]))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&database, "select count(*) from t"), "1999");
 
-    writer.stage(&Arc::new(changes(vec![clear(&table)]))).await.unwrap();
+    writer
+        .stage(&Arc::new(changes(vec![clear(&table)])))
+        .await
+        .unwrap();
     let end = "select count(pg_terminate_backend(backend_pid)) from driftless.lane";
     assert_eq!(server.psql(&database, end), "1");
-    let error = writer.commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])])).await.unwrap_err();
+    let error = writer
+        .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::StageLost, "{error}");
     assert_eq!(server.psql(&database, "select count(*) from t"), "1999");
-    writer.commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])])).await.unwrap();
-    assert_eq!(server.psql(&database, "select count(*), max(v) from t"), "1999|y");
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select count(*), max(v) from t"),
+        "1999|y"
+    );
 }
 
 #[tokio::test]
 async fn inserts_overwrite_existing_rows() {
     let (server, database, table) = plain_table();
-    server.psql(&database, "insert into t select i, 'old' from generate_series(1, 2000) i");
+    server.psql(
+        &database,
+        "insert into t select i, 'old' from generate_series(1, 2000) i",
+    );
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let rows =
-        |tag: &str| -> Vec<Do> { (1000..3000).map(|i| insert(&table, &[Some(&i.to_string()), Some(tag)])).collect() };
+    let rows = |tag: &str| -> Vec<Do> {
+        (1000..3000)
+            .map(|i| insert(&table, &[Some(&i.to_string()), Some(tag)]))
+            .collect()
+    };
     for number in 1..4 {
-        writer.commit(commit(number, rows(&format!("new{number}")))).await.unwrap();
+        writer
+            .commit(commit(number, rows(&format!("new{number}"))))
+            .await
+            .unwrap();
     }
-    assert_eq!(server.psql(&database, "select v, count(*) from t group by v order by v"), "new3|2000\nold|999");
+    assert_eq!(
+        server.psql(&database, "select v, count(*) from t group by v order by v"),
+        "new3|2000\nold|999"
+    );
 }
 
 #[tokio::test]
@@ -808,11 +1245,26 @@ async fn columns_are_matched_by_name_and_generated_ones_are_skipped() {
     );
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("7"), Some("x")])])).await.unwrap();
-    writer.commit(commit(2, vec![put(&table, &[Some("7"), Some("y")])])).await.unwrap();
-    assert_eq!(server.psql(&database, "select id, a, double_id, extra from g"), "7|y|14|5");
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("7"), Some("x")])]))
+        .await
+        .unwrap();
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("7"), Some("y")])]))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select id, a, double_id, extra from g"),
+        "7|y|14|5"
+    );
     for (number, a) in [(3, "x"), (4, "y")] {
-        writer.commit(commit(number, vec![put(&never_updated, &[Some("7"), Some("70"), Some(a)])])).await.unwrap();
+        writer
+            .commit(commit(
+                number,
+                vec![put(&never_updated, &[Some("7"), Some("70"), Some(a)])],
+            ))
+            .await
+            .unwrap();
     }
     assert_eq!(server.psql(&database, "select * from h"), "7|70|y");
 }
@@ -821,12 +1273,21 @@ async fn columns_are_matched_by_name_and_generated_ones_are_skipped() {
 async fn a_mismatched_table_is_refused_with_all_its_problems() {
     let server = pg::secondary();
     let database = server.database("sink");
-    server.psql(&database, "create table f (id int primary key, a text, b int)");
+    server.psql(
+        &database,
+        "create table f (id int primary key, a text, b int)",
+    );
     let table = text_table(server, &database, "f");
-    server.psql(&database, "drop table f; create table f (id bigint primary key, b int, c int not null)");
+    server.psql(
+        &database,
+        "drop table f; create table f (id bigint primary key, b int, c int not null)",
+    );
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let error = writer.commit(commit(1, vec![put(&table, &[Some("1"), None, None])])).await.unwrap_err();
+    let error = writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), None, None])]))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Config, "{error}");
     for wrong in ["\"id\"", "\"a\"", "\"c\""] {
         assert!(error.to_string().contains(wrong), "{error}");
@@ -838,7 +1299,10 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     let mut wider = shape(server, &database, "t", false);
     let column = |name: &str, type_name: &str, default: Option<&str>| Column {
         name: name.into(),
@@ -851,15 +1315,48 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
     wider.columns.push(column("w", "text", None));
     wider.columns.push(column("n", "integer", Some("5")));
     let table = wider.table();
-    writer.stage(&Arc::new(changes(vec![put(&table, &[Some("2"), None, Some("b"), Some("7")])]))).await.unwrap();
-    writer.commit(commit(2, vec![patch(&table, &[Some("1"), Some("\0"), Some("c"), Some("5")], None)])).await.unwrap();
-    assert_eq!(server.psql(&database, "select * from t order by id"), "1|a|c|5\n2||b|7");
+    writer
+        .stage(&Arc::new(changes(vec![put(
+            &table,
+            &[Some("2"), None, Some("b"), Some("7")],
+        )])))
+        .await
+        .unwrap();
+    writer
+        .commit(commit(
+            2,
+            vec![patch(
+                &table,
+                &[Some("1"), Some("\0"), Some("c"), Some("5")],
+                None,
+            )],
+        ))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select * from t order by id"),
+        "1|a|c|5\n2||b|7"
+    );
 
     // The source gave each existing row its own value when it added this column.
-    wider.columns.push(Column { older: None, ..column("u", "uuid", Some("gen_random_uuid()")) });
-    let error = writer.commit(commit(3, vec![put(&wider.table(), &[Some("3"), None, None, Some("1"), None])])).await;
+    wider.columns.push(Column {
+        older: None,
+        ..column("u", "uuid", Some("gen_random_uuid()"))
+    });
+    let error = writer
+        .commit(commit(
+            3,
+            vec![put(
+                &wider.table(),
+                &[Some("3"), None, None, Some("1"), None],
+            )],
+        ))
+        .await;
     let error = error.unwrap_err();
-    assert!(error.fault() == Fault::Config && error.to_string().contains("verify --repair"), "{error}");
+    assert!(
+        error.fault() == Fault::Config && error.to_string().contains("verify --repair"),
+        "{error}"
+    );
     sink.prepare(&[table], false).await.unwrap();
 }
 
@@ -867,12 +1364,22 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
 async fn a_constraint_only_at_the_destination_is_named_before_the_copy() {
     let (server, database, _) = plain_table();
     let mut source = shape(server, &database, "t", false);
-    let key = Constraint { name: "other_name".into(), kind: 'p', definition: "PRIMARY KEY (id)".into() };
+    let key = Constraint {
+        name: "other_name".into(),
+        kind: 'p',
+        definition: "PRIMARY KEY (id)".into(),
+    };
     source.constraints.push(key);
     server.psql(&database, "create unique index only_here on t (v)");
     let sink = raw_sink(server, &database);
-    let found = sink.preflight(&claim(0, 1, None), &[source.table()], true).await.unwrap();
-    assert!(matches!(&found[..], [one] if one.what.contains("\"only_here\"")), "{found:?}");
+    let found = sink
+        .preflight(&claim(0, 1, None), &[source.table()], true)
+        .await
+        .unwrap();
+    assert!(
+        matches!(&found[..], [one] if one.what.contains("\"only_here\"")),
+        "{found:?}"
+    );
 }
 
 #[tokio::test]
@@ -880,11 +1387,21 @@ async fn an_error_for_a_missing_column_contains_its_statement() {
     let (server, database, _) = plain_table();
     let role = format!("{database}_writer");
     let (sink, _) = sink_of(server, &database, &role, true);
-    server.psql(&database, &format!("alter table t owner to postgres; grant all on t to {role}"));
+    server.psql(
+        &database,
+        &format!("alter table t owner to postgres; grant all on t to {role}"),
+    );
     let (_, mut writer) = claimed(&sink, None).await;
     let mut wider = shape(server, &database, "t", false);
-    wider.columns.push(Column { name: "w".into(), type_name: "text".into(), ..Column::default() });
-    let one = commit(1, vec![put(&wider.table(), &[Some("1"), Some("a"), Some("b")])]);
+    wider.columns.push(Column {
+        name: "w".into(),
+        type_name: "text".into(),
+        ..Column::default()
+    });
+    let one = commit(
+        1,
+        vec![put(&wider.table(), &[Some("1"), Some("a"), Some("b")])],
+    );
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Refused, "{error}");
     server.psql(&database, error.to_string().split('`').nth(1).unwrap());
@@ -897,13 +1414,24 @@ async fn a_truncate_blocked_by_a_reader_fails_and_names_the_reader() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     let reader = locked(server, &database, "t in access share mode").await;
     let one = commit(2, vec![clear(&table), put(&table, &[Some("2"), Some("b")])]);
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
-    let pid = server.psql(&database, "select pid from pg_locks where relation = 't'::regclass");
-    assert!(error.to_string().contains(&format!("process {pid} (role postgres")), "{error}");
+    let pid = server.psql(
+        &database,
+        "select pid from pg_locks where relation = 't'::regclass",
+    );
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("process {pid} (role postgres")),
+        "{error}"
+    );
     reader.batch_execute("rollback").await.unwrap();
     writer.commit(one).await.unwrap();
     assert_eq!(server.psql(&database, "select * from t"), "2|b");
@@ -915,8 +1443,14 @@ async fn a_new_session_refuses_a_table_that_became_unlogged() {
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     sink.prepare(&[Arc::clone(&table)], false).await.unwrap();
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
-    server.psql(&database, "alter table t set unlogged; select pg_terminate_backend(backend_pid) from driftless.lane");
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
+    server.psql(
+        &database,
+        "alter table t set unlogged; select pg_terminate_backend(backend_pid) from driftless.lane",
+    );
     let error = loop {
         // No row for the table arrives, so no other check would notice.
         match writer.commit(commit(2, vec![])).await {
@@ -924,7 +1458,10 @@ async fn a_new_session_refuses_a_table_that_became_unlogged() {
             ended => break ended.unwrap_err(),
         }
     };
-    assert!(error.fault() == Fault::Config && error.to_string().contains("set logged"), "{error}");
+    assert!(
+        error.fault() == Fault::Config && error.to_string().contains("set logged"),
+        "{error}"
+    );
     server.psql(&database, "alter table t set logged");
     writer.commit(commit(2, vec![])).await.unwrap();
 }
@@ -943,9 +1480,18 @@ async fn trigger_errors_never_reveal_row_values() {
     let sink = secret_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     for (id, code) in [("1", "42501"), ("2", "42P01")] {
-        let error = writer.commit(commit(1, vec![put(&table, &[Some(id), Some("planted-value")])])).await.unwrap_err();
+        let error = writer
+            .commit(commit(
+                1,
+                vec![put(&table, &[Some(id), Some("planted-value")])],
+            ))
+            .await
+            .unwrap_err();
         let said = error.to_string();
-        assert!(!said.contains("planted") && said.contains(code) && said.contains("public.t"), "{said}");
+        assert!(
+            !said.contains("planted") && said.contains(code) && said.contains("public.t"),
+            "{said}"
+        );
     }
 }
 
@@ -954,33 +1500,70 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     let mut renamed = shape(server, &database, "t", false);
     renamed.columns[1].name = "u".into();
     // The source's catalog is ahead of the pipeline, and older rows need the table as it is.
     sink.prepare(&[renamed.table()], false).await.unwrap();
-    writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])])).await.unwrap();
-    let error = writer.commit(commit(3, vec![put(&renamed.table(), &[Some("3"), Some("c")])])).await.unwrap_err();
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]))
+        .await
+        .unwrap();
+    let error = writer
+        .commit(commit(
+            3,
+            vec![put(&renamed.table(), &[Some("3"), Some("c")])],
+        ))
+        .await
+        .unwrap_err();
     assert_eq!(error.fault(), Fault::Config, "{error}");
     for name in ["\"public.t\"", "\"u\"", "\"v\""] {
         assert!(error.to_string().contains(name), "{error}");
     }
-    assert_eq!(server.psql(&database, "select * from t order by id"), "1|a\n2|b");
+    assert_eq!(
+        server.psql(&database, "select * from t order by id"),
+        "1|a\n2|b"
+    );
 
-    server.psql(&database, "alter table t rename v to u; alter table t add own int default 9");
+    server.psql(
+        &database,
+        "alter table t rename v to u; alter table t add own int default 9",
+    );
     let (_, mut writer) = claimed(&sink, Some(1)).await;
     sink.prepare(&[renamed.table()], false).await.unwrap();
-    renamed.columns.push(Column { name: "w".into(), type_name: "text".into(), ..Column::default() });
-    writer.commit(commit(3, vec![put(&renamed.table(), &[Some("3"), Some("c"), Some("d")])])).await.unwrap();
-    assert_eq!(server.psql(&database, "select id, u, own, w from t order by id"), "1|a|9|\n2|b|9|\n3|c|9|d");
+    renamed.columns.push(Column {
+        name: "w".into(),
+        type_name: "text".into(),
+        ..Column::default()
+    });
+    writer
+        .commit(commit(
+            3,
+            vec![put(&renamed.table(), &[Some("3"), Some("c"), Some("d")])],
+        ))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.psql(&database, "select id, u, own, w from t order by id"),
+        "1|a|9|\n2|b|9|\n3|c|9|d"
+    );
 }
 
 #[tokio::test]
 async fn sequences_are_set_to_the_sources_values() {
     let server = pg::secondary();
     let database = server.database("sink");
-    server.psql(&database, "create sequence q; create schema \"Odd.name\"; create sequence \"Odd.name\".\"Q\"");
-    let table = Arc::new(Table { name: "!sequences".into(), shape: Vec::new() });
+    server.psql(
+        &database,
+        "create sequence q; create schema \"Odd.name\"; create sequence \"Odd.name\".\"Q\"",
+    );
+    let table = Arc::new(Table {
+        name: "!sequences".into(),
+        shape: Vec::new(),
+    });
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
     let set = |name: &str, value: &str| Do {
@@ -991,9 +1574,19 @@ async fn sequences_are_set_to_the_sources_values() {
         body: value.into(),
         from: None,
     };
-    let all = vec![set("public.q", "41"), set("\"Odd.name\".Q", "9"), set("public.not_there", "1")];
+    let all = vec![
+        set("public.q", "41"),
+        set("\"Odd.name\".Q", "9"),
+        set("public.not_there", "1"),
+    ];
     writer.commit(commit(1, all)).await.unwrap();
-    assert_eq!(server.psql(&database, "select nextval('q'), nextval('\"Odd.name\".\"Q\"')"), "42|10");
+    assert_eq!(
+        server.psql(
+            &database,
+            "select nextval('q'), nextval('\"Odd.name\".\"Q\"')"
+        ),
+        "42|10"
+    );
 }
 
 /// Reads a table's rows through `COPY … (format binary)`, as bodies.
@@ -1001,7 +1594,15 @@ fn binary_rows(server: &Pg, database: &str, name: &str) -> Vec<Vec<u8>> {
     let output = Command::new("psql")
         .args(["-X", "-q", "-h"])
         .arg(server.data.parent().unwrap())
-        .args(["-p", &server.port.to_string(), "-U", "postgres", "-d", database, "-c"])
+        .args([
+            "-p",
+            &server.port.to_string(),
+            "-U",
+            "postgres",
+            "-d",
+            database,
+            "-c",
+        ])
         .arg(format!("copy {name} to stdout (format binary)"))
         .output()
         .unwrap();
@@ -1082,7 +1683,14 @@ async fn all_types(binary: bool, rows: usize) {
     server.psql(&to, "update a set tx = 'changed', ia = null");
     writer.commit(commit(2, all(false))).await.unwrap();
     assert_eq!(server.psql(&to, look), server.psql(&from, look));
-    let gone: Vec<Do> = all(false).into_iter().map(|put| Do { op: Op::Delete, body: Vec::new(), ..put }).collect();
+    let gone: Vec<Do> = all(false)
+        .into_iter()
+        .map(|put| Do {
+            op: Op::Delete,
+            body: Vec::new(),
+            ..put
+        })
+        .collect();
     writer.commit(commit(3, gone)).await.unwrap();
     assert_eq!(server.psql(&to, "select count(*) from a"), "0");
 }
@@ -1104,14 +1712,28 @@ fn text_rows(server: &Pg, database: &str, name: &str) -> Vec<Vec<u8>> {
             )
         })
         .collect();
-    let listed = server.psql(database, &format!("select {} from {name}", fields.join(", ")));
+    let listed = server.psql(
+        database,
+        &format!("select {} from {name}", fields.join(", ")),
+    );
     let unhex = |hex: &str| -> String {
-        let bytes = (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect();
+        let bytes = (0..hex.len())
+            .step_by(2)
+            .map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap())
+            .collect();
         String::from_utf8(bytes).unwrap()
     };
     let row = |line: &str| {
-        let values: Vec<Option<String>> =
-            line.split('|').map(|hex| if hex == "null" { None } else { Some(unhex(hex)) }).collect();
+        let values: Vec<Option<String>> = line
+            .split('|')
+            .map(|hex| {
+                if hex == "null" {
+                    None
+                } else {
+                    Some(unhex(hex))
+                }
+            })
+            .collect();
         body(&values.iter().map(Option::as_deref).collect::<Vec<_>>())
     };
     listed.lines().map(row).collect()
@@ -1138,7 +1760,9 @@ fn kv_row(key: &str, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
         revision: vec![],
     };
     let mut body = Vec::new();
-    kvrow::Kv::of(&kvrow::shape("public")).unwrap().from_item(key.as_bytes(), &item, &mut body);
+    kvrow::Kv::of(&kvrow::shape("public"))
+        .unwrap()
+        .from_item(key.as_bytes(), &item, &mut body);
     (key.as_bytes().to_vec(), body)
 }
 
@@ -1165,21 +1789,53 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
             .unwrap();
         assert!(output.status.success());
         let text = String::from_utf8(output.stdout).unwrap();
-        text.lines().filter(|line| !line.starts_with("\\")).map(str::to_owned).collect::<Vec<_>>()
+        text.lines()
+            .filter(|line| !line.starts_with("\\"))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     assert_eq!(dump(&ours), dump(&theirs));
-    assert_eq!(server.psql(&ours, "select version from backend_version"), "2");
+    assert_eq!(
+        server.psql(&ours, "select version from backend_version"),
+        "2"
+    );
 
-    let other_kind = Arc::new(Table { name: String::new(), shape: b"another table's".to_vec() });
+    let other_kind = Arc::new(Table {
+        name: String::new(),
+        shape: b"another table's".to_vec(),
+    });
     let put = |key: &str, value: &[u8]| {
         let (key, body) = kv_row(key, value);
-        Do { op: Op::Put, fresh: false, table: Arc::clone(&other_kind), key, body, from: None }
+        Do {
+            op: Op::Put,
+            fresh: false,
+            table: Arc::clone(&other_kind),
+            key,
+            body,
+            from: None,
+        }
     };
-    writer.commit(commit(1, vec![put("/a", b"\0\xff"), put("/b", b"2"), put("/c", b"3")])).await.unwrap();
+    writer
+        .commit(commit(
+            1,
+            vec![put("/a", b"\0\xff"), put("/b", b"2"), put("/c", b"3")],
+        ))
+        .await
+        .unwrap();
     let before = server.psql(&ours, "select xmin from kv where key = '/a'");
-    let gone = Do { op: Op::Delete, body: Vec::new(), ..put("/b", b"") };
-    writer.commit(commit(2, vec![gone, put("/a", b"\0\xff"), put("/c", b"4")])).await.unwrap();
-    let listed = server.psql(&ours, "select convert_from(key, 'UTF8'), value, expires, revision from kv order by key");
+    let gone = Do {
+        op: Op::Delete,
+        body: Vec::new(),
+        ..put("/b", b"")
+    };
+    writer
+        .commit(commit(2, vec![gone, put("/a", b"\0\xff"), put("/c", b"4")]))
+        .await
+        .unwrap();
+    let listed = server.psql(
+        &ours,
+        "select convert_from(key, 'UTF8'), value, expires, revision from kv order by key",
+    );
     let tail = "2026-04-01 12:10:30+00|00000000-0000-0000-0000-000000000000";
     assert_eq!(listed, format!("/a|\\x00ff|{tail}\n/c|\\x34|{tail}"));
     assert_eq!(
@@ -1189,7 +1845,10 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
     );
 
     let (_, _writer) = claimed(&sink, Some(1)).await;
-    assert_eq!(server.psql(&ours, "select count(*) from backend_version"), "1");
+    assert_eq!(
+        server.psql(&ours, "select count(*) from backend_version"),
+        "1"
+    );
 }
 
 #[tokio::test]
@@ -1205,28 +1864,56 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
         ),
     );
     let mut weak = options(server, &database, Layout::Cluster);
-    weak.conn_string =
-        weak.conn_string.replace(&format!("postgres:{}@", pg::PASSWORD), &format!("{role}:planted-role@"));
+    weak.conn_string = weak.conn_string.replace(
+        &format!("postgres:{}@", pg::PASSWORD),
+        &format!("{role}:planted-role@"),
+    );
     let sink = PgSink::new(&weak).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     let table = kvrow::shape("public").table();
     let put = |key: &str, value: &[u8]| {
         let (key, body) = kv_row(key, value);
-        Do { op: Op::Put, fresh: false, table: Arc::clone(&table), key, body, from: None }
+        Do {
+            op: Op::Put,
+            fresh: false,
+            table: Arc::clone(&table),
+            key,
+            body,
+            from: None,
+        }
     };
     let secret = b"planted-key-of-an-authority";
-    writer.commit(commit(1, vec![put("/a", secret), put("/b", b"1")])).await.unwrap();
-    let gone = Do { op: Op::Delete, body: Vec::new(), ..put("/b", b"") };
-    writer.commit(commit(2, vec![put("/a", &[&secret[..], b"-2"].concat()), gone])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put("/a", secret), put("/b", b"1")]))
+        .await
+        .unwrap();
+    let gone = Do {
+        op: Op::Delete,
+        body: Vec::new(),
+        ..put("/b", b"")
+    };
+    writer
+        .commit(commit(
+            2,
+            vec![put("/a", &[&secret[..], b"-2"].concat()), gone],
+        ))
+        .await
+        .unwrap();
     let look = "select convert_from(key, 'UTF8'), convert_from(value, 'UTF8') from kv";
-    assert_eq!(server.psql(&database, look), "/a|planted-key-of-an-authority-2");
+    assert_eq!(
+        server.psql(&database, look),
+        "/a|planted-key-of-an-authority-2"
+    );
     let log = std::fs::read_to_string(&server.log).unwrap();
     assert!(
         log.contains("update driftless.lane set number"),
         "the log must contain statements of this session, or the test proves nothing"
     );
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert!(!log.contains(&hex), "the server's log shows the value of an item");
+    assert!(
+        !log.contains(&hex),
+        "the server's log shows the value of an item"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -1234,7 +1921,10 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
 async fn a_server_killed_during_commits_gets_each_of_them_once() {
     let server = Pg::start("sink-crash", &["fsync=on"]);
     let database = server.database("crash");
-    server.psql(&database, "create table t (id int primary key, v text, hits int); create table log (n int)");
+    server.psql(
+        &database,
+        "create table t (id int primary key, v text, hits int); create table log (n int)",
+    );
     let table = text_table(&server, &database, "t");
     // A trigger logs each write of a row. It fires although triggers are off for replicas.
     server.psql(
@@ -1248,10 +1938,17 @@ async fn a_server_killed_during_commits_gets_each_of_them_once() {
     let mut lost = 0;
     for number in 1..=60u64 {
         let id = number.to_string();
-        let one = commit(number, vec![put(&table, &[Some(&id), Some("v"), Some("0")])]);
+        let one = commit(
+            number,
+            vec![put(&table, &[Some(&id), Some("v"), Some("0")])],
+        );
         // The first disturbed commit waits for a lock, so that it is certainly in progress. The others may
         // be at any point.
-        let holder = if number == 10 { Some(locked(&server, &database, "t").await) } else { None };
+        let holder = if number == 10 {
+            Some(locked(&server, &database, "t").await)
+        } else {
+            None
+        };
         let mut sent = writer.commit(Arc::clone(&one));
         if holder.is_some() {
             let waits = "select count(*) from pg_stat_activity where wait_event_type = 'Lock'";
@@ -1275,15 +1972,24 @@ async fn a_server_killed_during_commits_gets_each_of_them_once() {
         }
     }
     assert!(lost >= 1, "no commit was disturbed");
-    assert_eq!(server.psql(&database, "select count(*), count(distinct n) from log"), "60|60");
+    assert_eq!(
+        server.psql(&database, "select count(*), count(distinct n) from log"),
+        "60|60"
+    );
     assert_eq!(position(&server, &database), "60 pg/1/1/slot@00000060");
 }
 
 /// Locks a table until the returned client is dropped.
 async fn locked(server: &Pg, database: &str, table: &str) -> tokio_postgres::Client {
-    let (holder, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
+    let (holder, connection) =
+        tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     tokio::spawn(connection);
-    holder.batch_execute(&format!("begin; lock table {table}")).await.unwrap();
+    holder
+        .batch_execute(&format!("begin; lock table {table}"))
+        .await
+        .unwrap();
     holder
 }
 
@@ -1325,18 +2031,25 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     );
     let (port, cut) = proxy(server).await;
     let mut through = options(server, &database, Layout::Raw);
-    through.conn_string = through.conn_string.replace(&format!(":{}/", server.port), &format!(":{port}/"));
+    through.conn_string = through
+        .conn_string
+        .replace(&format!(":{}/", server.port), &format!(":{port}/"));
     let sink = PgSink::new(&through).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     // Looks up the table before the lock could prevent that.
-    writer.commit(commit(1, vec![delete(&table, "9")])).await.unwrap();
+    writer
+        .commit(commit(1, vec![delete(&table, "9")]))
+        .await
+        .unwrap();
     let old = server.psql(&database, "select backend_pid from driftless.lane");
 
     // The lock keeps the commit in progress at the server.
     let holder = locked(server, &database, "t").await;
     let one = commit(2, vec![put(&table, &[Some("1"), Some("second")])]);
     let sent = writer.commit(Arc::clone(&one));
-    let waits = format!("select count(*) from pg_stat_activity where pid = {old} and wait_event_type = 'Lock'");
+    let waits = format!(
+        "select count(*) from pg_stat_activity where pid = {old} and wait_event_type = 'Lock'"
+    );
     while server.psql(&database, &waits) != "1" {
         tokio::task::yield_now().await;
     }
@@ -1351,26 +2064,54 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     }
     holder.batch_execute("rollback").await.unwrap();
     again.await.unwrap();
-    assert_eq!(server.psql(&database, "select * from t, log"), "1|second|second");
-    assert_ne!(server.psql(&database, "select backend_pid from driftless.lane"), old);
-    writer.commit(commit(3, vec![delete(&table, "1")])).await.unwrap();
+    assert_eq!(
+        server.psql(&database, "select * from t, log"),
+        "1|second|second"
+    );
+    assert_ne!(
+        server.psql(&database, "select backend_pid from driftless.lane"),
+        old
+    );
+    writer
+        .commit(commit(3, vec![delete(&table, "1")]))
+        .await
+        .unwrap();
     assert_eq!(position(server, &database), "3 pg/1/1/slot@00000003");
 }
 
 fn schema_of(server: &Pg, database: &str) -> String {
     let output = Command::new(server.bin.join("pg_dump"))
-        .args(["--schema-only", "--no-owner", "--exclude-schema=driftless", "-d", &server.url(database)])
+        .args([
+            "--schema-only",
+            "--no-owner",
+            "--exclude-schema=driftless",
+            "-d",
+            &server.url(database),
+        ])
         .output()
         .unwrap();
     assert!(output.status.success());
     let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().filter(|line| !line.starts_with("\\")).map(|line| format!("{line}\n")).collect()
+    text.lines()
+        .filter(|line| !line.starts_with("\\"))
+        .map(|line| format!("{line}\n"))
+        .collect()
 }
 
 /// A page of a first copy.
 fn page(number: u64, all: Vec<Do>) -> Arc<Commit> {
-    let upto = [(PartitionId::new("!snapshot/1/t"), Position::at(format!("{number:08}")))].into_iter().collect();
-    Arc::new(Commit { number, changes: changes(all), forget: Vec::new(), upto })
+    let upto = [(
+        PartitionId::new("!snapshot/1/t"),
+        Position::at(format!("{number:08}")),
+    )]
+    .into_iter()
+    .collect();
+    Arc::new(Commit {
+        number,
+        changes: changes(all),
+        forget: Vec::new(),
+        upto,
+    })
 }
 
 #[tokio::test]
@@ -1389,25 +2130,48 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
     let table = recorded_tables(source, &from).await.remove(0);
     assert!(Shape::of(&table).unwrap().binary);
     let rows = |condition: &str| -> Vec<Do> {
-        source.psql(&from, "drop view if exists v; create view v as select id, email, m, n from m");
-        binary_rows(source, &from, &format!("(select * from v where {condition} order by id)"))
-            .into_iter()
-            .map(|body| {
-                let id = first_column(&body);
-                let key = [&(id.len() as u32).to_be_bytes()[..], &id].concat();
-                Do { op: Op::Put, fresh: false, table: Arc::clone(&table), key, body, from: None }
-            })
-            .collect()
+        source.psql(
+            &from,
+            "drop view if exists v; create view v as select id, email, m, n from m",
+        );
+        binary_rows(
+            source,
+            &from,
+            &format!("(select * from v where {condition} order by id)"),
+        )
+        .into_iter()
+        .map(|body| {
+            let id = first_column(&body);
+            let key = [&(id.len() as u32).to_be_bytes()[..], &id].concat();
+            Do {
+                op: Op::Put,
+                fresh: false,
+                table: Arc::clone(&table),
+                key,
+                body,
+                from: None,
+            }
+        })
+        .collect()
     };
     let sink = raw_sink(server, &to);
     let (_, mut writer) = claimed(&sink, None).await;
     let tables = [Arc::clone(&table)];
     sink.prepare(&tables, true).await.unwrap();
     sink.prepare(&tables, true).await.unwrap();
-    assert_eq!(server.psql(&to, "select count(*) from pg_index where indrelid = 'm'::regclass"), "0");
+    assert_eq!(
+        server.psql(
+            &to,
+            "select count(*) from pg_index where indrelid = 'm'::regclass"
+        ),
+        "0"
+    );
     writer.commit(page(1, rows("id <= 1500"))).await.unwrap();
     // Row 2000 takes over the address of row 7 before it is read. The change of row 7 is still to come.
-    source.psql(&from, "update m set email = 'other' where id = 7; update m set email = 'mail7' where id = 2000");
+    source.psql(
+        &from,
+        "update m set email = 'other' where id = 7; update m set email = 'mail7' where id = 2000",
+    );
     writer.commit(page(2, rows("id > 1500"))).await.unwrap();
     sink.settle(&tables).await.unwrap();
     source.psql(&from, "drop view v");
@@ -1418,7 +2182,10 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
     );
     assert_ne!(schema_of(server, &to), schema_of(source, &from));
 
-    writer.commit(commit(3, rows("id in (7, 8)"))).await.unwrap();
+    writer
+        .commit(commit(3, rows("id in (7, 8)")))
+        .await
+        .unwrap();
     source.psql(&from, "drop view v");
     sink.settle(&tables).await.unwrap();
     sink.settle(&tables).await.unwrap();
@@ -1437,20 +2204,36 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
          create table b (id int primary key, score float8, tags text[]); insert into b values (1, 0.5, '{y}')",
     );
     let tables = recorded_tables(source, &from).await;
-    assert!(Shape::of(&tables[0]).unwrap().binary, "this test needs binary bodies: text uses no temporary table");
+    assert!(
+        Shape::of(&tables[0]).unwrap().binary,
+        "this test needs binary bodies: text uses no temporary table"
+    );
     let row = |table: &Arc<Table>| -> Do {
         let body = binary_rows(source, &from, &table.name).remove(0);
         let id = first_column(&body);
         let key = [&(id.len() as u32).to_be_bytes()[..], &id].concat();
-        Do { op: Op::Put, fresh: false, table: Arc::clone(table), key, body, from: None }
+        Do {
+            op: Op::Put,
+            fresh: false,
+            table: Arc::clone(table),
+            key,
+            body,
+            from: None,
+        }
     };
     let sink = raw_sink(server, &to);
     let (_, mut writer) = claimed(&sink, None).await;
     sink.prepare(&tables, true).await.unwrap();
-    writer.commit(page(1, tables.iter().map(row).collect())).await.unwrap();
+    writer
+        .commit(page(1, tables.iter().map(row).collect()))
+        .await
+        .unwrap();
     sink.settle(&tables).await.unwrap();
     source.psql(&from, "update b set score = 2.5");
-    writer.commit(commit(2, vec![row(&tables[1])])).await.unwrap();
+    writer
+        .commit(commit(2, vec![row(&tables[1])]))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&to, "select * from b"), "1|2.5|{y}");
     assert_eq!(server.psql(&to, "select * from a"), "1|7|{x}");
 }
@@ -1460,20 +2243,29 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     let (source, server) = (pg::primary(), pg::secondary());
     let (from, to) = (source.database("misfit"), server.database("misfit"));
     source.psql(&from, "create table a (id int primary key, v text); create table b (id int primary key); create table c (id int primary key)");
-    server.psql(&to, "create table a (id int primary key); create table b (id int)");
+    server.psql(
+        &to,
+        "create table a (id int primary key); create table b (id int)",
+    );
     let tables = recorded_tables(source, &from).await;
     let sink = raw_sink(server, &to);
     let (_, _writer) = claimed(&sink, None).await;
     let error = sink.prepare(&tables, true).await.unwrap_err();
     assert_eq!(error.fault(), Fault::Config, "{error}");
-    assert!(error.to_string().contains("\"v\"") && error.to_string().contains("\"public.b\""), "{error}");
+    assert!(
+        error.to_string().contains("\"v\"") && error.to_string().contains("\"public.b\""),
+        "{error}"
+    );
     assert_eq!(server.psql(&to, "select to_regclass('c') is null"), "t");
 }
 
 async fn keepalives(sink: &PgSink, epoch: u64) {
     let pipeline = PipelineId::new(PIPELINE);
     let keepalive = tokio::time::timeout(PATIENCE, sink.keepalive(&pipeline, 0, epoch));
-    keepalive.await.expect("a keepalive must not wait for a lock").unwrap();
+    keepalive
+        .await
+        .expect("a keepalive must not wait for a lock")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -1482,24 +2274,41 @@ async fn keepalives_and_claims_do_not_block_each_other() {
     let database = server.database("beat");
     let sink = raw_sink(server, &database);
     let (_, _older) = claimed(&sink, None).await;
-    let (holder, connection) = tokio_postgres::connect(&server.url(&database), tokio_postgres::NoTls).await.unwrap();
+    let (holder, connection) =
+        tokio_postgres::connect(&server.url(&database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     tokio::spawn(connection);
     // Holds the locks that a claim and a commit take.
     let locks = "begin; select from driftless.lane for update; select from driftless.pipeline for update; \
         select pg_advisory_xact_lock(hashtext('driftless'), hashtext('s'))";
     holder.batch_execute(locks).await.unwrap();
     keepalives(&sink, 1).await;
-    assert_eq!(server.psql(&database, "select epoch, beat from driftless.beat"), "1|1");
+    assert_eq!(
+        server.psql(&database, "select epoch, beat from driftless.beat"),
+        "1|1"
+    );
     // A keepalive that never ends.
-    holder.batch_execute("rollback; begin; update driftless.beat set beat = 100").await.unwrap();
+    holder
+        .batch_execute("rollback; begin; update driftless.beat set beat = 100")
+        .await
+        .unwrap();
     // Its lock is held until the claim has returned, so a claim that waited for the lock would fail.
     let (record, _newer) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.keepalive), (2, 0));
     keepalives(&sink, 2).await;
     holder.batch_execute("commit").await.unwrap();
     keepalives(&sink, 1).await;
-    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].keepalive), (2, 1), "keepalives of an older owner do not count");
+    let known = sink
+        .inspect(&PipelineId::new(PIPELINE))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (known.lanes[0].epoch, known.lanes[0].keepalive),
+        (2, 1),
+        "keepalives of an older owner do not count"
+    );
     let (_, _newest) = claimed(&sink, Some(2)).await;
     assert_eq!(
         server.psql(&database, "select epoch, beat from driftless.beat"),
@@ -1513,18 +2322,45 @@ async fn a_dropped_keepalive_table_is_created_by_the_next_claim() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])])).await.unwrap();
+    writer
+        .commit(commit(1, vec![put(&table, &[Some("1"), Some("a")])]))
+        .await
+        .unwrap();
     server.psql(&database, "drop table driftless.beat");
-    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().expect("the pipeline is known");
-    assert_eq!((known.lanes[0].epoch, known.lanes[0].number, known.lanes[0].keepalive), (1, 1, 0));
+    let known = sink
+        .inspect(&PipelineId::new(PIPELINE))
+        .await
+        .unwrap()
+        .expect("the pipeline is known");
+    assert_eq!(
+        (
+            known.lanes[0].epoch,
+            known.lanes[0].number,
+            known.lanes[0].keepalive
+        ),
+        (1, 1, 0)
+    );
     let pipeline = PipelineId::new(PIPELINE);
-    assert!(sink.keepalive(&pipeline, 0, 1).await.is_err(), "without its table, a keepalive fails");
-    writer.commit(commit(2, vec![put(&table, &[Some("1"), Some("b")])])).await.unwrap();
+    assert!(
+        sink.keepalive(&pipeline, 0, 1).await.is_err(),
+        "without its table, a keepalive fails"
+    );
+    writer
+        .commit(commit(2, vec![put(&table, &[Some("1"), Some("b")])]))
+        .await
+        .unwrap();
     let (record, mut writer) = claimed(&sink, Some(1)).await;
     assert_eq!((record.epoch, record.number), (2, 2));
     keepalives(&sink, 2).await;
-    let known = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap().unwrap();
+    let known = sink
+        .inspect(&PipelineId::new(PIPELINE))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(known.lanes[0].keepalive, 1);
-    writer.commit(commit(3, vec![put(&table, &[Some("1"), Some("c")])])).await.unwrap();
+    writer
+        .commit(commit(3, vec![put(&table, &[Some("1"), Some("c")])]))
+        .await
+        .unwrap();
     assert_eq!(server.psql(&database, "select v from t"), "c");
 }

@@ -20,30 +20,53 @@ use crate::pg_options;
 use crate::sink::{claimed, raw_sink, recorded_tables};
 
 async fn connect(server: &Pg, database: &str) -> Client {
-    let (client, connection) = tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls).await.unwrap();
+    let (client, connection) =
+        tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     tokio::spawn(connection);
     client
 }
 
 fn raw(patterns: &[&str]) -> Scope {
-    Scope::Raw(patterns.iter().map(|pattern| pattern.parse::<Pattern>().unwrap()).collect())
+    Scope::Raw(
+        patterns
+            .iter()
+            .map(|pattern| pattern.parse::<Pattern>().unwrap())
+            .collect(),
+    )
 }
 
 async fn shapes(server: &Pg, database: &str, patterns: &[&str]) -> Vec<Shape> {
     let client = connect(server, database).await;
-    catalog::find(&client, &raw(patterns), Need::Scan).await.unwrap().all().unwrap()
+    catalog::find(&client, &raw(patterns), Need::Scan)
+        .await
+        .unwrap()
+        .all()
+        .unwrap()
 }
 
 /// The schema of a database, without the lines that differ between runs.
 fn dump_schema(server: &Pg, database: &str) -> Vec<String> {
     let mut command = Command::new(server.bin.join("pg_dump"));
     let output = command
-        .args(["--schema-only", "--no-owner", "--exclude-schema=driftless", "-d", &server.url(database)])
+        .args([
+            "--schema-only",
+            "--no-owner",
+            "--exclude-schema=driftless",
+            "-d",
+            &server.url(database),
+        ])
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let text = String::from_utf8(output.stdout).unwrap();
-    let restrict = |line: &&str| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict");
+    let restrict =
+        |line: &&str| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict");
     text.lines().filter(restrict).map(str::to_owned).collect()
 }
 
@@ -135,16 +158,32 @@ async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
          alter table p add b int; alter table p alter b set default 0; \
          alter table p add c text[] default array['x,y', null]",
     );
-    let older = |shape: &Shape| -> Vec<Option<String>> { shape.columns.iter().map(|c| c.older.clone()).collect() };
+    let older = |shape: &Shape| -> Vec<Option<String>> {
+        shape.columns.iter().map(|c| c.older.clone()).collect()
+    };
     let some = |text: &str| Some(text.to_owned());
     let found = shapes(server, &database, &["public.*"]).await;
     assert_eq!(older(&found[0]), [None, some("it's")]);
-    assert_eq!(older(&found[1]), [None, None, some("5"), None, some("{\"x,y\",NULL}")]);
-    assert!(found.iter().all(|shape| shape.rewritten.as_deref() == Some("")), "{found:?}");
+    assert_eq!(
+        older(&found[1]),
+        [None, None, some("5"), None, some("{\"x,y\",NULL}")]
+    );
+    assert!(
+        found
+            .iter()
+            .all(|shape| shape.rewritten.as_deref() == Some("")),
+        "{found:?}"
+    );
     server.psql(&database, "vacuum full p");
     let found = shapes(server, &database, &["public.p"]).await;
     assert_eq!(older(&found[0]), vec![None; 5]);
-    assert!(found[0].rewritten.as_ref().is_some_and(|files| !files.is_empty()), "{found:?}");
+    assert!(
+        found[0]
+            .rewritten
+            .as_ref()
+            .is_some_and(|files| !files.is_empty()),
+        "{found:?}"
+    );
 }
 
 #[tokio::test]
@@ -158,7 +197,10 @@ async fn a_new_kv_table_matches_teleports_own() {
     }
     same_lines(&dump_schema(sink, &to), &dump_schema(source, &from));
     assert_eq!(
-        sink.psql(&to, "select count(*), max(version), bool_and(created <= now()) from backend_version"),
+        sink.psql(
+            &to,
+            "select count(*), max(version), bool_and(created <= now()) from backend_version"
+        ),
         "1|2|t"
     );
 }
@@ -181,9 +223,18 @@ async fn teleports_table_is_found_along_the_search_path() {
     assert_eq!(error.fault(), Fault::Refused);
     assert!(error.to_string().contains("no Teleport backend"), "{error}");
 
-    server.psql(&database, "create schema other; create table other.kv (k int)");
-    server.psql(&database, &format!("create schema teleport; set search_path to teleport; {TELEPORT}"));
-    client.batch_execute("set search_path to teleport, other").await.unwrap();
+    server.psql(
+        &database,
+        "create schema other; create table other.kv (k int)",
+    );
+    server.psql(
+        &database,
+        &format!("create schema teleport; set search_path to teleport; {TELEPORT}"),
+    );
+    client
+        .batch_execute("set search_path to teleport, other")
+        .await
+        .unwrap();
     let found = find(Need::Tail).await.unwrap().all().unwrap();
     assert_eq!(found.len(), 1);
     let (shape, expected) = (&found[0], kvrow::shape("teleport"));
@@ -192,12 +243,22 @@ async fn teleports_table_is_found_along_the_search_path() {
         (&"teleport".into(), &"kv".into(), true, true)
     );
     assert_eq!(shape.table().name, "");
-    assert_eq!((&shape.key, shape.identity), (&expected.key, Identity::Full));
+    assert_eq!(
+        (&shape.key, shape.identity),
+        (&expected.key, Identity::Full)
+    );
     assert!(shape.aligned(&expected));
     let setting = client.query_one("show search_path", &[]).await.unwrap();
-    assert_eq!(setting.get::<_, &str>(0), "teleport, other", "the session keeps its search path");
+    assert_eq!(
+        setting.get::<_, &str>(0),
+        "teleport, other",
+        "the session keeps its search path"
+    );
 
-    client.batch_execute("set search_path to other, teleport").await.unwrap();
+    client
+        .batch_execute("set search_path to other, teleport")
+        .await
+        .unwrap();
     let error = find(Need::Scan).await.unwrap().all().unwrap_err();
     assert!(error.to_string().contains("other.kv"), "{error}");
 }
@@ -230,11 +291,19 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
          create table child () inherits (fine);",
     );
     let client = connect(server, &database).await;
-    let find = async |patterns: &[&str], need| catalog::find(&client, &raw(patterns), need).await.unwrap();
+    let find =
+        async |patterns: &[&str], need| catalog::find(&client, &raw(patterns), need).await.unwrap();
     let names = |found: &catalog::Found| {
-        let tables: Vec<_> = found.tables.iter().map(|shape| shape.name.clone()).collect();
-        let refused: Vec<_> =
-            found.refused.iter().map(|one| one.table.trim_start_matches("public.").to_owned()).collect();
+        let tables: Vec<_> = found
+            .tables
+            .iter()
+            .map(|shape| shape.name.clone())
+            .collect();
+        let refused: Vec<_> = found
+            .refused
+            .iter()
+            .map(|one| one.table.trim_start_matches("public.").to_owned())
+            .collect();
         (tables.join(" "), refused.join(" "))
     };
     let found = find(&["public.*"], Need::Tail).await;
@@ -247,7 +316,14 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
     );
     let error = found.all().unwrap_err();
     assert_eq!(error.fault(), Fault::Config);
-    for words in ["public.keyless", "public.deferred", "is deferrable", "public.parts_2", "set logged", "using index"] {
+    for words in [
+        "public.keyless",
+        "public.deferred",
+        "is deferrable",
+        "public.parts_2",
+        "set logged",
+        "using index",
+    ] {
         let words = words.trim_start_matches("public.");
         assert!(error.to_string().contains(words), "{words}: {error}");
     }
@@ -260,9 +336,19 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         )
     );
     // A wildcard skips views and partitions. Named explicitly, they are refused.
-    let found = find(&["public.seen", "public.parts_1", "public.fine"], Need::Scan).await;
-    assert_eq!(names(&found), ("fine".into(), "parts_1 seen child".into()), "a child table comes with its parent");
-    let error = catalog::find(&client, &raw(&["public.absent"]), Need::Scan).await.unwrap_err();
+    let found = find(
+        &["public.seen", "public.parts_1", "public.fine"],
+        Need::Scan,
+    )
+    .await;
+    assert_eq!(
+        names(&found),
+        ("fine".into(), "parts_1 seen child".into()),
+        "a child table comes with its parent"
+    );
+    let error = catalog::find(&client, &raw(&["public.absent"]), Need::Scan)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("public.absent"), "{error}");
     // Publishes the accepted tables. Updates to them must still work.
     server.psql(
@@ -313,7 +399,10 @@ async fn the_binary_format_is_portable_except_for_object_ids() {
         ("information_schema.sql_identifier[]", false),
     ];
     for (index, (name, _)) in types.iter().enumerate() {
-        server.psql(&database, &format!("create table t{index} (id int primary key, v {name})"));
+        server.psql(
+            &database,
+            &format!("create table t{index} (id int primary key, v {name})"),
+        );
     }
     for (index, (name, portable)) in types.iter().enumerate() {
         let shapes = shapes(server, &database, &[&format!("public.t{index}")]).await;
@@ -321,7 +410,10 @@ async fn the_binary_format_is_portable_except_for_object_ids() {
         assert_eq!(shapes[0].binary, *portable, "{name}");
     }
     let all = shapes(server, &database, &["public.*"]).await;
-    assert!(all.iter().all(|shape| !shape.binary), "one such table forces text for all tables");
+    assert!(
+        all.iter().all(|shape| !shape.binary),
+        "one such table forces text for all tables"
+    );
 }
 
 #[tokio::test]
@@ -339,16 +431,37 @@ async fn sequences_are_read_as_far_as_the_role_may() {
     let found = catalog::sequences(&client, &tables, &[]).await.unwrap();
     let values = found.values;
     let read: Vec<_> = values.iter().map(|v| (&*v.name, v.last)).collect();
-    assert_eq!(read, [("a_id_seq", Some(12)), ("a_i_seq", Some(12)), ("shared", Some(-34)), ("b_id_seq", None)]);
+    assert_eq!(
+        read,
+        [
+            ("a_id_seq", Some(12)),
+            ("a_i_seq", Some(12)),
+            ("shared", Some(-34)),
+            ("b_id_seq", None)
+        ]
+    );
     assert!(found.refused.is_empty());
     // A role with permissions on some sequences gets their values, and the names of the others.
     let role = format!("{from}_reader");
-    source.psql(&from, &format!("create role {role}; grant select on a_id_seq, b_id_seq to {role}"));
-    client.batch_execute(&format!("set role {role}")).await.unwrap();
+    source.psql(
+        &from,
+        &format!("create role {role}; grant select on a_id_seq, b_id_seq to {role}"),
+    );
+    client
+        .batch_execute(&format!("set role {role}"))
+        .await
+        .unwrap();
     let found = catalog::sequences(&client, &tables, &[]).await.unwrap();
-    let read: Vec<_> = found.values.iter().map(|value| value.name.as_str()).collect();
+    let read: Vec<_> = found
+        .values
+        .iter()
+        .map(|value| value.name.as_str())
+        .collect();
     assert_eq!(read, ["a_id_seq", "b_id_seq"]);
-    assert_eq!(found.refused, ["\"public\".\"a_i_seq\"", "\"public\".\"shared\""]);
+    assert_eq!(
+        found.refused,
+        ["\"public\".\"a_i_seq\"", "\"public\".\"shared\""]
+    );
     source.psql(&from, &format!("drop owned by {role}; drop role {role}"));
 }
 
@@ -388,17 +501,35 @@ async fn scan(store: &dyn Store, range: &Range, fill: usize) -> (Vec<(Vec<u8>, V
 }
 
 /// Reads every row of a store. Checks that no key comes twice and that `get` finds each one.
-async fn all(store: &dyn Store, ranges: usize, fill: usize) -> BTreeMap<(String, Vec<u8>), Vec<u8>> {
+async fn all(
+    store: &dyn Store,
+    ranges: usize,
+    fill: usize,
+) -> BTreeMap<(String, Vec<u8>), Vec<u8>> {
     let mut all = BTreeMap::new();
     for range in store.ranges(ranges).await.unwrap() {
         assert_eq!(store.range(&range.name).await.unwrap(), range);
         let (rows, _) = scan(store, &range, fill).await;
         let keys: Vec<&[u8]> = rows.iter().map(|(key, _)| &key[..]).collect();
-        let found = store.get(&range.table, &keys, Batch::unpooled()).await.unwrap();
-        let found: BTreeSet<_> = found.rows().map(|row| (row.key.to_vec(), row.body.to_vec())).collect();
-        assert_eq!(found, rows.iter().cloned().collect::<BTreeSet<_>>(), "{}", range.name);
+        let found = store
+            .get(&range.table, &keys, Batch::unpooled())
+            .await
+            .unwrap();
+        let found: BTreeSet<_> = found
+            .rows()
+            .map(|row| (row.key.to_vec(), row.body.to_vec()))
+            .collect();
+        assert_eq!(
+            found,
+            rows.iter().cloned().collect::<BTreeSet<_>>(),
+            "{}",
+            range.name
+        );
         for (key, body) in rows {
-            assert!(all.insert((range.table.name.clone(), key), body).is_none(), "each key is scanned once");
+            assert!(
+                all.insert((range.table.name.clone(), key), body).is_none(),
+                "each key is scanned once"
+            );
         }
     }
     all
@@ -456,9 +587,15 @@ fn make_odd_keys(server: &Pg, database: &str) {
     let types = "create extension citext; create type mood as enum ('z', 'm', 'a'); create domain percent as int";
     server.psql(database, types);
     for (name, columns, rows) in ODD_KEYS {
-        let columns =
-            if columns.contains("primary") { (*columns).to_owned() } else { format!("{columns} primary key") };
-        server.psql(database, &format!("create table {name} ({columns}); insert into {name} values {rows}"));
+        let columns = if columns.contains("primary") {
+            (*columns).to_owned()
+        } else {
+            format!("{columns} primary key")
+        };
+        server.psql(
+            database,
+            &format!("create table {name} ({columns}); insert into {name} values {rows}"),
+        );
     }
 }
 
@@ -471,13 +608,23 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
     for forced_text in [false, true] {
         if forced_text {
             // A single column with an object id in its binary form forces text for the whole source.
-            server.psql(&database, "create table forcing (id int primary key, v regclass)");
+            server.psql(
+                &database,
+                "create table forcing (id int primary key, v regclass)",
+            );
         }
         for (name, _, rows) in ODD_KEYS {
             let table = format!("public.{name}");
-            let patterns: &[&str] = if forced_text { &[&table, "public.forcing"] } else { &[&table] };
+            let patterns: &[&str] = if forced_text {
+                &[&table, "public.forcing"]
+            } else {
+                &[&table]
+            };
             let store = raw_source(server, &database, patterns);
-            let count: usize = server.psql(&database, &format!("select count(*) from {name}")).parse().unwrap();
+            let count: usize = server
+                .psql(&database, &format!("select count(*) from {name}"))
+                .parse()
+                .unwrap();
             for table in store.tables().await.unwrap() {
                 assert_eq!(Shape::decode(&table.shape).unwrap().binary, !forced_text);
             }
@@ -485,7 +632,11 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
                 let rows_seen = all(&store, 1, fill).await;
                 assert_eq!(rows_seen.len(), count, "{name} {fill} {rows}");
                 let frozen = store.frozen().await.unwrap().unwrap();
-                assert_eq!(all(frozen.as_ref(), 1, fill).await, rows_seen, "{name} {fill}");
+                assert_eq!(
+                    all(frozen.as_ref(), 1, fill).await,
+                    rows_seen,
+                    "{name} {fill}"
+                );
             }
         }
     }
@@ -511,9 +662,25 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
     );
     let store = raw_source(server, &database, &["public.*"]);
     let ranges = store.ranges(16).await.unwrap();
-    let of = |name: &str| ranges.iter().filter(|range| range.table.name == name).count();
-    assert_eq!([of("public.small"), of("public.none"), of("public.parts_0"), of("public.father")], [1, 1, 0, 1]);
-    assert!(of("public.wide") >= 6 && of("public.parts") >= 3, "{ranges:?}");
+    let of = |name: &str| {
+        ranges
+            .iter()
+            .filter(|range| range.table.name == name)
+            .count()
+    };
+    assert_eq!(
+        [
+            of("public.small"),
+            of("public.none"),
+            of("public.parts_0"),
+            of("public.father")
+        ],
+        [1, 1, 0, 1]
+    );
+    assert!(
+        of("public.wide") >= 6 && of("public.parts") >= 3,
+        "{ranges:?}"
+    );
     let rows = all(&store, 16, 100_000).await;
     let count = |name: &str| rows.keys().filter(|(table, _)| table == name).count();
     assert_eq!(
@@ -527,13 +694,24 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
         [40_000, 10, 30_000, 1, 1]
     );
     // Ranges are of similar size.
-    for range in ranges.iter().filter(|range| range.table.name == "public.wide") {
+    for range in ranges
+        .iter()
+        .filter(|range| range.table.name == "public.wide")
+    {
         let (rows, pages) = scan(&store, range, 100_000).await;
-        assert!(rows.len() < 40_000 / 3, "{} rows in {}", rows.len(), range.name);
+        assert!(
+            rows.len() < 40_000 / 3,
+            "{} rows in {}",
+            rows.len(),
+            range.name
+        );
         assert!(pages > 1);
     }
     // A scan from any row's position returns exactly the rows after it, also in a newly opened store.
-    let wide = ranges.iter().find(|range| range.table.name == "public.wide").unwrap();
+    let wide = ranges
+        .iter()
+        .find(|range| range.table.name == "public.wide")
+        .unwrap();
     let (rows, _) = scan(&store, wide, usize::MAX).await;
     let whole = page(&store, wide, &Position::Start, usize::MAX).await;
     for index in [0, 1, rows.len() / 2, rows.len() - 2] {
@@ -541,7 +719,10 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
         let position: Position = whole.position(index).to_string().parse().unwrap();
         let rest = page(&fresh, wide, &position, usize::MAX).await;
         let first = rest.row(0);
-        assert_eq!((first.key, first.body), (&rows[index + 1].0[..], &rows[index + 1].1[..]));
+        assert_eq!(
+            (first.key, first.body),
+            (&rows[index + 1].0[..], &rows[index + 1].1[..])
+        );
     }
 }
 
@@ -550,7 +731,10 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
 async fn a_page_stays_small_when_rows_are_unexpectedly_long() {
     let server = pg::primary();
     // The server has to sort the second type of key.
-    for (key, id) in [("int", "i"), ("text collate \"en-x-icu\"", "lpad(i::text, 5, '0')")] {
+    for (key, id) in [
+        ("int", "i"),
+        ("text collate \"en-x-icu\"", "lpad(i::text, 5, '0')"),
+    ] {
         let database = server.database("long_rows");
         server.psql(
             &database,
@@ -573,7 +757,10 @@ async fn a_page_stays_small_when_rows_are_unexpectedly_long() {
         // A cancelled read must also end at the server.
         let active = "select count(*) from pg_stat_activity where datname = current_database() and state = 'active'
                       and pid <> pg_backend_pid()";
-        wait("the server has ended the cancelled read", || server.psql(&database, active) == "0").await;
+        wait("the server has ended the cancelled read", || {
+            server.psql(&database, active) == "0"
+        })
+        .await;
     }
 }
 
@@ -608,12 +795,20 @@ async fn a_table_without_a_usable_index_is_not_read_for_each_page() {
     // A session reports how often it has read a table only when it ends.
     drop(store);
     let scans = |kind: &str| -> usize {
-        let sql = format!("select coalesce(sum({kind}), 0) from pg_stat_user_tables where relname = 't'");
+        let sql =
+            format!("select coalesce(sum({kind}), 0) from pg_stat_user_tables where relname = 't'");
         server.psql(&database, &sql).parse().unwrap()
     };
-    wait("the server has counted all pages", || scans("seq_scan + idx_scan") >= pages).await;
+    wait("the server has counted all pages", || {
+        scans("seq_scan + idx_scan") >= pages
+    })
+    .await;
     // One scan for the first page, one for the keys, and those that created the table.
-    assert!(scans("seq_scan") < 10, "{} times for {pages} pages", scans("seq_scan"));
+    assert!(
+        scans("seq_scan") < 10,
+        "{} times for {pages} pages",
+        scans("seq_scan")
+    );
 }
 
 #[tokio::test]
@@ -635,7 +830,11 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
         after = batch.upto().clone();
         pages += 1;
         // The third page is the second one of sorted keys.
-        let expected: &[&[u8]] = if pages <= 3 { &[&[0, 0, 0, 0]] } else { &[&[0, 0, 0, 1], &[0, 0, 0, 2]] };
+        let expected: &[&[u8]] = if pages <= 3 {
+            &[&[0, 0, 0, 0]]
+        } else {
+            &[&[0, 0, 0, 1], &[0, 0, 0, 2]]
+        };
         for row in batch.rows() {
             assert!(
                 expected.iter().any(|end| row.body.ends_with(end)),
@@ -647,7 +846,11 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
             let held = "select count(*) from pg_stat_activity where datname = current_database()
                 and backend_type = 'client backend' and pid <> pg_backend_pid()
                 and (backend_xmin is not null or state <> 'idle')";
-            assert_eq!(server.psql(&database, held), "0", "no snapshot must stay open between pages");
+            assert_eq!(
+                server.psql(&database, held),
+                "0",
+                "no snapshot must stay open between pages"
+            );
             server.psql(
                 &database,
                 "update t set n = 1;
@@ -659,30 +862,52 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
         if pages == 8 {
             let end = "select count(pg_terminate_backend(pid)) from pg_stat_activity
                 where datname = current_database() and query like '%driftless_run%' and pid <> pg_backend_pid()";
-            assert_eq!(server.psql(&database, end), "1", "one session holds the sorted keys");
+            assert_eq!(
+                server.psql(&database, end),
+                "1",
+                "one session holds the sorted keys"
+            );
         }
     }
     assert!(pages > 20, "{pages}");
     let distinct: BTreeSet<&String> = seen.iter().collect();
     assert_eq!(distinct.len(), seen.len(), "each key is scanned once");
-    let stayed = server.psql(&database, "select k from t where n = 1 and k not like 'moved%'");
-    let missed: Vec<_> = stayed.lines().filter(|key| !distinct.contains(&(*key).to_owned())).collect();
-    assert!(missed.is_empty(), "the scan missed rows that existed all the time: {missed:?}");
+    let stayed = server.psql(
+        &database,
+        "select k from t where n = 1 and k not like 'moved%'",
+    );
+    let missed: Vec<_> = stayed
+        .lines()
+        .filter(|key| !distinct.contains(&(*key).to_owned()))
+        .collect();
+    assert!(
+        missed.is_empty(),
+        "the scan missed rows that existed all the time: {missed:?}"
+    );
     // After the last page, the server must hold nothing.
     let left = "select count(*) from pg_stat_activity where datname = current_database()
         and query like '%driftless_run%' and pid <> pg_backend_pid()";
-    wait("the server has dropped the sorted keys", || server.psql(&database, left) == "0").await;
+    wait("the server has dropped the sorted keys", || {
+        server.psql(&database, left) == "0"
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
     let server = pg::primary();
     let database = server.database("altered_meanwhile");
-    server.psql(&database, "create table t (id int primary key, v text); insert into t values (1, 'a')");
+    server.psql(
+        &database,
+        "create table t (id int primary key, v text); insert into t values (1, 'a')",
+    );
     let store = raw_source(server, &database, &["public.t"]);
     let range = store.ranges(1).await.unwrap().remove(0);
     server.psql(&database, "alter table t rename v to w");
-    let failed = driftless_core::pages::Pages::new(&store, &range, 1000).next().await.map(drop);
+    let failed = driftless_core::pages::Pages::new(&store, &range, 1000)
+        .next()
+        .await
+        .map(drop);
     assert_eq!(failed.unwrap_err().fault(), Fault::Transient);
     let range = store.range(&range.name).await.unwrap();
     assert_eq!(page(&store, &range, &Position::Start, 1000).await.len(), 1);
@@ -706,7 +931,10 @@ async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
     let range = store.range(&range.name).await.unwrap();
     let rest = page(&store, &range, second.upto(), 1 << 20).await;
     assert_eq!(&rest.rows().last().unwrap().key[4..], b"c");
-    assert_eq!((rest.upto(), first.len() + second.len() + rest.len()), (&Position::End, 1001));
+    assert_eq!(
+        (rest.upto(), first.len() + second.len() + rest.len()),
+        (&Position::End, 1001)
+    );
 }
 
 #[tokio::test]
@@ -723,12 +951,25 @@ async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
     let frozen = store.frozen().await.unwrap().unwrap();
     let before = all(frozen.as_ref(), 1, 1000).await;
     let first = page(&store, &range, &Position::Start, 100).await;
-    server.psql(&database, "update t set v = 1; delete from t where id = 1000; insert into t values (1001, 1)");
+    server.psql(
+        &database,
+        "update t set v = 1; delete from t where id = 1000; insert into t values (1001, 1)",
+    );
     assert_eq!(all(frozen.as_ref(), 1, 1000).await, before);
     let rest = page(&store, &range, first.upto(), 1 << 20).await;
-    let expected =
-        store.get(&range.table, &rest.rows().map(|row| row.key).collect::<Vec<_>>(), Batch::unpooled()).await.unwrap();
-    assert_eq!(expected.len(), rest.len(), "the unfrozen store shows the rows as they are after the change");
+    let expected = store
+        .get(
+            &range.table,
+            &rest.rows().map(|row| row.key).collect::<Vec<_>>(),
+            Batch::unpooled(),
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        expected.len(),
+        rest.len(),
+        "the unfrozen store shows the rows as they are after the change"
+    );
     assert!(rest.rows().all(|row| row.body.ends_with(&[0, 0, 0, 1])));
     assert_eq!(rest.len(), 1000 - first.len());
     // Half-read ranges must block neither each other nor a `get`, even if there are more ranges than sessions.
@@ -737,13 +978,19 @@ async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
     let frozen = store.frozen().await.unwrap().unwrap();
     let ranges = frozen.ranges(14).await.unwrap();
     assert!(ranges.len() > 11);
-    let mut open: Vec<_> = ranges.iter().map(|range| (range, Position::Start)).collect();
+    let mut open: Vec<_> = ranges
+        .iter()
+        .map(|range| (range, Position::Start))
+        .collect();
     let mut count = 0;
     while !open.is_empty() {
         for (range, after) in &mut open {
             let batch = page(frozen.as_ref(), range, after, 300_000).await;
             let first: Vec<&[u8]> = batch.rows().take(1).map(|row| row.key).collect();
-            let found = frozen.get(&range.table, &first, Batch::unpooled()).await.unwrap();
+            let found = frozen
+                .get(&range.table, &first, Batch::unpooled())
+                .await
+                .unwrap();
             assert_eq!(found.len(), first.len());
             count += batch.len();
             *after = batch.upto().clone();
@@ -761,7 +1008,9 @@ async fn visible_waits_only_for_transactions_open_at_that_moment() {
     let store = Arc::new(raw_source(server, &database, &["public.t"]));
     store.visible().await.unwrap();
     let old = connect(server, &database).await;
-    old.batch_execute("begin; insert into t values (1)").await.unwrap();
+    old.batch_execute("begin; insert into t values (1)")
+        .await
+        .unwrap();
     let waiting = tokio::spawn({
         let store = Arc::clone(&store);
         async move { store.visible().await }
@@ -774,7 +1023,10 @@ async fn visible_waits_only_for_transactions_open_at_that_moment() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let young = connect(server, &database).await;
-    young.batch_execute("begin; insert into t values (2)").await.unwrap();
+    young
+        .batch_execute("begin; insert into t values (2)")
+        .await
+        .unwrap();
     if waiting.is_finished() {
         panic!("it must wait for the open transaction: {:?}", waiting.await);
     }
@@ -851,15 +1103,25 @@ const TEXT_TYPES: &[(&str, &str)] = &[
 #[ignore = "make test-long"]
 async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
     let server = pg::primary();
-    for (binary, types) in [(true, TYPES.to_vec()), (false, [TYPES, TEXT_TYPES].concat())] {
+    for (binary, types) in [
+        (true, TYPES.to_vec()),
+        (false, [TYPES, TEXT_TYPES].concat()),
+    ] {
         let database = server.database("types");
         server.psql(
             &database,
             "create extension hstore; create extension citext; create type mood as enum ('sad', 'it''s');
              create domain percent as numeric(5,2); create type pair as (a int, b text)",
         );
-        let columns: Vec<_> = types.iter().enumerate().map(|(i, (name, _))| format!(", c{i} {name}")).collect();
-        let values: Vec<_> = types.iter().map(|(_, value)| format!(", {value}")).collect();
+        let columns: Vec<_> = types
+            .iter()
+            .enumerate()
+            .map(|(i, (name, _))| format!(", c{i} {name}"))
+            .collect();
+        let values: Vec<_> = types
+            .iter()
+            .map(|(_, value)| format!(", {value}"))
+            .collect();
         let names: Vec<_> = (0..types.len()).map(|i| format!(", c{i}")).collect();
         let (columns, values, names) = (columns.concat(), values.concat(), names.concat());
         // These settings of the database must not affect the rows.
@@ -871,8 +1133,14 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
                  create publication p for table t",
             ),
         );
-        server.psql(&database, &format!("select pg_create_logical_replication_slot('types_{binary}', 'pgoutput')"));
-        server.psql(&database, &format!("insert into t (id {names}) values (1 {values})"));
+        server.psql(
+            &database,
+            &format!("select pg_create_logical_replication_slot('types_{binary}', 'pgoutput')"),
+        );
+        server.psql(
+            &database,
+            &format!("insert into t (id {names}) values (1 {values})"),
+        );
         for setting in [
             "datestyle = 'German'",
             "timezone = 'Asia/Kolkata'",
@@ -880,7 +1148,10 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
             "intervalstyle = 'iso_8601'",
             "extra_float_digits = 0",
         ] {
-            server.psql(&database, &format!("alter database {database} set {setting}"));
+            server.psql(
+                &database,
+                &format!("alter database {database} set {setting}"),
+            );
         }
         let streamed = server.psql(
             &database,
@@ -896,7 +1167,13 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
         let table = store.tables().await.unwrap().remove(0);
         assert_eq!(Shape::decode(&table.shape).unwrap().binary, binary);
         let rows = all(&store, 1, 1000).await;
-        let body: String = rows.values().next().unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
+        let body: String = rows
+            .values()
+            .next()
+            .unwrap()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         assert_eq!(body, streamed.lines().next().unwrap());
     }
 }
@@ -909,7 +1186,10 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
     let held = PgStore::raw_sink(&endpoint(sink, &to), &endpoint(source, &from), scope());
     let mood = "create type mood as enum ('a', 'b');";
     let rows = "insert into t (m, id, v) values ('b', -1, array['x', null]), ('a', 2, '{}'), ('b', 3, null)";
-    source.psql(&from, &format!("{mood} create table t (m mood, id int, v text[], primary key (m, id)); {rows}"));
+    source.psql(
+        &from,
+        &format!("{mood} create table t (m mood, id int, v text[], primary key (m, id)); {rows}"),
+    );
     let store = raw_source(source, &from, &["public.*"]);
     let table = store.tables().await.unwrap().remove(0);
     let originals = all(&store, 1, 100).await;
@@ -917,33 +1197,58 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
 
     // A missing table reads as an empty one.
     assert!(held.tables().await.unwrap().is_empty() && held.ranges(4).await.unwrap().is_empty());
-    assert!(held.get(&table, &keys, Batch::unpooled()).await.unwrap().is_empty());
+    assert!(
+        held.get(&table, &keys, Batch::unpooled())
+            .await
+            .unwrap()
+            .is_empty()
+    );
 
     // Other object ids, another order of columns, another key and an extra column must make no difference.
     sink.psql(&to, "create type one_more as enum ('x')");
     let columns = "more regclass, v text[], id int, m mood, primary key (id, m)";
     sink.psql(&to, &format!("{mood} create table t ({columns}); {rows}"));
     let copies = all(&held, 1, 100).await;
-    assert_eq!(copies.keys().collect::<Vec<_>>(), originals.keys().collect::<Vec<_>>());
+    assert_eq!(
+        copies.keys().collect::<Vec<_>>(),
+        originals.keys().collect::<Vec<_>>()
+    );
     let found = held.get(&table, &keys, Batch::unpooled()).await.unwrap();
     assert_eq!(found.len(), 3);
-    let (shape, like) = (Shape::of(&table).unwrap(), Shape::of(&held.tables().await.unwrap()[0]).unwrap());
+    let (shape, like) = (
+        Shape::of(&table).unwrap(),
+        Shape::of(&held.tables().await.unwrap()[0]).unwrap(),
+    );
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
         assert!(rowcodec::same((&shape, original), (&like, row.body)).unwrap());
     }
     sink.psql(&to, "update t set v = '{y}' where id = 2");
     let changed = all(&held, 1, 100).await;
-    let differ = |(key, body): (&_, &Vec<u8>)| !rowcodec::same((&shape, &originals[key]), (&like, body)).unwrap();
-    assert_eq!(changed.iter().filter(|(key, body)| differ((*key, *body))).count(), 1);
+    let differ = |(key, body): (&_, &Vec<u8>)| {
+        !rowcodec::same((&shape, &originals[key]), (&like, body)).unwrap()
+    };
+    assert_eq!(
+        changed
+            .iter()
+            .filter(|(key, body)| differ((*key, *body)))
+            .count(),
+        1
+    );
 }
 
 #[tokio::test]
 async fn rows_read_with_a_newer_column_contain_it() {
     let server = pg::primary();
     let database = server.database("later");
-    server.psql(&database, "create table t (id int primary key); insert into t values (1)");
-    let (store, other) = (raw_source(server, &database, &["public.t"]), raw_source(server, &database, &["public.t"]));
+    server.psql(
+        &database,
+        "create table t (id int primary key); insert into t values (1)",
+    );
+    let (store, other) = (
+        raw_source(server, &database, &["public.t"]),
+        raw_source(server, &database, &["public.t"]),
+    );
     let old = all(&store, 1, 100).await;
     server.psql(&database, "alter table t add v int default 7");
     let table = other.tables().await.unwrap().remove(0);
@@ -959,7 +1264,10 @@ async fn a_missing_teleport_table_at_the_sink_reads_as_empty() {
     let database = server.database("kv_absent");
     let store = PgStore::teleport_sink(&endpoint(server, &database));
     assert!(store.ranges(4).await.unwrap().is_empty());
-    let found = store.get(&kvrow::shape("public").table(), &[b"/a"], Batch::unpooled()).await.unwrap();
+    let found = store
+        .get(&kvrow::shape("public").table(), &[b"/a"], Batch::unpooled())
+        .await
+        .unwrap();
     assert!(found.is_empty());
     server.psql(
         &database,
@@ -968,5 +1276,8 @@ async fn a_missing_teleport_table_at_the_sink_reads_as_empty() {
         ),
     );
     let rows = all(&store, 4, 1).await;
-    assert_eq!(rows.keys().map(|(_, key)| &key[..]).collect::<Vec<_>>(), [&b""[..], b"/b"]);
+    assert_eq!(
+        rows.keys().map(|(_, key)| &key[..]).collect::<Vec<_>>(),
+        [&b""[..], b"/b"]
+    );
 }

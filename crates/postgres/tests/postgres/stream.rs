@@ -18,7 +18,10 @@ use crate::pg_options;
 
 /// A server that streams transactions before their commit.
 fn streaming() -> &'static Pg {
-    pg::own("streaming", &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"])
+    pg::own(
+        "streaming",
+        &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"],
+    )
 }
 
 /// A new database, a source on it, and everything that has arrived so far.
@@ -89,7 +92,9 @@ impl Stream {
 
     async fn next(&mut self) -> Result<Batch> {
         let tail = self.tail.as_mut().expect("the tail is open");
-        let batch = tokio::time::timeout(PATIENCE, tail.next()).await.expect("a batch arrives in time")?;
+        let batch = tokio::time::timeout(PATIENCE, tail.next())
+            .await
+            .expect("a batch arrives in time")?;
         self.take(&batch);
         Ok(batch)
     }
@@ -107,7 +112,8 @@ impl Stream {
                     self.seen.insert(text(row.key), text(row.body));
                     continue;
                 }
-                self.lines.push(format!("{} {}", batch.position(index), line(&row)));
+                self.lines
+                    .push(format!("{} {}", batch.position(index), line(&row)));
                 self.apply(&row);
             }
         }
@@ -121,7 +127,10 @@ impl Stream {
             Op::Put | Op::Patch => {
                 let mut values = values(row);
                 if row.op == Op::Patch {
-                    let older = table.get(row.from.unwrap_or(row.key)).cloned().unwrap_or_default();
+                    let older = table
+                        .get(row.from.unwrap_or(row.key))
+                        .cloned()
+                        .unwrap_or_default();
                     for (value, older) in values.iter_mut().zip(older) {
                         if value == "?" {
                             *value = older;
@@ -155,13 +164,21 @@ impl Stream {
 
     /// The lines without their positions.
     fn said(&self) -> Vec<&str> {
-        self.lines.iter().map(|line| line.split_once(' ').unwrap().1).collect()
+        self.lines
+            .iter()
+            .map(|line| line.split_once(' ').unwrap().1)
+            .collect()
     }
 
     /// The mirror of a table, as psql prints it with `select * from table order by 1`.
     fn mirrored(&self, table: &str) -> String {
-        let mut rows: Vec<_> =
-            self.mirror.get(table).into_iter().flat_map(BTreeMap::values).map(|row| row.join("|")).collect();
+        let mut rows: Vec<_> = self
+            .mirror
+            .get(table)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(|row| row.join("|"))
+            .collect();
         rows.sort();
         rows.join("\n")
     }
@@ -175,19 +192,26 @@ impl Stream {
     }
 
     fn slot(&self, column: &str) -> String {
-        self.sql(&format!("select {column} from pg_replication_slots where slot_name = '{}'", self.options.slot()))
+        self.sql(&format!(
+            "select {column} from pg_replication_slots where slot_name = '{}'",
+            self.options.slot()
+        ))
     }
 }
 
 /// The columns of a body: integers and texts.
 fn values(row: &Row<'_>) -> Vec<String> {
     let shape = Shape::of(row.table).unwrap();
-    let columns = Columns::expect(row.body, shape.columns.len()).unwrap().zip(&shape.columns);
+    let columns = Columns::expect(row.body, shape.columns.len())
+        .unwrap()
+        .zip(&shape.columns);
     columns
         .map(|(value, column)| match value.unwrap() {
             Value::Null => String::new(),
             Value::Unchanged => "?".into(),
-            Value::Binary(bytes) if column.type_oid == 23 => i32::from_be_bytes(bytes.try_into().unwrap()).to_string(),
+            Value::Binary(bytes) if column.type_oid == 23 => {
+                i32::from_be_bytes(bytes.try_into().unwrap()).to_string()
+            }
             Value::Text(bytes) | Value::Binary(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
         })
         .collect()
@@ -195,16 +219,29 @@ fn values(row: &Row<'_>) -> Vec<String> {
 
 fn key(row: &Row<'_>, key: &[u8]) -> String {
     let shape = Shape::of(row.table).unwrap();
-    let column = |(bytes, index): (Result<&[u8]>, &usize)| match (bytes.unwrap(), shape.columns[*index].type_oid) {
+    let column = |(bytes, index): (Result<&[u8]>, &usize)| match (
+        bytes.unwrap(),
+        shape.columns[*index].type_oid,
+    ) {
         (bytes, 23) => i32::from_be_bytes(bytes.try_into().unwrap()).to_string(),
         (bytes, _) => String::from_utf8(bytes.to_vec()).unwrap(),
     };
-    rowcodec::key_columns(&shape, key).zip(&shape.key).map(column).collect::<Vec<_>>().join("/")
+    rowcodec::key_columns(&shape, key)
+        .zip(&shape.key)
+        .map(column)
+        .collect::<Vec<_>>()
+        .join("/")
 }
 
 /// `op table key body from`, with long values shortened.
 fn line(row: &Row<'_>) -> String {
-    let short = |value: String| if value.len() > 20 { format!("{}*{}", &value[..1], value.len()) } else { value };
+    let short = |value: String| {
+        if value.len() > 20 {
+            format!("{}*{}", &value[..1], value.len())
+        } else {
+            value
+        }
+    };
     let fresh = if row.fresh { "!" } else { "" };
     let mut line = format!("{:?}{fresh} {}", row.op, row.table.name);
     if row.op != Op::Clear {
@@ -223,8 +260,12 @@ fn line(row: &Row<'_>) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_stream_resumed_anywhere_continues_exactly_there() {
-    let mut stream =
-        Stream::begin(pg::primary(), "resume", "create table t (id int primary key, v text, w text)").await;
+    let mut stream = Stream::begin(
+        pg::primary(),
+        "resume",
+        "create table t (id int primary key, v text, w text)",
+    )
+    .await;
     for n in 0..40 {
         let rows = 1 + n * 7 % 23;
         stream.sql(&format!(
@@ -235,11 +276,22 @@ async fn a_stream_resumed_anywhere_continues_exactly_there() {
     stream.catch_up().await;
     assert_eq!(stream.mirrored("public.t"), stream.actual("t"));
     let lines: Vec<String> = stream.said().into_iter().map(str::to_owned).collect();
-    let positions: Vec<String> =
-        stream.lines.drain(..).map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
+    let positions: Vec<String> = stream
+        .lines
+        .drain(..)
+        .map(|line| line.split_once(' ').unwrap().0.to_owned())
+        .collect();
     let points = std::mem::take(&mut stream.points);
-    assert!(lines.len() > 400 && points.len() >= 40, "{} changes, {} marks", lines.len(), points.len());
-    assert!(points.windows(2).all(|pair| pair[0].0 < pair[1].0), "marks must increase");
+    assert!(
+        lines.len() > 400 && points.len() >= 40,
+        "{} changes, {} marks",
+        lines.len(),
+        points.len()
+    );
+    assert!(
+        points.windows(2).all(|pair| pair[0].0 < pair[1].0),
+        "marks must increase"
+    );
 
     // At a boundary, nothing comes twice and nothing is missing. The marks may differ, because keepalives can
     // arrive at any time.
@@ -251,15 +303,30 @@ async fn a_stream_resumed_anywhere_continues_exactly_there() {
     }
     // Within a transaction, the whole transaction comes again with the same positions, so that the engine can skip the
     // part that it already has. No mark comes before its end.
-    for pair in points.windows(2).filter(|pair| pair[1].1 - pair[0].1 > 4).step_by(7) {
+    for pair in points
+        .windows(2)
+        .filter(|pair| pair[1].1 - pair[0].1 > 4)
+        .step_by(7)
+    {
         let ((point, before), (_, after)) = (&pair[0], &pair[1]);
         stream.points.clear();
-        stream.reopen(&stream.checkpoint(&point.plus(3))).await.unwrap();
+        stream
+            .reopen(&stream.checkpoint(&point.plus(3)))
+            .await
+            .unwrap();
         stream.catch_up().await;
         assert!(stream.said() == lines[*before..], "resumed at {point}#3");
-        let again: Vec<_> = stream.lines.iter().map(|line| line.split_once(' ').unwrap().0).collect();
+        let again: Vec<_> = stream
+            .lines
+            .iter()
+            .map(|line| line.split_once(' ').unwrap().0)
+            .collect();
         assert_eq!(again[..after - before], positions[*before..*after]);
-        assert_eq!(stream.points[0].1, after - before, "the first mark is the end of that transaction");
+        assert_eq!(
+            stream.points[0].1,
+            after - before,
+            "the first mark is the end of that transaction"
+        );
         stream.lines.clear();
     }
 }
@@ -271,7 +338,9 @@ async fn unchanged_long_values_are_omitted_unless_the_old_row_has_them() {
                   alter table f replica identity full";
     let mut stream = Stream::begin(pg::primary(), "toast", schema).await;
     for table in ["d", "f"] {
-        stream.sql(&format!("insert into {table} values (1, 1, repeat('x', 9000)), (2, 2, repeat('y', 9000))"));
+        stream.sql(&format!(
+            "insert into {table} values (1, 1, repeat('x', 9000)), (2, 2, repeat('y', 9000))"
+        ));
         stream.sql(&format!("update {table} set n = 10 where id = 1"));
         stream.sql(&format!("update {table} set id = 3 where id = 2"));
         stream.sql(&format!("delete from {table} where id = 1"));
@@ -329,12 +398,18 @@ async fn keys_are_those_of_the_replica_identity() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn truncates_arrive_in_order_with_the_other_changes() {
-    let schema = "create table a (id int primary key); create table b (id int primary key references a)";
+    let schema =
+        "create table a (id int primary key); create table b (id int primary key references a)";
     let mut stream = Stream::begin(pg::primary(), "truncate", schema).await;
-    stream.sql("begin; insert into a values (1); truncate a cascade; insert into a values (2); commit");
+    stream.sql(
+        "begin; insert into a values (1); truncate a cascade; insert into a values (2); commit",
+    );
     stream.catch_up().await;
     let said = stream.said();
-    assert_eq!((said[0], said[3]), ("Put! public.a 1 [1]", "Put! public.a 2 [2]"));
+    assert_eq!(
+        (said[0], said[3]),
+        ("Put! public.a 1 [1]", "Put! public.a 2 [2]")
+    );
     let mut cleared = said[1..3].to_vec();
     cleared.sort_unstable();
     assert_eq!(cleared, ["Clear public.a", "Clear public.b"]);
@@ -353,20 +428,30 @@ async fn sequences_of_replicated_tables_arrive() {
         stream.catch_up().await;
     }
     // A server may have given out this many values without logging them.
-    assert_eq!(stream.seen["public.s_id_seq"], stream.sql("select last_value + 32 from s_id_seq"));
+    assert_eq!(
+        stream.seen["public.s_id_seq"],
+        stream.sql("select last_value + 32 from s_id_seq")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_sequence_does_not_block_the_others() {
-    let schema =
-        "create table s (id int generated always as identity primary key); create table gone (id serial primary key)";
+    let schema = "create table s (id int generated always as identity primary key); create table gone (id serial primary key)";
     let mut stream = Stream::begin(pg::primary(), "fewer", schema).await;
     // A new identity column would rewrite the table, which is a gap.
     stream.sql("drop table gone; alter table s add n int; create sequence s_n_seq owned by s.n");
-    stream.sql("alter table s alter n set default nextval('s_n_seq'); insert into s default values");
+    stream
+        .sql("alter table s alter n set default nextval('s_n_seq'); insert into s default values");
     let deadline = Instant::now() + PATIENCE;
-    while !["public.s_id_seq", "public.s_n_seq"].iter().all(|name| stream.seen.contains_key(*name)) {
-        assert!(Instant::now() < deadline, "both sequences must arrive: {:?}", stream.seen);
+    while !["public.s_id_seq", "public.s_n_seq"]
+        .iter()
+        .all(|name| stream.seen.contains_key(*name))
+    {
+        assert!(
+            Instant::now() < deadline,
+            "both sequences must arrive: {:?}",
+            stream.seen
+        );
         stream.sql("comment on table s is 'moves the log'");
         stream.catch_up().await;
     }
@@ -387,14 +472,22 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
     let tail = stream.tail.as_mut().unwrap();
     let mut seen = Vec::new();
     while seen.len() < 4 {
-        let batch = tokio::time::timeout(PATIENCE, tail.next()).await.unwrap().unwrap();
+        let batch = tokio::time::timeout(PATIENCE, tail.next())
+            .await
+            .unwrap()
+            .unwrap();
         for row in batch.rows() {
             assert_eq!(row.table.name, "");
             assert!(Shape::of(row.table).unwrap().flat_key);
             seen.push((row.op, String::from_utf8(row.key.to_vec()).unwrap()));
         }
     }
-    let expected = [(Op::Put, "/nodes/a"), (Op::Delete, "/nodes/a"), (Op::Put, "/nodes/b"), (Op::Delete, "/nodes/b")];
+    let expected = [
+        (Op::Put, "/nodes/a"),
+        (Op::Delete, "/nodes/a"),
+        (Op::Put, "/nodes/b"),
+        (Op::Delete, "/nodes/b"),
+    ];
     assert_eq!(seen, expected.map(|(op, key)| (op, key.to_owned())));
 }
 
@@ -405,13 +498,26 @@ async fn types_with_a_server_specific_binary_form_arrive_as_text() {
     stream.sql("insert into e values (1, '{sad,fine}', 1.50)");
     let batch = loop {
         let tail = stream.tail.as_mut().unwrap();
-        let batch = tokio::time::timeout(PATIENCE, tail.next()).await.unwrap().unwrap();
+        let batch = tokio::time::timeout(PATIENCE, tail.next())
+            .await
+            .unwrap()
+            .unwrap();
         if !batch.is_empty() {
             break batch;
         }
     };
-    let values: Vec<_> = Columns::of(batch.row(0).body).unwrap().map(Result::unwrap).collect();
-    assert_eq!(values, [Value::Text(b"1"), Value::Text(b"{sad,fine}"), Value::Text(b"1.50")]);
+    let values: Vec<_> = Columns::of(batch.row(0).body)
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
+    assert_eq!(
+        values,
+        [
+            Value::Text(b"1"),
+            Value::Text(b"{sad,fine}"),
+            Value::Text(b"1.50")
+        ]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -422,18 +528,33 @@ async fn rows_of_partitions_arrive_under_the_root_tables_name() {
     let mut stream = Stream::begin(pg::primary(), "partition", schema).await;
     stream.sql("insert into m values (1, 1, 'a'), (2, 15, 'b'); update m set day = 16 where id = 1; delete from m2 where id = 2");
     stream.catch_up().await;
-    assert!(stream.said().iter().all(|line| line.split(' ').nth(1) == Some("public.m")), "{:?}", stream.said());
+    assert!(
+        stream
+            .said()
+            .iter()
+            .all(|line| line.split(' ').nth(1) == Some("public.m")),
+        "{:?}",
+        stream.said()
+    );
     assert_eq!(stream.mirrored("public.m"), stream.actual("m"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
-    let mut stream = Stream::begin(pg::primary(), "ddl", "create table t (id int primary key, v text)").await;
+    let mut stream = Stream::begin(
+        pg::primary(),
+        "ddl",
+        "create table t (id int primary key, v text)",
+    )
+    .await;
     // The catalog is ahead of the stream: the first rows belong to the old table definition.
     stream.sql("insert into t values (1, 'a')");
     stream.sql("alter table t add column w text default 'd'; insert into t values (2, 'b', 'c')");
     stream.catch_up().await;
-    assert_eq!(stream.said(), ["Put! public.t 1 [1|a]", "Put! public.t 2 [2|b|c]"]);
+    assert_eq!(
+        stream.said(),
+        ["Put! public.t 1 [1|a]", "Put! public.t 2 [2|b|c]"]
+    );
 
     stream.sql("insert into t values (3, 'x', 'y')");
     stream.sql("alter table t rename column v to u; insert into t values (4, 'p', 'q')");
@@ -443,12 +564,22 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
             Err(error) => break error,
         }
     };
-    assert_eq!((error.fault(), error.tables()), (Fault::PositionLost, &["public.t".to_owned()][..]));
+    assert_eq!(
+        (error.fault(), error.tables()),
+        (Fault::PositionLost, &["public.t".to_owned()][..])
+    );
     assert!(error.to_string().contains("\"v\""), "{error}");
-    assert_eq!(stream.said().last(), Some(&"Put! public.t 3 [3|x|y]"), "earlier changes still arrive");
+    assert_eq!(
+        stream.said().last(),
+        Some(&"Put! public.t 3 [3|x|y]"),
+        "earlier changes still arrive"
+    );
     stream.sql("insert into t values (5)");
     let mut from = stream.checkpoint(&stream.points.last().unwrap().0.clone());
-    from.advance(&driftless_core::model::CheckpointEntry::Stale("public.t").id(), &Position::End);
+    from.advance(
+        &driftless_core::model::CheckpointEntry::Stale("public.t").id(),
+        &Position::End,
+    );
     stream.lines.clear();
     stream.reopen(&from).await.unwrap();
     stream.catch_up().await;
@@ -458,8 +589,11 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_changed_primary_key_is_a_gap() {
-    for (hint, identity, written) in [("keyed", "default", true), ("whole", "full", true), ("quiet", "default", false)]
-    {
+    for (hint, identity, written) in [
+        ("keyed", "default", true),
+        ("whole", "full", true),
+        ("quiet", "default", false),
+    ] {
         let schema = format!(
             "create table t (id int primary key, tenant int not null default 0);
              alter table t replica identity {identity}"
@@ -489,13 +623,22 @@ async fn a_changed_primary_key_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_reader_that_cancels_most_reads_gets_everything() {
-    let mut stream = Stream::begin(streaming(), "impatient", "create table t (id int primary key, v text)").await;
+    let mut stream = Stream::begin(
+        streaming(),
+        "impatient",
+        "create table t (id int primary key, v text)",
+    )
+    .await;
     // More than the server buffers until the commit, so the tail stores it on disk.
     stream.sql("insert into t select g, repeat('v', 500) from generate_series(1, 5000) g");
     stream.sql("insert into t values (0, 'last')");
     let deadline = Instant::now() + PATIENCE;
     while stream.lines.len() < 5001 {
-        assert!(Instant::now() < deadline, "only {} changes arrived", stream.lines.len());
+        assert!(
+            Instant::now() < deadline,
+            "only {} changes arrived",
+            stream.lines.len()
+        );
         let tail = stream.tail.as_mut().unwrap();
         // Far less time than a catalog query for the table takes.
         if let Ok(batch) = tokio::time::timeout(Duration::from_millis(1), tail.next()).await {
@@ -507,9 +650,15 @@ async fn a_reader_that_cancels_most_reads_gets_everything() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
-    let mut stream = Stream::begin(streaming(), "streamed", "create table t (id int primary key, v text)").await;
-    let insert =
-        |from: u32, to: u32| format!("insert into t select g, repeat('v', 500) from generate_series({from}, {to}) g;");
+    let mut stream = Stream::begin(
+        streaming(),
+        "streamed",
+        "create table t (id int primary key, v text)",
+    )
+    .await;
+    let insert = |from: u32, to: u32| {
+        format!("insert into t select g, repeat('v', 500) from generate_series({from}, {to}) g;")
+    };
     // Some savepoints are rolled back, some are nested, changes follow them, and the table is altered in between.
     stream.sql(&format!(
         "begin; {} savepoint a; {} savepoint b; {} rollback to b; {} release a; savepoint c; update t set v = 'no'; \
@@ -527,25 +676,52 @@ async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
     stream.sql(&format!("begin; {} rollback", insert(10_001, 15_000)));
     stream.sql("insert into t values (0, 'last')");
     stream.catch_up().await;
-    let spilled = stream.sql("select stream_txns > 0 from pg_stat_replication_slots where slot_name like '%streamed%'");
-    assert_eq!(stream.lines.len(), 6001, "changes of rolled-back savepoints must not arrive");
-    let first: Vec<_> = stream.lines.iter().take(6000).map(|line| line.split('#').next().unwrap()).collect();
+    let spilled = stream.sql(
+        "select stream_txns > 0 from pg_stat_replication_slots where slot_name like '%streamed%'",
+    );
+    assert_eq!(
+        stream.lines.len(),
+        6001,
+        "changes of rolled-back savepoints must not arrive"
+    );
+    let first: Vec<_> = stream
+        .lines
+        .iter()
+        .take(6000)
+        .map(|line| line.split('#').next().unwrap())
+        .collect();
     assert!(
         first.iter().all(|boundary| *boundary == first[0]),
         "all positions of the transaction count from the same mark"
     );
-    let ordinals =
-        stream.lines.iter().take(6000).map(|line| line.split(['#', ' ']).nth(1).unwrap().parse::<u64>().unwrap());
+    let ordinals = stream.lines.iter().take(6000).map(|line| {
+        line.split(['#', ' '])
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+    });
     assert!(ordinals.eq(1..=6000));
     let keys = "select string_agg(id::text, ',' order by id) from t";
-    let ours: std::collections::BTreeSet<i32> =
-        stream.mirror["public.t"].values().map(|row| row[0].parse().unwrap()).collect();
-    assert_eq!(ours.iter().map(i32::to_string).collect::<Vec<_>>().join(","), stream.sql(keys));
+    let ours: std::collections::BTreeSet<i32> = stream.mirror["public.t"]
+        .values()
+        .map(|row| row[0].parse().unwrap())
+        .collect();
+    assert_eq!(
+        ours.iter()
+            .map(i32::to_string)
+            .collect::<Vec<_>>()
+            .join(","),
+        stream.sql(keys)
+    );
     // The server reports this late, so the test checks it last.
     let deadline = Instant::now() + PATIENCE;
     let mut spilled = spilled;
     while spilled != "t" {
-        assert!(Instant::now() < deadline, "the server must stream the transaction before its commit");
+        assert!(
+            Instant::now() < deadline,
+            "the server must stream the transaction before its commit"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
         spilled = stream.sql("select stream_txns > 0 from pg_stat_replication_slots where slot_name like '%streamed%'");
     }
@@ -554,11 +730,20 @@ async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
-    let mut stream = Stream::begin(streaming(), "sidebyside", "create table t (id int primary key, v text)").await;
+    let mut stream = Stream::begin(
+        streaming(),
+        "sidebyside",
+        "create table t (id int primary key, v text)",
+    )
+    .await;
     let (client, connection) =
-        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls).await.unwrap();
+        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     let (other, other_connection) =
-        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls).await.unwrap();
+        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     tokio::spawn(connection);
     tokio::spawn(other_connection);
     let insert = |from: u32| {
@@ -569,30 +754,54 @@ async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
     other.batch_execute("begin").await.unwrap();
     for round in 0..5 {
         client.batch_execute(&insert(round * 1000)).await.unwrap();
-        other.batch_execute(&insert(100_000 + round * 1000)).await.unwrap();
-        stream.sql(&format!("insert into t values ({}, 'between')", 900_000 + round));
+        other
+            .batch_execute(&insert(100_000 + round * 1000))
+            .await
+            .unwrap();
+        stream.sql(&format!(
+            "insert into t values ({}, 'between')",
+            900_000 + round
+        ));
     }
     other.batch_execute("commit").await.unwrap();
     client.batch_execute("commit").await.unwrap();
     stream.catch_up().await;
-    let keys: Vec<u32> = stream.said().iter().map(|line| line.split(' ').nth(2).unwrap().parse().unwrap()).collect();
-    let expected: Vec<u32> = (900_000..900_005).chain(100_000..105_000).chain(0..5000).collect();
-    assert!(keys == expected, "whole transactions arrive in the order of their commits");
+    let keys: Vec<u32> = stream
+        .said()
+        .iter()
+        .map(|line| line.split(' ').nth(2).unwrap().parse().unwrap())
+        .collect();
+    let expected: Vec<u32> = (900_000..900_005)
+        .chain(100_000..105_000)
+        .chain(0..5000)
+        .collect();
+    assert!(
+        keys == expected,
+        "whole transactions arrive in the order of their commits"
+    );
     assert_eq!(stream.mirrored("public.t"), stream.actual("t"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
-    let mut stream = Stream::begin(pg::primary(), "idle", "create table t (id int primary key)").await;
+    let mut stream =
+        Stream::begin(pg::primary(), "idle", "create table t (id int primary key)").await;
     let before = stream.slot("confirmed_flush_lsn");
     stream.sql("insert into t values (1)");
     stream.catch_up().await;
     // Log from another database, which the stream does not contain.
     let elsewhere = stream.server.database("elsewhere");
-    stream.server.psql(&elsewhere, "create table x as select g from generate_series(1, 1000) g");
+    stream.server.psql(
+        &elsewhere,
+        "create table x as select g from generate_series(1, 1000) g",
+    );
     let reached = stream.catch_up().await;
     tokio::time::sleep(Duration::from_millis(700)).await;
-    assert_eq!(stream.slot("confirmed_flush_lsn"), before, "without a release, no position is confirmed");
+    assert_eq!(
+        stream.slot("confirmed_flush_lsn"),
+        before,
+        "without a release, no position is confirmed"
+    );
 
     let upto = stream.checkpoint(&reached);
     stream.tail.as_mut().unwrap().release(&upto).await.unwrap();
@@ -603,19 +812,31 @@ async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
     );
     let deadline = Instant::now() + PATIENCE;
     while stream.sql(&confirmed) != "t" {
-        assert!(Instant::now() < deadline, "confirmed {}, released {goal}", stream.slot("confirmed_flush_lsn"));
+        assert!(
+            Instant::now() < deadline,
+            "confirmed {}, released {goal}",
+            stream.slot("confirmed_flush_lsn")
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // An older position is no longer available, but the newest one is.
     let pinned = stream.pinned.clone();
-    assert_eq!(stream.reopen(&pinned).await.unwrap_err().fault(), Fault::PositionLost);
+    assert_eq!(
+        stream.reopen(&pinned).await.unwrap_err().fault(),
+        Fault::PositionLost
+    );
     stream.reopen(&upto).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
-    let mut stream = Stream::begin(streaming(), "stall", "create table t (id int primary key, v text)").await;
+    let mut stream = Stream::begin(
+        streaming(),
+        "stall",
+        "create table t (id int primary key, v text)",
+    )
+    .await;
     let rows = "insert into t select g, repeat(md5(g::text), 30) from generate_series";
     for n in 0..60 {
         stream.sql(&format!("{rows}({n} * 1000 + 1, {n} * 1000 + 1000) g"));
@@ -632,7 +853,8 @@ async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
-    let mut stream = Stream::begin(pg::primary(), "lost", "create table t (id int primary key)").await;
+    let mut stream =
+        Stream::begin(pg::primary(), "lost", "create table t (id int primary key)").await;
     stream.sql("insert into t values (1)");
     let at = stream.catch_up().await;
     stream.sql("select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name like '%lost%'");
@@ -646,12 +868,19 @@ async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
     stream.sql("insert into t values (2)");
     stream.reopen(&stream.checkpoint(&at)).await.unwrap();
     stream.catch_up().await;
-    assert_eq!(stream.said(), ["Put! public.t 1 [1]", "Put! public.t 2 [2]"]);
+    assert_eq!(
+        stream.said(),
+        ["Put! public.t 1 [1]", "Put! public.t 2 [2]"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
-    let mut stream = Stream::closed(pg::primary(), "large", "create table t (id int primary key, v text)");
+    let mut stream = Stream::closed(
+        pg::primary(),
+        "large",
+        "create table t (id int primary key, v text)",
+    );
     stream.options.memory = 8 << 20;
     stream.source = PostgresSource::new(&stream.options).unwrap();
     stream.pinned = stream.source.snapshot_position().await.unwrap();
@@ -666,23 +895,36 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
     };
     assert_eq!(error.fault(), Fault::Rejected);
     let text = error.to_string();
-    assert!(text.contains("\"public.t\"") && text.contains("3145") && text.contains("memory"), "{text}");
+    assert!(
+        text.contains("\"public.t\"") && text.contains("3145") && text.contains("memory"),
+        "{text}"
+    );
     assert_eq!(stream.lines.len(), 1, "the row before it has arrived");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg(feature = "prove")]
 async fn a_commit_arrives_without_delay() {
-    let mut stream = Stream::begin(pg::primary(), "delay", "create table t (id int primary key)").await;
+    let mut stream = Stream::begin(
+        pg::primary(),
+        "delay",
+        "create table t (id int primary key)",
+    )
+    .await;
     stream.sql("insert into t values (0)");
     stream.catch_up().await;
     let (client, connection) =
-        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls).await.unwrap();
+        tokio_postgres::connect(&stream.server.url(&stream.database), tokio_postgres::NoTls)
+            .await
+            .unwrap();
     tokio::spawn(connection);
     let mut delays = Vec::new();
     for id in 1..200 {
         let lines = stream.lines.len();
-        client.execute("insert into t values ($1)", &[&id]).await.unwrap();
+        client
+            .execute("insert into t values ($1)", &[&id])
+            .await
+            .unwrap();
         let committed = std::time::Instant::now();
         while stream.lines.len() == lines {
             stream.next().await.unwrap();

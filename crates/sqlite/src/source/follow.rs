@@ -97,7 +97,9 @@ impl Follower {
     /// Checks that the log still has every change after the tail's position, and records that position in `shared`.
     /// Fails if a change may be missing.
     pub(crate) fn check_position(&self, reader: &FileReader) -> Result<()> {
-        let (_, verdict) = reader.read("check whether the log can be followed", |view| self.judge(view))?;
+        let (_, verdict) = reader.read("check whether the log can be followed", |view| {
+            self.judge(view)
+        })?;
         if let Verdict::Lost(why) = verdict {
             return Err(self.shared.position_lost(why));
         }
@@ -112,14 +114,24 @@ impl Follower {
     }
 
     /// Moves the changes of `page` into `batch`. Returns true if the batch has something to send.
-    fn take(&mut self, page: &Page, stable: Option<Signature>, counter: u32, batch: &mut Batch) -> Result<bool> {
+    fn take(
+        &mut self,
+        page: &Page,
+        stable: Option<Signature>,
+        counter: u32,
+        batch: &mut Batch,
+    ) -> Result<bool> {
         if page.gap {
             return Err(self.shared.position_lost(GAP));
         }
         let base = self.boundary.plus(self.since_point);
         let count = page.rows.len();
         if count > 0 {
-            batch.begin(&partition(self.file, self.generation), base.clone(), Steps::Ordinal);
+            batch.begin(
+                &partition(self.file, self.generation),
+                base.clone(),
+                Steps::Ordinal,
+            );
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
             self.cursor = page.upto;
@@ -149,7 +161,11 @@ impl Follower {
     fn note_log_end(&mut self, counter: u32) {
         let last = self.cursor.seen.map_or(i128::MIN, |seen| seen.at);
         let at = now().max(last + i128::from(last != i128::MIN));
-        self.cursor.seen = Some(SeenEnd { at, counter, first: self.first });
+        self.cursor.seen = Some(SeenEnd {
+            at,
+            counter,
+            first: self.first,
+        });
     }
 
     /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
@@ -165,7 +181,11 @@ impl Follower {
         if self.since_point > 0 {
             return false;
         }
-        batch.begin(&partition(self.file, self.generation), self.boundary.clone(), Steps::Ordinal);
+        batch.begin(
+            &partition(self.file, self.generation),
+            self.boundary.clone(),
+            Steps::Ordinal,
+        );
         self.resume_at(batch, counter);
         true
     }
@@ -176,12 +196,23 @@ impl Follower {
     fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;
-        self.cursor = LogPosition { seen: Some(SeenEnd { at: now(), counter, first: Some(1) }), ..LogPosition::BEFORE };
+        self.cursor = LogPosition {
+            seen: Some(SeenEnd {
+                at: now(),
+                counter,
+                first: Some(1),
+            }),
+            ..LogPosition::BEFORE
+        };
         self.boundary = Position::at(self.cursor.text());
         self.looked = Some(Instant::now());
         self.signature = None;
         self.marked = Instant::now();
-        batch.begin(&partition(self.file, self.generation), Position::Start, Steps::Ordinal);
+        batch.begin(
+            &partition(self.file, self.generation),
+            Position::Start,
+            Steps::Ordinal,
+        );
         batch.resume_at(self.boundary.clone());
         self.publish();
     }
@@ -223,26 +254,40 @@ impl Follower {
         }
         let signature = self.reader.signature()?;
         if signature.file != self.file {
-            return Err(self.shared.position_lost("the file was replaced while driftless followed it"));
+            return Err(self
+                .shared
+                .position_lost("the file was replaced while driftless followed it"));
         }
         if self.signature.as_ref() == Some(&signature) {
             // There was no commit since the end of the log was seen, so the log still ends there.
             self.looked = Some(Instant::now());
             self.publish();
-            return Ok(self.marked.elapsed() >= KEEPALIVE_EVERY && self.keepalive(batch, signature.counter()));
+            return Ok(self.marked.elapsed() >= KEEPALIVE_EVERY
+                && self.keepalive(batch, signature.counter()));
         }
-        let (verdict, page, stable, counter, first) = self.reader.read("follow the log", |view| {
-            let (state, verdict) = self.judge(view)?;
-            let page = match verdict {
-                Verdict::Continues => Some(events::page(view, &self.cursor, &state, self.fill)?),
-                _ => None,
-            };
-            // The file's signature, if nothing was committed while the transaction began.
-            let stable = (view.inside == *view.before && view.before.is_settled()).then(|| view.before.clone());
-            let first = state.ends.map_or((self.cursor.id == 0).then_some(1), |(first, _)| Some(first.id));
-            Ok((verdict, page, stable, view.inside.counter(), first))
-        })?;
-        if self.counter.is_some_and(|last| counter.wrapping_sub(last).cast_signed() < 0) {
+        let (verdict, page, stable, counter, first) =
+            self.reader.read("follow the log", |view| {
+                let (state, verdict) = self.judge(view)?;
+                let page = match verdict {
+                    Verdict::Continues => {
+                        Some(events::page(view, &self.cursor, &state, self.fill)?)
+                    }
+                    _ => None,
+                };
+                // The file's signature, if nothing was committed while the transaction began.
+                let stable = (view.inside == *view.before && view.before.is_settled())
+                    .then(|| view.before.clone());
+                let first = state
+                    .ends
+                    .map_or((self.cursor.id == 0).then_some(1), |(first, _)| {
+                        Some(first.id)
+                    });
+                Ok((verdict, page, stable, view.inside.counter(), first))
+            })?;
+        if self
+            .counter
+            .is_some_and(|last| counter.wrapping_sub(last).cast_signed() < 0)
+        {
             let why = "the file was set back to an older state while driftless followed it";
             return Err(self.shared.position_lost(why));
         }
@@ -264,6 +309,10 @@ impl Follower {
     }
 
     fn pause(&self, failed: bool) -> Duration {
-        if failed { Duration::from_millis(2).min(self.every) } else { self.every }
+        if failed {
+            Duration::from_millis(2).min(self.every)
+        } else {
+            self.every
+        }
     }
 }

@@ -72,8 +72,15 @@ impl SqliteSource {
     pub fn open(options: &Options) -> Result<Self> {
         locate_early(options, Role::Source)?;
         let reader = FileReader::new(&options.file(), options.busy_timeout, false);
-        let shared = Arc::new(Mutex::new(SourceState { generation: 1, ..SourceState::default() }));
-        Ok(Self { options: Arc::new(options.clone()), reader: Arc::new(reader), shared: SourceHandle(shared) })
+        let shared = Arc::new(Mutex::new(SourceState {
+            generation: 1,
+            ..SourceState::default()
+        }));
+        Ok(Self {
+            options: Arc::new(options.clone()),
+            reader: Arc::new(reader),
+            shared: SourceHandle(shared),
+        })
     }
 }
 
@@ -83,7 +90,10 @@ pub(crate) fn partition(file: FileId, generation: u64) -> PartitionId {
 
 /// Reads the file and the generation from the name of a partition; `None` if it is a partition of another backend.
 fn parse(partition: &PartitionId) -> Option<(&str, u64)> {
-    let (file, generation) = partition.as_str().strip_prefix("sqlite/")?.split_once('/')?;
+    let (file, generation) = partition
+        .as_str()
+        .strip_prefix("sqlite/")?
+        .split_once('/')?;
     Some((file, generation.parse().ok()?))
 }
 
@@ -110,7 +120,12 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
             }
             None => Verdict::Continues,
         };
-        Ok((view.before.file, events::last(view)?, verdict, view.inside == *view.before && view.before.is_settled()))
+        Ok((
+            view.before.file,
+            events::last(view)?,
+            verdict,
+            view.inside == *view.before && view.before.is_settled(),
+        ))
     })?;
     let generation = match verdict {
         Verdict::Continues => known_generation,
@@ -119,13 +134,22 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
         Verdict::Lost(why) => return Err(shared.position_lost(why)),
     };
     let position = match last {
-        Some(event) => Position::at(LogPosition { id: event.id, created: event.created, seen: None }.text()),
+        Some(event) => Position::at(
+            LogPosition {
+                id: event.id,
+                created: event.created,
+                seen: None,
+            }
+            .text(),
+        ),
         None => Position::Start,
     };
-    let head: Checkpoint = [(partition(file, generation), position)].into_iter().collect();
+    let head: Checkpoint = [(partition(file, generation), position)]
+        .into_iter()
+        .collect();
     let mut state = shared.lock();
-    state.head =
-        (stable && verdict == Verdict::Continues && state.generation == generation).then(|| (signature, head.clone()));
+    state.head = (stable && verdict == Verdict::Continues && state.generation == generation)
+        .then(|| (signature, head.clone()));
     Ok(head)
 }
 
@@ -138,7 +162,11 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
         }
         // If the log is empty, the first event to come has the id 1.
         let first = events::first(view)?.map_or(1, |event| event.id);
-        let seen = SeenEnd { at: wall, counter: view.inside.counter(), first: Some(first) };
+        let seen = SeenEnd {
+            at: wall,
+            counter: view.inside.counter(),
+            first: Some(first),
+        };
         Ok((view.before.file, seen, events::last(view)?))
     })?;
     let mut state = shared.lock();
@@ -147,27 +175,52 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
     }
     state.cursor = None;
     state.head = None;
-    let cursor =
-        last.map_or(LogPosition::BEFORE, |event| LogPosition { id: event.id, created: event.created, seen: None });
-    let cursor = LogPosition { seen: Some(seen), ..cursor };
-    Ok([(partition(file, state.generation), Position::at(cursor.text()))].into_iter().collect())
+    let cursor = last.map_or(LogPosition::BEFORE, |event| LogPosition {
+        id: event.id,
+        created: event.created,
+        seen: None,
+    });
+    let cursor = LogPosition {
+        seen: Some(seen),
+        ..cursor
+    };
+    Ok([(
+        partition(file, state.generation),
+        Position::at(cursor.text()),
+    )]
+    .into_iter()
+    .collect())
 }
 
 /// Returns the sign that the file is older than the checkpoint `reached`, if it shows one. Blocks.
 pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Option<&'static str>> {
-    if let Some(counter) = driftless_core::passes::stamp(reached).and_then(|stamp| stamp.parse().ok()) {
+    if let Some(counter) =
+        driftless_core::passes::stamp(reached).and_then(|stamp| stamp.parse().ok())
+    {
         return Ok(crate::log::set_back(counter, reader.signature()?.counter()));
     }
-    let newest = reached.iter().filter_map(|(partition, at)| Some((parse(partition)?.1, at))).max();
-    let Some(cursor) = newest.and_then(|(_, at)| LogPosition::parse(at.boundary()?)) else { return Ok(None) };
-    reader.read("read the log", |view| Ok(crate::log::rollback(&cursor, &events::log_state(view, &cursor, now())?)))
+    let newest = reached
+        .iter()
+        .filter_map(|(partition, at)| Some((parse(partition)?.1, at)))
+        .max();
+    let Some(cursor) = newest.and_then(|(_, at)| LogPosition::parse(at.boundary()?)) else {
+        return Ok(None);
+    };
+    reader.read("read the log", |view| {
+        Ok(crate::log::rollback(
+            &cursor,
+            &events::log_state(view, &cursor, now())?,
+        ))
+    })
 }
 
 /// Returns where a tail resumes: the newest generation in the checkpoint `from`, and its position.
 fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64, LogPosition)> {
     let newest = from
         .iter()
-        .filter_map(|(partition, position)| parse(partition).map(|(file, generation)| (generation, file, position)))
+        .filter_map(|(partition, position)| {
+            parse(partition).map(|(file, generation)| (generation, file, position))
+        })
         .max_by_key(|(generation, ..)| *generation);
     let Some((generation, name, position)) = newest else {
         return Err(shared.position_lost("the checkpoint holds no position in a SQLite log"));
@@ -184,8 +237,11 @@ fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64
         }
         Position::Start => LogPosition::BEFORE,
         Position::At { at, .. } if at.is_empty() => LogPosition::BEFORE,
-        Position::At { at, .. } => LogPosition::parse(at)
-            .ok_or_else(|| Error::corrupt(format!("cannot read position {position}: it is not from a SQLite log")))?,
+        Position::At { at, .. } => LogPosition::parse(at).ok_or_else(|| {
+            Error::corrupt(format!(
+                "cannot read position {position}: it is not from a SQLite log"
+            ))
+        })?,
     };
     Ok((generation, cursor))
 }
@@ -202,7 +258,11 @@ impl Source for SqliteSource {
     }
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
-        let (reader, shared, options) = (Arc::clone(&self.reader), self.shared.clone(), Arc::clone(&self.options));
+        let (reader, shared, options) = (
+            Arc::clone(&self.reader),
+            self.shared.clone(),
+            Arc::clone(&self.options),
+        );
         let from = from.clone();
         Box::pin(async move {
             let fill = pool.batch_bytes();

@@ -12,8 +12,19 @@ use crate::options::Options;
 use crate::reader::{FileReader, blocking};
 
 pub(crate) fn passes(name: String, options: &Options, store: Arc<dyn Store>) -> Passes {
-    let reader = Arc::new(FileReader::new(&options.file(), options.busy_timeout, false));
-    Passes::new(name, store, Arc::new(PolledFile { reader, least: options.timing.periods.rescan }))
+    let reader = Arc::new(FileReader::new(
+        &options.file(),
+        options.busy_timeout,
+        false,
+    ));
+    Passes::new(
+        name,
+        store,
+        Arc::new(PolledFile {
+            reader,
+            least: options.timing.periods.rescan,
+        }),
+    )
 }
 
 struct PolledFile {
@@ -39,7 +50,10 @@ impl Polled for PolledFile {
 
     /// A read can make Teleport wait, so passes take at most a tenth of the time.
     fn pace(&self, _bytes: u64, took: Duration) -> Pace {
-        Pace { interval: self.least.max(took * 10), dollars_a_month: None }
+        Pace {
+            interval: self.least.max(took * 10),
+            dollars_a_month: None,
+        }
     }
 
     fn has_transactions(&self) -> bool {

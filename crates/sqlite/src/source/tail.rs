@@ -37,14 +37,31 @@ impl SqliteTail {
         thread::Builder::new()
             .name("sqlite-tail".into())
             .spawn(move || run(follower, &asks, &answers, &stopped))
-            .map_err(|error| Error::transient("cannot start the thread that follows a SQLite file").because(error))?;
-        Ok(Self { pool: pool.clone(), empty, filled, asked: false, stop, shared })
+            .map_err(|error| {
+                Error::transient("cannot start the thread that follows a SQLite file")
+                    .because(error)
+            })?;
+        Ok(Self {
+            pool: pool.clone(),
+            empty,
+            filled,
+            asked: false,
+            stop,
+            shared,
+        })
     }
 }
 
-fn run(mut follower: Follower, asks: &Receiver<Batch>, answers: &mpsc::Sender<Result<Batch>>, stop: &AtomicBool) {
+fn run(
+    mut follower: Follower,
+    asks: &Receiver<Batch>,
+    answers: &mpsc::Sender<Result<Batch>>,
+    stop: &AtomicBool,
+) {
     for batch in asks {
-        let Some(answer) = follower.next(batch, stop).transpose() else { return };
+        let Some(answer) = follower.next(batch, stop).transpose() else {
+            return;
+        };
         if answers.blocking_send(answer).is_err() {
             return;
         }
@@ -54,7 +71,8 @@ fn run(mut follower: Follower, asks: &Receiver<Batch>, answers: &mpsc::Sender<Re
 impl Tail for SqliteTail {
     fn next(&mut self) -> Fut<'_, Batch> {
         Box::pin(async move {
-            let ended = || Error::bug("cannot follow a SQLite backend: the reader thread has ended");
+            let ended =
+                || Error::bug("cannot follow a SQLite backend: the reader thread has ended");
             if !self.asked {
                 let batch = self.pool.take().await;
                 // The thread is idle, and the channel has room for one batch. So this fails only if the thread has

@@ -22,9 +22,18 @@ struct Followed {
 }
 
 impl Followed {
-    async fn from(source: &dyn driftless_core::source::Source, at: Checkpoint, pool: &Pool) -> Self {
+    async fn from(
+        source: &dyn driftless_core::source::Source,
+        at: Checkpoint,
+        pool: &Pool,
+    ) -> Self {
         let tail = source.tail(&at, pool).await.unwrap();
-        Self { tail, at, rows: Default::default(), changes: 0 }
+        Self {
+            tail,
+            at,
+            rows: Default::default(),
+            changes: 0,
+        }
     }
 
     /// Reads until the tail has passed this head.
@@ -34,7 +43,9 @@ impl Followed {
                 self.one().await.unwrap();
             }
         };
-        tokio::time::timeout(PATIENCE, read).await.expect("the tail reaches the head");
+        tokio::time::timeout(PATIENCE, read)
+            .await
+            .expect("the tail reaches the head");
     }
 
     async fn one(&mut self) -> driftless_core::error::Result<()> {
@@ -42,7 +53,10 @@ impl Followed {
         for row in batch.rows() {
             let key = String::from_utf8(row.key.to_vec()).unwrap();
             self.changes += 1;
-            self.rows.insert(key, (row.op == Op::Put).then(|| body::to_item(row.body).unwrap().value));
+            self.rows.insert(
+                key,
+                (row.op == Op::Put).then(|| body::to_item(row.body).unwrap().value),
+            );
         }
         if batch.upto() != batch.base() {
             self.at.advance(&batch.partition, batch.upto());
@@ -59,7 +73,9 @@ impl Followed {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, read).await.expect("the tail fails in time")
+        tokio::time::timeout(PATIENCE, read)
+            .await
+            .expect("the tail fails in time")
     }
 }
 
@@ -72,7 +88,9 @@ fn write(backend: &Lite, key: &str, value: &str) {
 }
 
 fn names(at: &Checkpoint) -> Vec<String> {
-    at.iter().map(|(partition, _)| partition.as_str().rsplit('/').next().unwrap().to_owned()).collect()
+    at.iter()
+        .map(|(partition, _)| partition.as_str().rsplit('/').next().unwrap().to_owned())
+        .collect()
 }
 
 /// Makes all events in the log older, as waiting would.
@@ -109,7 +127,8 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
         runtime().block_on(async {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
-            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+            let mut followed =
+                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             for n in 0..20 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
@@ -138,7 +157,11 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
             followed.reach(&source.head().await.unwrap()).await;
             assert_eq!(followed.rows["/new"], Some(b"2".to_vec()));
             assert_eq!(backend.sql("select max(id) from events"), "1");
-            let ends: Vec<_> = followed.at.iter().map(|(_, position)| position.clone()).collect();
+            let ends: Vec<_> = followed
+                .at
+                .iter()
+                .map(|(_, position)| position.clone())
+                .collect();
             assert_eq!(ends[0], Position::End);
             // After a restart, the tail and the head continue in the second generation.
             drop(followed.tail);
@@ -167,10 +190,19 @@ fn aged(at: &Checkpoint, minutes: i128) -> Checkpoint {
 fn a_log_that_may_hide_a_change_is_a_gap() {
     let cases: &[(&str, &str)] = &[
         ("emptied although its rows are young", "delete from events"),
-        ("ids restarted although the rows are young", "delete from events; {write}"),
-        ("trimmed beyond our position", "{write}{write}delete from events where id <= 4"),
+        (
+            "ids restarted although the rows are young",
+            "delete from events; {write}",
+        ),
+        (
+            "trimmed beyond our position",
+            "{write}{write}delete from events where id <= 4",
+        ),
         ("a hole", "{write}{write}delete from events where id = 4"),
-        ("another change at our position", "update events set created = '2020-01-01 00:00:00+00:00' where id = 3"),
+        (
+            "another change at our position",
+            "update events set created = '2020-01-01 00:00:00+00:00' where id = 3",
+        ),
         ("an older log", "delete from events where id = 3"),
     ];
     for (what, sql) in cases {
@@ -181,19 +213,34 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
             for n in 0..3 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
-            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
-            let damage = sql.replace("{write}", &teleport_writes(&[(b"/x".to_vec(), Some(b"1".to_vec()))]));
+            let mut followed =
+                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+            let damage = sql.replace(
+                "{write}",
+                &teleport_writes(&[(b"/x".to_vec(), Some(b"1".to_vec()))]),
+            );
             // All in one transaction, because a read in between would see another state.
             let lock = Locked::by_another_process(&backend.file(), "begin exclusive");
             drop(lock);
             backend.sql(&format!(
                 "begin immediate; {} commit;",
-                damage.replace("begin immediate;", "").replace("commit;", "") + ";"
+                damage
+                    .replace("begin immediate;", "")
+                    .replace("commit;", "")
+                    + ";"
             ));
             assert_eq!(followed.fault().await, Fault::PositionLost, "{what}");
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
-            let lost = restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err();
-            assert_eq!(lost.fault(), Fault::PositionLost, "{what}, after a restart: {lost}");
+            let lost = restarted
+                .tail(&followed.at, &pool)
+                .await
+                .map(drop)
+                .unwrap_err();
+            assert_eq!(
+                lost.fault(),
+                Fault::PositionLost,
+                "{what}, after a restart: {lost}"
+            );
             for source in [source, restarted] {
                 let snapshot_position = source.snapshot_position().await.unwrap();
                 assert_eq!(names(&snapshot_position), ["2"], "{what}");
@@ -218,7 +265,8 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
         runtime().block_on(async {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
-            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+            let mut followed =
+                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             if !is_idle {
                 for n in 0..3 {
                     write(&backend, &format!("/k/{n}"), "1");
@@ -233,7 +281,15 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
             assert_eq!(followed.fault().await, Fault::PositionLost);
             // No replicator ran while the file was edited.
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
-            assert_eq!(restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err().fault(), Fault::PositionLost);
+            assert_eq!(
+                restarted
+                    .tail(&followed.at, &pool)
+                    .await
+                    .map(drop)
+                    .unwrap_err()
+                    .fault(),
+                Fault::PositionLost
+            );
         });
     }
 }
@@ -246,16 +302,28 @@ fn a_replaced_or_restored_file_is_a_gap() {
             let source = source(&backend);
             let pool = Pool::new(4, 1 << 16);
             write(&backend, "/k", "1");
-            let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+            let mut followed =
+                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
             let backup = backend.dir.join("backup.db");
             run("cp", &[&backend.file(), &backup]);
             write(&backend, "/k", "2");
             write(&backend, "/k", "3");
             followed.reach(&source.head().await.unwrap()).await;
-            run(if in_place { "cp" } else { "mv" }, &[&backup, &backend.file()]);
+            run(
+                if in_place { "cp" } else { "mv" },
+                &[&backup, &backend.file()],
+            );
             assert_eq!(followed.fault().await, Fault::PositionLost);
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
-            assert_eq!(restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err().fault(), Fault::PositionLost);
+            assert_eq!(
+                restarted
+                    .tail(&followed.at, &pool)
+                    .await
+                    .map(drop)
+                    .unwrap_err()
+                    .fault(),
+                Fault::PositionLost
+            );
         });
     }
 }
@@ -267,10 +335,20 @@ fn changes_larger_than_a_batch_have_one_mark_at_their_end() {
         let source = source(&backend);
         let pool = Pool::new(64, 256);
         let snapshot_position = source.snapshot_position().await.unwrap();
-        let all: Vec<_> = (0..40).map(|n| (format!("/k/{n:02}").into_bytes(), Some(vec![b'v'; 50]))).collect();
+        let all: Vec<_> = (0..40)
+            .map(|n| (format!("/k/{n:02}").into_bytes(), Some(vec![b'v'; 50])))
+            .collect();
         backend.sql(&teleport_writes(&all));
         let mut tail = source.tail(&snapshot_position, &pool).await.unwrap();
-        let mut base = Position::at(snapshot_position.iter().next().unwrap().1.boundary().unwrap());
+        let mut base = Position::at(
+            snapshot_position
+                .iter()
+                .next()
+                .unwrap()
+                .1
+                .boundary()
+                .unwrap(),
+        );
         let mut changes = 0;
         loop {
             let batch = tail.next().await.unwrap();
@@ -302,7 +380,12 @@ fn an_unread_wal_is_read_without_changing_it() {
 
 #[test]
 fn reading_a_source_creates_and_changes_nothing() {
-    for (journal, open) in [("delete", false), ("delete", true), ("wal", false), ("wal", true)] {
+    for (journal, open) in [
+        ("delete", false),
+        ("delete", true),
+        ("wal", false),
+        ("wal", true),
+    ] {
         let backend = Lite::teleport(journal);
         for (key, item) in vectors() {
             backend.sql(&put_sql(key, &item, 1));
@@ -311,19 +394,37 @@ fn reading_a_source_creates_and_changes_nothing() {
         // A writer keeps the file open, as a running Teleport does.
         let writer = open.then(|| Script::start(&backend.file(), OPEN));
         let before = fingerprint(&backend.dir);
-        assert_eq!(before.lines().count(), if journal == "wal" && open { 3 } else { 1 }, "{before}");
+        assert_eq!(
+            before.lines().count(),
+            if journal == "wal" && open { 3 } else { 1 },
+            "{before}"
+        );
         runtime().block_on(async {
             let source = source(&backend);
             let snapshot_position = source.snapshot_position().await.unwrap();
-            let mut tail = source.tail(&snapshot_position, &Pool::new(4, 1 << 16)).await.unwrap();
+            let mut tail = source
+                .tail(&snapshot_position, &Pool::new(4, 1 << 16))
+                .await
+                .unwrap();
             drop(tokio::time::timeout(Duration::from_millis(300), tail.next()).await);
             let store = backend.store();
             let ranges = store.ranges(4).await.unwrap();
-            assert_eq!(scan_all(&store, &ranges, 64).await.len(), vectors().len() + 1);
+            assert_eq!(
+                scan_all(&store, &ranges, 64).await.len(),
+                vectors().len() + 1
+            );
             assert_eq!(source.head().await.unwrap().len(), 1);
-            assert_eq!(fingerprint(&backend.dir), before, "reading must not change the files: {journal}, open {open}");
+            assert_eq!(
+                fingerprint(&backend.dir),
+                before,
+                "reading must not change the files: {journal}, open {open}"
+            );
         });
-        assert_eq!(fingerprint(&backend.dir), before, "closing must not change the files: {journal}, open {open}");
+        assert_eq!(
+            fingerprint(&backend.dir),
+            before,
+            "closing must not change the files: {journal}, open {open}"
+        );
         drop(writer);
     }
 }
@@ -333,22 +434,37 @@ fn reading_a_source_creates_and_changes_nothing() {
 /// with its lock slots.
 fn fingerprint(dir: &Path) -> String {
     let script = "cd \"$1\" && for f in $(ls -A); do stat -c '%n %s %i %Y.%y %a' $f; done && sha256sum $(ls -A)";
-    let out = Command::new("sh").args(["-c", script, "sh"]).arg(dir).output().unwrap();
+    let out = Command::new("sh")
+        .args(["-c", script, "sh"])
+        .arg(dir)
+        .output()
+        .unwrap();
     assert!(out.status.success());
     let all = String::from_utf8(out.stdout).unwrap();
     let (stats, sums): (Vec<_>, Vec<_>) = all.lines().partition(|line| line.contains("+0"));
-    stats.into_iter().zip(sums).map(|(stat, sum)| format!("{stat} {sum}\n")).collect()
+    stats
+        .into_iter()
+        .zip(sums)
+        .map(|(stat, sum)| format!("{stat} {sum}\n"))
+        .collect()
 }
 
 fn run(program: &str, paths: &[&Path]) {
-    assert!(Command::new(program).args(paths).status().unwrap().success());
+    assert!(
+        Command::new(program)
+            .args(paths)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Opens the file, commits once and keeps it open. No process has read its log yet.
 const COMMITTED: &str = "c.execute(\"insert or replace into kv values ('/fresh', 1, null, 'v', 'r')\")\nprint('ready', flush=True)\ntime.sleep(60)";
 
 /// Keeps the file open, as a running Teleport does.
-const OPEN: &str = "c.execute('select 1 from kv').fetchall()\nprint('ready', flush=True)\ntime.sleep(60)";
+const OPEN: &str =
+    "c.execute('select 1 from kv').fetchall()\nprint('ready', flush=True)\ntime.sleep(60)";
 
 /// A Python process with the database open as `c`.
 struct Script {
@@ -385,7 +501,12 @@ impl Script {
     }
 
     fn go(&mut self) {
-        self.child.stdin.as_mut().unwrap().write_all(b"go\n").unwrap();
+        self.child
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(b"go\n")
+            .unwrap();
     }
 }
 
@@ -436,12 +557,21 @@ fn pick_up(journal: &str, pause: &str) -> (f64, f64) {
     let (seen, ended) = runtime().block_on(async {
         let source = source(&backend);
         let snapshot_position = source.snapshot_position().await.unwrap();
-        let mut tail = source.tail(&snapshot_position, &Pool::new(8, 1 << 16)).await.unwrap();
+        let mut tail = source
+            .tail(&snapshot_position, &Pool::new(8, 1 << 16))
+            .await
+            .unwrap();
         writer.go();
         let mut seen = Vec::new();
         while seen.len() < 300 {
-            let batch = tokio::time::timeout(PATIENCE, tail.next()).await.unwrap().unwrap();
-            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
+            let batch = tokio::time::timeout(PATIENCE, tail.next())
+                .await
+                .unwrap()
+                .unwrap();
+            let now = std::time::SystemTime::now()
+                .duration_since(std::time::UNIX_EPOCH)
+                .unwrap()
+                .as_nanos();
             seen.extend(batch.rows().map(|_| now));
         }
         let ended: Vec<u128> = (0..300).map(|_| writer.line().parse().unwrap()).collect();
@@ -489,13 +619,18 @@ fn following_an_idle_source_costs_almost_no_cpu() {
         runtime().block_on(async {
             let source = source(&backend);
             let snapshot_position = source.snapshot_position().await.unwrap();
-            let mut tail = source.tail(&snapshot_position, &Pool::new(8, 1 << 16)).await.unwrap();
+            let mut tail = source
+                .tail(&snapshot_position, &Pool::new(8, 1 << 16))
+                .await
+                .unwrap();
             drop(tokio::time::timeout(Duration::from_millis(200), tail.next()).await);
             let (before, begun) = (following_threads(), std::time::Instant::now());
             tokio::time::sleep(Duration::from_secs(2)).await;
             let (after, span) = (following_threads(), begun.elapsed().as_secs_f64());
             // Other tests may follow files at the same time. The thread that did the least is an idle one.
-            let used = before.iter().filter_map(|(thread, used)| Some(after.get(thread)? - used));
+            let used = before
+                .iter()
+                .filter_map(|(thread, used)| Some(after.get(thread)? - used));
             let share = used.fold(f64::MAX, f64::min) / span;
             driftless_testkit::scale::figure(
                 "3.12",
@@ -513,12 +648,16 @@ fn following_an_idle_source_costs_almost_no_cpu() {
 fn following_threads() -> std::collections::BTreeMap<std::ffi::OsString, f64> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let named = tasks.filter(|task| {
-        std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim() == "sqlite-tail")
+        std::fs::read_to_string(task.path().join("comm"))
+            .is_ok_and(|name| name.trim() == "sqlite-tail")
     });
     named
         .filter_map(|task| {
             let stat = std::fs::read_to_string(task.path().join("schedstat")).ok()?;
-            Some((task.file_name(), stat.split(' ').next()?.parse::<f64>().ok()? / 1e9))
+            Some((
+                task.file_name(),
+                stat.split(' ').next()?.parse::<f64>().ok()? / 1e9,
+            ))
         })
         .collect()
 }
@@ -551,11 +690,24 @@ fn a_copy_can_itself_be_followed() {
         let source = source(&backend);
         let snapshot_position = source.snapshot_position().await.unwrap();
         let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
-        writer.commit(commit(1, &[(PUT, "/a", b"1"), (PUT, "/b", b"1")], "10")).await.unwrap();
-        writer.commit(commit(2, &[(Op::Delete, "/a", b"")], "20")).await.unwrap();
-        writer.commit(commit(3, &[(Op::Clear, "", b""), (PUT, "/c", b"1")], "30")).await.unwrap();
+        writer
+            .commit(commit(1, &[(PUT, "/a", b"1"), (PUT, "/b", b"1")], "10"))
+            .await
+            .unwrap();
+        writer
+            .commit(commit(2, &[(Op::Delete, "/a", b"")], "20"))
+            .await
+            .unwrap();
+        writer
+            .commit(commit(3, &[(Op::Clear, "", b""), (PUT, "/c", b"1")], "30"))
+            .await
+            .unwrap();
         followed.reach(&source.head().await.unwrap()).await;
-        let rows: Vec<_> = followed.rows.iter().map(|(key, value)| (key.as_str(), value.is_some())).collect();
+        let rows: Vec<_> = followed
+            .rows
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.is_some()))
+            .collect();
         assert_eq!(rows, [("/a", false), ("/b", false), ("/c", true)]);
     });
 }
@@ -564,9 +716,18 @@ fn a_copy_can_itself_be_followed() {
 #[ignore = "make test-long"]
 fn a_backend_without_events_is_followed_by_difference() {
     let backend = Lite::teleport("delete");
-    let options = Options { events_off: true, ..backend.options() };
-    let put = |key: &str, value: &str| format!("insert or replace into kv values ('{key}', 1, null, '{value}', 'r');");
-    backend.sql(&(0..500).map(|n| put(&format!("/k/{n:03}"), "old")).collect::<String>());
+    let options = Options {
+        events_off: true,
+        ..backend.options()
+    };
+    let put = |key: &str, value: &str| {
+        format!("insert or replace into kv values ('{key}', 1, null, '{value}', 'r');")
+    };
+    backend.sql(
+        &(0..500)
+            .map(|n| put(&format!("/k/{n:03}"), "old"))
+            .collect::<String>(),
+    );
     runtime().block_on(async {
         let source = driftless_sqlite::open_source(&options).unwrap().source;
         let pool = Pool::new(16, 256);
@@ -583,33 +744,67 @@ fn a_backend_without_events_is_followed_by_difference() {
             put("/a", "new")
         ));
         followed.reach(&source.head().await.unwrap()).await;
-        let rows: Vec<_> = followed.rows.iter().map(|(key, value)| (key.as_str(), value.is_some())).collect();
-        assert_eq!(rows, [("/a", true), ("/between", true), ("/k/003", true), ("/k/007", false), ("/k/499", false)]);
+        let rows: Vec<_> = followed
+            .rows
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.is_some()))
+            .collect();
+        assert_eq!(
+            rows,
+            [
+                ("/a", true),
+                ("/between", true),
+                ("/k/003", true),
+                ("/k/007", false),
+                ("/k/499", false)
+            ]
+        );
         // More rows than a batch holds, half of them unchanged. Only the changed ones arrive.
         followed.rows.clear();
         let count = followed.changes;
         backend.sql(
-            &(0..500).map(|n| put(&format!("/k/{n:03}"), if n % 2 == 0 { "old" } else { "newer" })).collect::<String>(),
+            &(0..500)
+                .map(|n| {
+                    put(
+                        &format!("/k/{n:03}"),
+                        if n % 2 == 0 { "old" } else { "newer" },
+                    )
+                })
+                .collect::<String>(),
         );
         followed.reach(&source.head().await.unwrap()).await;
-        assert_eq!(followed.changes - count, 250, "only every second row has changed");
+        assert_eq!(
+            followed.changes - count,
+            250,
+            "only every second row has changed"
+        );
         // Another process does not know the earlier state. That is a gap, and a new pin ends it.
         let restarted = driftless_sqlite::open_source(&options).unwrap().source;
-        let lost = restarted.tail(&followed.at, &pool).await.map(drop).unwrap_err();
+        let lost = restarted
+            .tail(&followed.at, &pool)
+            .await
+            .map(drop)
+            .unwrap_err();
         assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
         let snapshot_position = restarted.snapshot_position().await.unwrap();
         assert_ne!(names(&snapshot_position), names(&followed.at));
         let mut resynced = Followed::from(&*restarted, snapshot_position, &pool).await;
         backend.sql("delete from kv where key = '/a'");
         resynced.reach(&restarted.head().await.unwrap()).await;
-        assert_eq!(resynced.rows.into_iter().collect::<Vec<_>>(), [("/a".to_owned(), None)]);
+        assert_eq!(
+            resynced.rows.into_iter().collect::<Vec<_>>(),
+            [("/a".to_owned(), None)]
+        );
     });
 }
 
 #[test]
 fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
     let backend = Lite::teleport("delete");
-    let options = Options { events_off: true, ..backend.options() };
+    let options = Options {
+        events_off: true,
+        ..backend.options()
+    };
     let put = |key: &str| format!("insert into kv values ('{key}', 1, null, 'x', 'r')");
     let gone = |key: &str| format!("delete from kv where key = '{key}'");
     backend.sql(&put("/stays"));
@@ -620,35 +815,65 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
         let snapshot_position = source.snapshot_position().await.unwrap();
         // A first copy reads a row that no pass of the tail sees.
         backend.sql(&put("/copied"));
-        assert_eq!(scan_all(&*store, &store.ranges(1).await.unwrap(), 1 << 16).await.len(), 2);
+        assert_eq!(
+            scan_all(&*store, &store.ranges(1).await.unwrap(), 1 << 16)
+                .await
+                .len(),
+            2
+        );
         backend.sql(&gone("/copied"));
-        let mut followed = Followed::from(&*source, snapshot_position, &Pool::new(4, 1 << 16)).await;
+        let mut followed =
+            Followed::from(&*source, snapshot_position, &Pool::new(4, 1 << 16)).await;
         followed.reach(&source.head().await.unwrap()).await;
-        assert_eq!(followed.rows.iter().collect::<Vec<_>>(), [(&"/copied".to_owned(), &None)]);
+        assert_eq!(
+            followed.rows.iter().collect::<Vec<_>>(),
+            [(&"/copied".to_owned(), &None)]
+        );
         // A repair beside the stream does the same. The tail does not look at the file until the next
         // batch is requested.
         backend.sql(&put("/repaired"));
         let table = store.tables().await.unwrap().remove(0);
-        assert_eq!(store.get(&table, &[&b"/repaired"[..]], Batch::unpooled()).await.unwrap().len(), 1);
+        assert_eq!(
+            store
+                .get(&table, &[&b"/repaired"[..]], Batch::unpooled())
+                .await
+                .unwrap()
+                .len(),
+            1
+        );
         backend.sql(&gone("/repaired"));
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(followed.rows.get("/repaired"), Some(&None));
         let settled = source.head().await.unwrap();
-        assert!(followed.at.covers(&settled), "the tail has no reason to read the file again");
+        assert!(
+            followed.at.covers(&settled),
+            "the tail has no reason to read the file again"
+        );
     });
 }
 
 #[test]
 fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
     let backend = Lite::teleport("delete");
-    let options = Options { events_off: true, ..backend.options() };
+    let options = Options {
+        events_off: true,
+        ..backend.options()
+    };
     runtime().block_on(async {
         let source = driftless_sqlite::open_source(&options).unwrap().source;
         // A batch holds one row.
-        let mut followed = Followed::from(&*source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1)).await;
+        let mut followed = Followed::from(
+            &*source,
+            source.snapshot_position().await.unwrap(),
+            &Pool::new(4, 1),
+        )
+        .await;
         backend.sql("insert into kv values ('/a', 1, null, 'x', 'r'), ('/b', 1, null, 'x', 'r')");
         followed.one().await.unwrap();
-        assert_eq!(followed.changes, 1, "the first batch has only one of the two changes");
+        assert_eq!(
+            followed.changes, 1,
+            "the first batch has only one of the two changes"
+        );
         let (file, aside) = (backend.file(), backend.dir.join("aside"));
         std::fs::rename(&file, &aside).unwrap();
         // The second change is sent, but never committed.

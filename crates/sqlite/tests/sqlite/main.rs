@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use driftless_core::error::Fault;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position,
+    Scope, Steps, Table,
 };
 use driftless_core::sink::Sink;
 use driftless_core::store::{Range, Store};
@@ -52,7 +53,11 @@ impl Lite {
     }
 
     fn options(&self) -> Options {
-        Options { busy_timeout: Duration::from_secs(2), timing: timing(), ..Options::new(&self.dir) }
+        Options {
+            busy_timeout: Duration::from_secs(2),
+            timing: timing(),
+            ..Options::new(&self.dir)
+        }
     }
 
     /// Runs SQL with the `sqlite3` program.
@@ -79,26 +84,55 @@ fn sqlite3(file: &Path, sql: &str) -> String {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    child.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(sql.as_bytes())
+        .unwrap();
     let out = child.wait_with_output().unwrap();
-    assert!(out.status.success(), "sqlite3: {}", String::from_utf8_lossy(&out.stderr));
+    assert!(
+        out.status.success(),
+        "sqlite3: {}",
+        String::from_utf8_lossy(&out.stderr)
+    );
     String::from_utf8(out.stdout).unwrap().trim_end().to_owned()
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 /// The test vectors of the format: key, value, expiry in nanoseconds, revision.
 fn vectors() -> Vec<(&'static str, Item)> {
     const E: i128 = 1_775_045_430_000_000_000;
     const R: &[u8] = b"6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
-    let item = |value: &[u8], expires| Item { value: value.to_vec(), expires, revision: R.to_vec() };
+    let item = |value: &[u8], expires| Item {
+        value: value.to_vec(),
+        expires,
+        revision: R.to_vec(),
+    };
     vec![
-        ("/authorities/host/example.com", item(br#"{"kind":"cert_authority"}"#, None)),
-        ("/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55", item(br#"{"kind":"node"}"#, Some(E))),
-        ("/web/users/alice/pwd", item(b"$2a$10$abcdefghijklmnopqrstuv", None)),
-        ("/semaphores/connection/alice/lock1", item(&[0x00, 0xff, 0x10], Some(E + 120_000_000))),
+        (
+            "/authorities/host/example.com",
+            item(br#"{"kind":"cert_authority"}"#, None),
+        ),
+        (
+            "/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55",
+            item(br#"{"kind":"node"}"#, Some(E)),
+        ),
+        (
+            "/web/users/alice/pwd",
+            item(b"$2a$10$abcdefghijklmnopqrstuv", None),
+        ),
+        (
+            "/semaphores/connection/alice/lock1",
+            item(&[0x00, 0xff, 0x10], Some(E + 120_000_000)),
+        ),
         (".locks/athena_lock", item(b"hello", Some(E))),
         ("/a?>b/ÿ~", item(b"{}", None)),
         ("/apps/foo", item(b"1", None)),
@@ -110,8 +144,14 @@ fn vectors() -> Vec<(&'static str, Item)> {
 }
 
 fn put_sql(key: &str, item: &Item, modified: i64) -> String {
-    let expires = item.expires.map_or("null".to_owned(), |at| format!("'{}'", driftless_sqlite::time::format(at)));
-    let hex: String = item.value.iter().map(|byte| format!("{byte:02x}")).collect();
+    let expires = item.expires.map_or("null".to_owned(), |at| {
+        format!("'{}'", driftless_sqlite::time::format(at))
+    });
+    let hex: String = item
+        .value
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     let revision = String::from_utf8(item.revision.clone()).unwrap();
     format!(
         "insert or replace into kv (key, modified, expires, value, revision) values ('{key}', {modified}, {expires}, x'{hex}', '{revision}');"
@@ -124,9 +164,18 @@ async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(Stri
         let mut after = Position::Start;
         while after != Position::End {
             let mut batch = Batch::unpooled();
-            batch.begin(&PartitionId::new(format!("!snapshot/1/{}", range.name)), after.clone(), Steps::Key);
+            batch.begin(
+                &PartitionId::new(format!("!snapshot/1/{}", range.name)),
+                after.clone(),
+                Steps::Key,
+            );
             let batch = store.scan(range, &after, batch, fill).await.unwrap();
-            all.extend(batch.rows().map(|row| (String::from_utf8(row.key.to_vec()).unwrap(), row.body.to_vec())));
+            all.extend(batch.rows().map(|row| {
+                (
+                    String::from_utf8(row.key.to_vec()).unwrap(),
+                    row.body.to_vec(),
+                )
+            }));
             assert_ne!(batch.upto(), &after, "each page must advance");
             after = batch.upto().clone();
         }
@@ -139,7 +188,12 @@ fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> C
         pipeline: PipelineId::new(pipeline),
         lane,
         owner: Owner("tester".into()),
-        scope: Scope { layout: "sqlite teleport".into(), extent: "all".into(), lanes, history: None },
+        scope: Scope {
+            layout: "sqlite teleport".into(),
+            extent: "all".into(),
+            lanes,
+            history: None,
+        },
         seen_epoch,
         seen_commit: None,
         foreign: false,
@@ -153,7 +207,11 @@ fn changes(all: &[(Op, &str, &[u8])]) -> Changes {
     for (op, key, value) in all {
         let mut bytes = Vec::new();
         if *op == Op::Put {
-            let item = Item { value: value.to_vec(), expires: None, revision: b"r".to_vec() };
+            let item = Item {
+                value: value.to_vec(),
+                expires: None,
+                revision: b"r".to_vec(),
+            };
             body::from_item(&item, 7, &mut bytes).unwrap();
         }
         batch.push(*op, false, table, key.as_bytes(), &bytes, 7);
@@ -169,11 +227,18 @@ fn changes(all: &[(Op, &str, &[u8])]) -> Changes {
 }
 
 fn upto(position: &str) -> Checkpoint {
-    [(PartitionId::new("sqlite/x/1"), Position::at(position))].into_iter().collect()
+    [(PartitionId::new("sqlite/x/1"), Position::at(position))]
+        .into_iter()
+        .collect()
 }
 
 fn commit(number: u64, all: &[(Op, &str, &[u8])], position: &str) -> Arc<Commit> {
-    Arc::new(Commit { number, changes: changes(all), forget: Vec::new(), upto: upto(position) })
+    Arc::new(Commit {
+        number,
+        changes: changes(all),
+        forget: Vec::new(),
+        upto: upto(position),
+    })
 }
 
 const PUT: Op = Op::Put;
@@ -196,7 +261,10 @@ fn every_test_vector_is_read_at_any_page_size() {
                 for ((key, body), (wanted_key, wanted)) in found.iter().zip(&expected) {
                     assert_eq!(key, wanted_key);
                     assert_eq!(&body::to_item(body).unwrap(), wanted, "{key}");
-                    assert_eq!(body::Body::decode(body).unwrap().modified_at(), 1_775_044_800_000_000);
+                    assert_eq!(
+                        body::Body::decode(body).unwrap().modified_at(),
+                        1_775_044_800_000_000
+                    );
                 }
                 for range in &ranges {
                     assert_eq!(&store.range(&range.name).await.unwrap(), range);
@@ -227,17 +295,33 @@ fn a_copy_is_identical_even_for_odd_rows() {
         let (_, mut writer) = sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap();
         let ranges = store.ranges(1).await.unwrap();
         let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("!snapshot/1/x"), Position::Start, Steps::Key);
-        let batch = Arc::new(store.scan(&ranges[0], &Position::Start, batch, 1 << 20).await.unwrap());
+        batch.begin(
+            &PartitionId::new("!snapshot/1/x"),
+            Position::Start,
+            Steps::Key,
+        );
+        let batch = Arc::new(
+            store
+                .scan(&ranges[0], &Position::Start, batch, 1 << 20)
+                .await
+                .unwrap(),
+        );
         let mut changes = Changes::default();
         let held = changes.hold(&batch);
         for index in 0..batch.len() {
             changes.pick(held, index as u32);
         }
-        writer.commit(Arc::new(Commit { number: 1, changes, forget: vec![], upto: upto("1") })).await.unwrap();
+        writer
+            .commit(Arc::new(Commit {
+                number: 1,
+                changes,
+                forget: vec![],
+                upto: upto("1"),
+            }))
+            .await
+            .unwrap();
     });
-    let dump =
-        "select key, modified, typeof(expires), expires, typeof(value), hex(value), revision from kv order by key";
+    let dump = "select key, modified, typeof(expires), expires, typeof(value), hex(value), revision from kv order by key";
     assert_eq!(source.sql(dump), sink.sql(dump));
 }
 
@@ -250,9 +334,15 @@ fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
         assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().is_none());
         assert!(!ours.dir.exists(), "`inspect` must not create the folder");
         let store = SqliteStore::open(&ours.options(), Role::Sink).unwrap();
-        assert!(store.tables().await.unwrap().is_empty() && store.ranges(4).await.unwrap().is_empty());
+        assert!(
+            store.tables().await.unwrap().is_empty() && store.ranges(4).await.unwrap().is_empty()
+        );
         sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
-        assert_eq!(store.tables().await.unwrap().len(), 1, "the store must find a file that was created later");
+        assert_eq!(
+            store.tables().await.unwrap().len(),
+            1,
+            "the store must find a file that was created later"
+        );
     });
     for sql in [
         "select * from pragma_table_info('kv')",
@@ -275,30 +365,60 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
     for journal in [None, Some(Journal::Wal)] {
         let backend = Lite::missing();
         runtime().block_on(async {
-            let sink = SqliteSink::open(&Options { journal, ..backend.options() }).unwrap();
+            let sink = SqliteSink::open(&Options {
+                journal,
+                ..backend.options()
+            })
+            .unwrap();
             let (taken, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
             assert_eq!((taken.epoch, taken.number), (1, 0));
             let first = commit(1, &[(PUT, "/a", b"1"), (PUT, "/b", b"1")], "10");
             writer.commit(Arc::clone(&first)).await.unwrap();
             writer
-                .commit(commit(2, &[(PUT, "/a", b"2"), (Op::Delete, "/b", b""), (Op::Delete, "/none", b"")], "20"))
+                .commit(commit(
+                    2,
+                    &[
+                        (PUT, "/a", b"2"),
+                        (Op::Delete, "/b", b""),
+                        (Op::Delete, "/none", b""),
+                    ],
+                    "20",
+                ))
                 .await
                 .unwrap();
             // A late duplicate: the same commit again, after a later one.
             writer.commit(Arc::clone(&first)).await.unwrap();
             // An immediate duplicate: the commit has landed before, so nothing happens.
-            writer.commit(commit(2, &[(PUT, "/a", b"wrong")], "30")).await.unwrap();
+            writer
+                .commit(commit(2, &[(PUT, "/a", b"wrong")], "30"))
+                .await
+                .unwrap();
             assert_eq!(backend.sql("select key, value from kv"), "/a|2");
             // This number is not the next one.
-            assert_eq!(writer.commit(commit(4, &[(PUT, "/a", b"4")], "40")).await.unwrap_err().fault(), Fault::Bug);
+            assert_eq!(
+                writer
+                    .commit(commit(4, &[(PUT, "/a", b"4")], "40"))
+                    .await
+                    .unwrap_err()
+                    .fault(),
+                Fault::Bug
+            );
             // A position below the recorded one does not replace it.
             writer.commit(commit(3, &[], "15")).await.unwrap();
             let record = sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap();
             assert_eq!((record.lanes[0].number, record.frontier()), (3, upto("20")));
-            assert_eq!((record.owner.0.as_str(), record.scope.lanes, record.foreign), ("tester", 1, false));
+            assert_eq!(
+                (record.owner.0.as_str(), record.scope.lanes, record.foreign),
+                ("tester", 1, false)
+            );
             // If the table refuses a row, the whole commit fails.
             let bad = changes(&[(PUT, "/c", b"1"), (Op::Patch, "/d", b"")]);
-            let bad = Arc::new(Commit { number: 4, changes: bad, forget: vec![], upto: upto("50") });
+            let bad = Arc::new(Commit {
+                number: 4,
+                changes: bad,
+                forget: vec![],
+                upto: upto("50"),
+            });
             assert!(writer.commit(bad).await.is_err());
             assert_eq!(backend.sql("select key, value from kv"), "/a|2");
             let gone = Commit {
@@ -308,14 +428,29 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                 upto: Checkpoint::default(),
             };
             writer.commit(Arc::new(gone)).await.unwrap();
-            assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().unwrap().frontier().is_empty());
+            assert!(
+                sink.inspect(&PipelineId::new("s"))
+                    .await
+                    .unwrap()
+                    .unwrap()
+                    .frontier()
+                    .is_empty()
+            );
         });
         assert_eq!(
             backend.sql("select group_concat(type || kv_key || coalesce(kv_value, '-'), ' ') from (select * from events order by id)"),
             "1/a1 1/b1 2/b- 1/a2"
         );
-        assert_eq!(backend.sql("select typeof(type), typeof(created) from events limit 1"), "text|text");
-        assert_eq!(backend.sql("select count(*) from events where created not like '____-__-__ __:__:__%+00:00'"), "0");
+        assert_eq!(
+            backend.sql("select typeof(type), typeof(created) from events limit 1"),
+            "text|text"
+        );
+        assert_eq!(
+            backend.sql(
+                "select count(*) from events where created not like '____-__-__ __:__:__%+00:00'"
+            ),
+            "0"
+        );
         assert_eq!(backend.sql("pragma integrity_check"), "ok");
     }
 }
@@ -328,18 +463,36 @@ fn staged_changes_are_invisible_until_the_commit() {
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
         for part in 0..20 {
             let key = format!("/staged/{part}");
-            writer.stage(&Arc::new(changes(&[(PUT, &key, b"1"), (PUT, "/over", b"1")]))).await.unwrap();
+            writer
+                .stage(&Arc::new(changes(&[
+                    (PUT, &key, b"1"),
+                    (PUT, "/over", b"1"),
+                ])))
+                .await
+                .unwrap();
         }
         assert_eq!(backend.sql("select count(*) from kv"), "0");
-        writer.commit(commit(1, &[(PUT, "/over", b"2")], "10")).await.unwrap();
+        writer
+            .commit(commit(1, &[(PUT, "/over", b"2")], "10"))
+            .await
+            .unwrap();
         assert_eq!(backend.sql("select count(*) from kv"), "21");
         assert_eq!(backend.sql("select value from kv where key = '/over'"), "2");
-        writer.stage(&Arc::new(changes(&[(PUT, "/lost", b"1")]))).await.unwrap();
+        writer
+            .stage(&Arc::new(changes(&[(PUT, "/lost", b"1")])))
+            .await
+            .unwrap();
         drop(writer);
         let (taken, mut writer) = sink.claim(&claim_of("s", 0, 1, Some(1))).await.unwrap();
-        assert_eq!((taken.epoch, taken.number, taken.checkpoint), (2, 1, upto("10")));
+        assert_eq!(
+            (taken.epoch, taken.number, taken.checkpoint),
+            (2, 1, upto("10"))
+        );
         writer.commit(commit(2, &[], "11")).await.unwrap();
-        assert_eq!(backend.sql("select count(*) from kv where key = '/lost'"), "0");
+        assert_eq!(
+            backend.sql("select count(*) from kv where key = '/lost'"),
+            "0"
+        );
     });
 }
 
@@ -349,28 +502,61 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut old) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
-        old.commit(commit(1, &[(PUT, "/k", b"old")], "10")).await.unwrap();
+        old.commit(commit(1, &[(PUT, "/k", b"old")], "10"))
+            .await
+            .unwrap();
         let fault = |claim: Claim| {
             let sink = &sink;
             async move { sink.claim(&claim).await.err().map(|error| error.fault()) }
         };
         assert_eq!(fault(claim_of("s", 0, 1, None)).await, Some(Fault::Fenced));
-        assert_eq!(fault(claim_of("s", 0, 1, Some(7))).await, Some(Fault::Fenced));
-        assert_eq!(fault(claim_of("other", 0, 1, None)).await, Some(Fault::Config));
+        assert_eq!(
+            fault(claim_of("s", 0, 1, Some(7))).await,
+            Some(Fault::Fenced)
+        );
+        assert_eq!(
+            fault(claim_of("other", 0, 1, None)).await,
+            Some(Fault::Config)
+        );
         let mut layout = claim_of("s", 0, 1, Some(1));
         layout.scope.layout = "sqlite raw".into();
         assert_eq!(fault(layout).await, Some(Fault::Config));
         // An owner with an open transaction blocks the claim for at most the busy timeout. The error names that lock.
-        old.stage(&Arc::new(changes(&[(PUT, "/k", b"zombie")]))).await.unwrap();
-        let refused = sink.claim(&claim_of("s", 0, 1, Some(1))).await.err().unwrap();
+        old.stage(&Arc::new(changes(&[(PUT, "/k", b"zombie")])))
+            .await
+            .unwrap();
+        let refused = sink
+            .claim(&claim_of("s", 0, 1, Some(1)))
+            .await
+            .err()
+            .unwrap();
         assert_eq!(refused.fault(), Fault::Transient);
-        assert!(refused.to_string().contains("another process holds the file's lock"), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .contains("another process holds the file's lock"),
+            "{refused}"
+        );
         old.commit(commit(2, &[], "20")).await.unwrap();
         let (taken, mut new) = sink.claim(&claim_of("s", 0, 1, Some(1))).await.unwrap();
         assert_eq!((taken.epoch, taken.number), (2, 2));
-        assert_eq!(old.commit(commit(3, &[(PUT, "/k", b"late")], "30")).await.unwrap_err().fault(), Fault::Fenced);
-        assert_eq!(old.stage(&Arc::new(changes(&[(PUT, "/k", b"late")]))).await.unwrap_err().fault(), Fault::Fenced);
-        new.commit(commit(3, &[(PUT, "/k", b"new")], "30")).await.unwrap();
+        assert_eq!(
+            old.commit(commit(3, &[(PUT, "/k", b"late")], "30"))
+                .await
+                .unwrap_err()
+                .fault(),
+            Fault::Fenced
+        );
+        assert_eq!(
+            old.stage(&Arc::new(changes(&[(PUT, "/k", b"late")])))
+                .await
+                .unwrap_err()
+                .fault(),
+            Fault::Fenced
+        );
+        new.commit(commit(3, &[(PUT, "/k", b"new")], "30"))
+            .await
+            .unwrap();
         assert_eq!(backend.sql("select value from kv"), "new");
     });
 }
@@ -382,8 +568,20 @@ fn the_writer_of_a_removed_pipeline_is_fenced() {
         let (sink, claim) = (backend.sink(), claim_of("s", 0, 1, None));
         let (_, mut writer) = sink.claim(&claim).await.unwrap();
         writer.commit(commit(1, &[], "10")).await.unwrap();
-        sink.forget(&claim.pipeline, &sink.inspect(&claim.pipeline).await.unwrap().unwrap()).await.unwrap();
-        assert_eq!(writer.commit(commit(2, &[], "20")).await.unwrap_err().fault(), Fault::Fenced);
+        sink.forget(
+            &claim.pipeline,
+            &sink.inspect(&claim.pipeline).await.unwrap().unwrap(),
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            writer
+                .commit(commit(2, &[], "20"))
+                .await
+                .unwrap_err()
+                .fault(),
+            Fault::Fenced
+        );
     });
 }
 
@@ -391,13 +589,26 @@ fn the_writer_of_a_removed_pipeline_is_fenced() {
 fn a_record_beyond_everything_that_was_sent_is_an_error() {
     let backend = Lite::missing();
     runtime().block_on(async {
-        let (_, mut writer) = backend.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap();
-        writer.commit(commit(1, &[(PUT, "/k", b"1")], "10")).await.unwrap();
+        let (_, mut writer) = backend
+            .sink()
+            .claim(&claim_of("s", 0, 1, None))
+            .await
+            .unwrap();
+        writer
+            .commit(commit(1, &[(PUT, "/k", b"1")], "10"))
+            .await
+            .unwrap();
         // An attempt whose response was lost may have committed this number.
         backend.sql("update driftless_lane set number = 2");
-        writer.commit(commit(2, &[(PUT, "/k", b"2")], "20")).await.unwrap();
+        writer
+            .commit(commit(2, &[(PUT, "/k", b"2")], "20"))
+            .await
+            .unwrap();
         backend.sql("update driftless_lane set number = 9");
-        let error = writer.commit(commit(3, &[(PUT, "/k", b"3")], "30")).await.unwrap_err();
+        let error = writer
+            .commit(commit(3, &[(PUT, "/k", b"3")], "30"))
+            .await
+            .unwrap_err();
         assert_eq!(error.fault(), Fault::Bug, "{error}");
         assert_eq!(backend.sql("select value from kv"), "1");
     });
@@ -407,7 +618,10 @@ fn a_record_beyond_everything_that_was_sent_is_an_error() {
 fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
     let backend = Lite::missing();
     runtime().block_on(async {
-        let options = Options { busy_timeout: Duration::from_millis(100), ..backend.options() };
+        let options = Options {
+            busy_timeout: Duration::from_millis(100),
+            ..backend.options()
+        };
         let sink = SqliteSink::open(&options).unwrap();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
         let lock = Locked::by_another_process(&backend.file(), "begin immediate");
@@ -416,8 +630,14 @@ fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
         assert_eq!(one.await.unwrap_err().fault(), Fault::Transient);
         assert_eq!(two.await.unwrap_err().fault(), Fault::Transient);
         drop(lock);
-        writer.commit(commit(1, &[(PUT, "/k", b"1")], "10")).await.unwrap();
-        writer.commit(commit(2, &[(PUT, "/k", b"2")], "20")).await.unwrap();
+        writer
+            .commit(commit(1, &[(PUT, "/k", b"1")], "10"))
+            .await
+            .unwrap();
+        writer
+            .commit(commit(2, &[(PUT, "/k", b"2")], "20"))
+            .await
+            .unwrap();
         assert_eq!(backend.sql("select value from kv"), "2");
     });
 }
@@ -426,10 +646,24 @@ fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
 fn a_change_of_the_journal_mode_waits_for_the_lock() {
     let backend = Lite::teleport("delete");
     let busy_timeout = Duration::from_millis(300);
-    let sink = SqliteSink::open(&Options { busy_timeout, journal: Some(Journal::Wal), ..backend.options() }).unwrap();
-    let (_lock, begun) = (Locked::by_another_process(&backend.file(), "begin immediate"), std::time::Instant::now());
-    let error = runtime().block_on(sink.claim(&claim_of("s", 0, 1, None))).map(drop).unwrap_err();
-    assert!(error.fault() == Fault::Transient && begun.elapsed() >= busy_timeout, "{error}");
+    let sink = SqliteSink::open(&Options {
+        busy_timeout,
+        journal: Some(Journal::Wal),
+        ..backend.options()
+    })
+    .unwrap();
+    let (_lock, begun) = (
+        Locked::by_another_process(&backend.file(), "begin immediate"),
+        std::time::Instant::now(),
+    );
+    let error = runtime()
+        .block_on(sink.claim(&claim_of("s", 0, 1, None)))
+        .map(drop)
+        .unwrap_err();
+    assert!(
+        error.fault() == Fault::Transient && begun.elapsed() >= busy_timeout,
+        "{error}"
+    );
 }
 
 #[test]
@@ -440,10 +674,23 @@ fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     let before = listing(&backend.dir);
     let error = runtime().block_on(backend.store().ranges(1)).unwrap_err();
     assert_eq!(error.fault(), Fault::Transient, "{error}");
-    assert!(error.to_string().contains("to roll it back, start Teleport"), "{error}");
-    assert!(listing(&backend.dir) == before, "a source must stay unchanged");
+    assert!(
+        error
+            .to_string()
+            .contains("to roll it back, start Teleport"),
+        "{error}"
+    );
+    assert!(
+        listing(&backend.dir) == before,
+        "a source must stay unchanged"
+    );
     let sink = backend.sink();
-    assert_eq!(runtime().block_on(sink.inspect(&PipelineId::new("s"))).unwrap(), None);
+    assert_eq!(
+        runtime()
+            .block_on(sink.inspect(&PipelineId::new("s")))
+            .unwrap(),
+        None
+    );
     assert_eq!(backend.sql("select group_concat(key) from kv"), "/stays");
 }
 
@@ -453,15 +700,35 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
-        writer.commit(commit(1, &[(PUT, "/k", b"1")], "10")).await.unwrap();
+        writer
+            .commit(commit(1, &[(PUT, "/k", b"1")], "10"))
+            .await
+            .unwrap();
         let backup = backend.dir.join("backup.db");
         std::fs::copy(backend.file(), &backup).unwrap();
-        writer.commit(commit(2, &[(PUT, "/k", b"2")], "20")).await.unwrap();
+        writer
+            .commit(commit(2, &[(PUT, "/k", b"2")], "20"))
+            .await
+            .unwrap();
         std::fs::rename(&backup, backend.file()).unwrap();
         // The restored file is at commit 1. Continuing after commit 2 would leave a hole, so the commit is refused.
-        assert_eq!(writer.commit(commit(3, &[(PUT, "/k", b"3")], "30")).await.unwrap_err().fault(), Fault::Bug);
+        assert_eq!(
+            writer
+                .commit(commit(3, &[(PUT, "/k", b"3")], "30"))
+                .await
+                .unwrap_err()
+                .fault(),
+            Fault::Bug
+        );
         std::fs::remove_file(backend.file()).unwrap();
-        assert_eq!(writer.commit(commit(3, &[], "30")).await.unwrap_err().fault(), Fault::Transient);
+        assert_eq!(
+            writer
+                .commit(commit(3, &[], "30"))
+                .await
+                .unwrap_err()
+                .fault(),
+            Fault::Transient
+        );
         assert!(!backend.file().exists());
     });
 }
@@ -495,19 +762,40 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
     std::fs::create_dir_all(data.join("proc")).unwrap();
     sqlite3(&data.join("proc/sqlite.db"), SCHEMA);
     std::fs::create_dir_all(keep.path().join("text")).unwrap();
-    std::fs::write(keep.path().join("text/sqlite.db"), "this is not a database, only a text of some length").unwrap();
+    std::fs::write(
+        keep.path().join("text/sqlite.db"),
+        "this is not a database, only a text of some length",
+    )
+    .unwrap();
     let before = listing(keep.path());
     for (path, says) in [
-        (data.clone(), format!("{} , which is probably the path that was meant", backend.display()).replace(" ,", ",")),
+        (
+            data.clone(),
+            format!(
+                "{} , which is probably the path that was meant",
+                backend.display()
+            )
+            .replace(" ,", ","),
+        ),
         (data.join("proc"), "must never be copied".into()),
         (data.join("elsewhere"), "there is no such file".into()),
-        (backend.join("sqlite.db"), "`path` must be a directory, not a file".into()),
+        (
+            backend.join("sqlite.db"),
+            "`path` must be a directory, not a file".into(),
+        ),
         (keep.path().join("text"), "not a SQLite database".into()),
     ] {
         // A file that may appear later is an error only when it is read.
-        let read = async { SqliteStore::open(&Options::new(&path), Role::Source)?.tables().await };
+        let read = async {
+            SqliteStore::open(&Options::new(&path), Role::Source)?
+                .tables()
+                .await
+        };
         let error = runtime().block_on(read).unwrap_err();
-        assert!(matches!(error.fault(), Fault::Config | Fault::Refused), "{error}");
+        assert!(
+            matches!(error.fault(), Fault::Config | Fault::Refused),
+            "{error}"
+        );
         assert!(error.to_string().contains(&says), "{error}");
     }
     let error = SqliteSink::open(&Options::new(&data)).err().unwrap();
@@ -516,7 +804,12 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
     std::fs::create_dir(&empty).unwrap();
     std::fs::write(empty.join("sqlite.db"), "").unwrap();
     let error = runtime()
-        .block_on(async { SqliteStore::open(&Options::new(&empty), Role::Source).unwrap().tables().await })
+        .block_on(async {
+            SqliteStore::open(&Options::new(&empty), Role::Source)
+                .unwrap()
+                .tables()
+                .await
+        })
         .unwrap_err();
     assert!(error.to_string().contains("no table kv"), "{error}");
     std::fs::remove_dir_all(&empty).unwrap();
@@ -532,7 +825,12 @@ fn listing(dir: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime, Vec<u8>)> {
         if meta.is_dir() {
             all.extend(listing(&path));
         } else {
-            all.push((path.clone(), meta.len(), meta.modified().unwrap(), std::fs::read(&path).unwrap()));
+            all.push((
+                path.clone(),
+                meta.len(),
+                meta.modified().unwrap(),
+                std::fs::read(&path).unwrap(),
+            ));
         }
     }
     all.sort();
@@ -566,13 +864,28 @@ fn teleport_writes(writes: &[driftless_testkit::conformance::Write]) -> String {
 fn rig(journal: &str) -> driftless_testkit::conformance::Rig {
     let (source, sink) = (Lite::teleport(journal), Lite::missing());
     let file = source.file();
-    let (_, mode) = Journal::ALL.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(journal)).unwrap();
+    let (_, mode) = Journal::ALL
+        .into_iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(journal))
+        .unwrap();
     driftless_testkit::conformance::Rig {
         pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(SqliteSource::open(&source.options()).unwrap()),
         store: Arc::new(source.store()),
-        sink: Arc::new(SqliteSink::open(&Options { journal: Some(mode), ..sink.options() }).unwrap()),
-        control: Some(Arc::new(SqliteSink::open(&Options { journal: Some(mode), ..sink.options() }).unwrap())),
+        sink: Arc::new(
+            SqliteSink::open(&Options {
+                journal: Some(mode),
+                ..sink.options()
+            })
+            .unwrap(),
+        ),
+        control: Some(Arc::new(
+            SqliteSink::open(&Options {
+                journal: Some(mode),
+                ..sink.options()
+            })
+            .unwrap(),
+        )),
         sink_store: Arc::new(SqliteStore::open(&sink.options(), Role::Sink).unwrap()),
         write: Box::new(move |writes| drop(sqlite3(&file, &teleport_writes(writes)))),
         held: <[u8]>::to_vec,
@@ -601,14 +914,27 @@ mod write_ahead_logs_keep_the_contracts {
 fn check_reports_problems_of_sources_and_sinks() {
     use driftless_core::model::{Finding, Level};
     use driftless_sqlite::check;
-    let levels = |found: Vec<Finding>| found.into_iter().map(|one| (one.level, one.what)).collect::<Vec<_>>();
+    let levels = |found: Vec<Finding>| {
+        found
+            .into_iter()
+            .map(|one| (one.level, one.what))
+            .collect::<Vec<_>>()
+    };
     let backend = Lite::teleport("delete");
     assert_eq!(levels(check::source(&backend.options())), []);
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
-    backend.sql(&format!("insert into kv values ('/k', {now}, null, x'', 'r')"));
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_nanos();
+    backend.sql(&format!(
+        "insert into kv values ('/k', {now}, null, x'', 'r')"
+    ));
     let found = check::source(&backend.options()).remove(0);
     assert_eq!(found.level, Level::Warning);
-    assert!(found.what.contains("events_off") && found.advice.contains("events_off: true"), "{found:?}");
+    assert!(
+        found.what.contains("events_off") && found.advice.contains("events_off: true"),
+        "{found:?}"
+    );
     // A scan of a large table would block its writer, so the check reads only the last rows.
     backend.sql(
         "with recursive n (i) as (select 1 union all select i + 1 from n where i < 100) \
@@ -617,23 +943,55 @@ fn check_reports_problems_of_sources_and_sinks() {
     assert_eq!(levels(check::source(&backend.options())), []);
     backend.sql(&teleport_writes(&[(b"/k".to_vec(), Some(b"v".to_vec()))]));
     assert_eq!(levels(check::source(&backend.options())), []);
-    let off = Options { events_off: true, ..backend.options() };
+    let off = Options {
+        events_off: true,
+        ..backend.options()
+    };
     assert!(check::source(&off)[0].what.contains("not empty"));
     backend.sql("drop table events");
-    assert!(check::source(&backend.options())[0].what.contains("no table events"));
-    assert!(check::source(&Options::new("/nowhere/at/all"))[0].what.contains("no such file"));
+    assert!(
+        check::source(&backend.options())[0]
+            .what
+            .contains("no table events")
+    );
+    assert!(
+        check::source(&Options::new("/nowhere/at/all"))[0]
+            .what
+            .contains("no such file")
+    );
 
     let sink = Lite::missing();
     assert_eq!(levels(check::sink(&sink.options())), []);
     assert!(!sink.dir.exists());
-    runtime().block_on(async { drop(sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap()) });
+    runtime()
+        .block_on(async { drop(sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap()) });
     assert_eq!(levels(check::sink(&sink.options())), []);
     let (other, sqlite) = (claim_of("t", 0, 1, None), sink.sink());
-    let refused = runtime().block_on(sqlite.preflight(&other, &[], true)).unwrap_err();
-    assert!(refused.to_string().contains("belongs to pipeline s"), "{refused}");
-    let risky = Options { sync: driftless_sqlite::Sync::Off, journal: Some(Journal::Off), ..sink.options() };
+    let refused = runtime()
+        .block_on(sqlite.preflight(&other, &[], true))
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("belongs to pipeline s"),
+        "{refused}"
+    );
+    let risky = Options {
+        sync: driftless_sqlite::Sync::Off,
+        journal: Some(Journal::Off),
+        ..sink.options()
+    };
     let found = levels(check::sink(&risky));
-    assert_eq!(found.iter().map(|(level, _)| *level).collect::<Vec<_>>(), [Level::Warning, Level::Error]);
-    Command::new("chmod").arg("0644").arg(sink.file()).status().unwrap();
-    assert!(check::sink(&sink.options())[0].advice.starts_with("chmod 0600"));
+    assert_eq!(
+        found.iter().map(|(level, _)| *level).collect::<Vec<_>>(),
+        [Level::Warning, Level::Error]
+    );
+    Command::new("chmod")
+        .arg("0644")
+        .arg(sink.file())
+        .status()
+        .unwrap();
+    assert!(
+        check::sink(&sink.options())[0]
+            .advice
+            .starts_with("chmod 0600")
+    );
 }

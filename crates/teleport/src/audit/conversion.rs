@@ -30,8 +30,9 @@ pub struct Conversion {
 
 /// Splits the key of a converted row into the destination's key and the source's key.
 pub fn split(pair: &[u8]) -> (&[u8], &[u8]) {
-    let keys =
-        pair.split_first_chunk().and_then(|(len, rest)| rest.split_at_checked(u32::from_be_bytes(*len) as usize));
+    let keys = pair
+        .split_first_chunk()
+        .and_then(|(len, rest)| rest.split_at_checked(u32::from_be_bytes(*len) as usize));
     keys.expect("a converted row must have a pair of keys")
 }
 
@@ -42,7 +43,10 @@ fn pair(sink: &[u8], source: &[u8]) -> Vec<u8> {
 
 /// Returns why the event in a converted row is skipped; `None` if it is not skipped.
 fn skipped(row: Row<'_>) -> Option<u8> {
-    row.body.first().copied().filter(|_| split(row.key).0.is_empty())
+    row.body
+        .first()
+        .copied()
+        .filter(|_| split(row.key).0.is_empty())
 }
 
 impl Conversion {
@@ -55,7 +59,9 @@ impl Conversion {
         if row.op != Op::Put || row.table.name != self.source.table().name {
             return Ok(Edit::LeaveOut);
         }
-        let (key, body) = self.convert(row, now).unwrap_or_else(|why| (Vec::new(), vec![why]));
+        let (key, body) = self
+            .convert(row, now)
+            .unwrap_or_else(|why| (Vec::new(), vec![why]));
         draft.key(&pair(&key, row.key));
         draft.body(|out| {
             out.extend_from_slice(&body);
@@ -67,12 +73,22 @@ impl Conversion {
     /// Returns the key and the body of an event in the destination, or why the destination does not get it.
     fn convert(&self, row: Row<'_>, now: Micros) -> Result<(Vec<u8>, Vec<u8>), u8> {
         let mut event = self.source.decode(row).ok_or(MALFORMED)?;
-        let retention = self.retention.map(|period| Micros::try_from(period.as_micros()).unwrap_or(Micros::MAX));
-        event.expires = event.expires.or(retention.map(|period| event.created.saturating_add(period)));
+        let retention = self
+            .retention
+            .map(|period| Micros::try_from(period.as_micros()).unwrap_or(Micros::MAX));
+        event.expires = event
+            .expires
+            .or(retention.map(|period| event.created.saturating_add(period)));
         if event.expires.is_some_and(|at| at <= now) {
             return Err(EXPIRED);
         }
-        self.sink.encode(&event).map_err(|why| if why == LeftOut::TooLarge { TOO_LARGE } else { MALFORMED })
+        self.sink.encode(&event).map_err(|why| {
+            if why == LeftOut::TooLarge {
+                TOO_LARGE
+            } else {
+                MALFORMED
+            }
+        })
     }
 }
 
@@ -88,7 +104,11 @@ impl Converter for Conversion {
 
     /// `tables` is empty while the source does not answer.
     fn sink_tables<'a>(&'a self, tables: &'a [Arc<Table>]) -> &'a [Arc<Table>] {
-        if tables.is_empty() { tables } else { std::slice::from_ref(self.sink.table()) }
+        if tables.is_empty() {
+            tables
+        } else {
+            std::slice::from_ref(self.sink.table())
+        }
     }
 
     /// Keeps only the puts.
@@ -111,7 +131,9 @@ impl Converter for Conversion {
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
-        Err(Error::bug("cannot complete a partial row: only whole audit events are converted"))
+        Err(Error::bug(
+            "cannot complete a partial row: only whole audit events are converted",
+        ))
     }
 
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
@@ -119,8 +141,14 @@ impl Converter for Conversion {
             return Ok(true);
         }
         let key = split(source.key).0;
-        let wanted = self.sink.decode(Row { table: self.sink.table(), key, ..source });
-        Ok(wanted.zip(self.sink.decode(Row { key, ..sink })).is_some_and(|(wanted, found)| wanted.is_same(&found)))
+        let wanted = self.sink.decode(Row {
+            table: self.sink.table(),
+            key,
+            ..source
+        });
+        Ok(wanted
+            .zip(self.sink.decode(Row { key, ..sink }))
+            .is_some_and(|(wanted, found)| wanted.is_same(&found)))
     }
 
     fn expired(&self, row: Row<'_>, from_sink: bool, _: Micros) -> Result<bool> {

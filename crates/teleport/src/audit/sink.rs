@@ -28,8 +28,13 @@ impl Transform for EventLookup {
     ) -> Fut<'a, Batch> {
         Box::pin(async move {
             let mut pairs: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
-            keys.iter().for_each(|pair| pairs.entry(split(pair).0).or_default().push(pair));
-            let wanted: Vec<&[u8]> = pairs.keys().copied().filter(|key| !key.is_empty()).collect();
+            keys.iter()
+                .for_each(|pair| pairs.entry(split(pair).0).or_default().push(pair));
+            let wanted: Vec<&[u8]> = pairs
+                .keys()
+                .copied()
+                .filter(|key| !key.is_empty())
+                .collect();
             let found = store.get(&self.0, &wanted, Batch::unpooled()).await?;
             for row in found.rows() {
                 let table = batch.table(row.table);

@@ -38,7 +38,11 @@ pub struct EventTransform {
 impl EventTransform {
     /// Creates the transform. `events` decodes the source's rows.
     pub fn new(events: Arc<dyn Events>, conversion: Option<Arc<Conversion>>) -> Arc<Self> {
-        Arc::new(Self { events, conversion, listeners: Mutex::default() })
+        Arc::new(Self {
+            events,
+            conversion,
+            listeners: Mutex::default(),
+        })
     }
 
     /// Calls `announce` for each upload and each end of a recorded session that the tail reads from now on.
@@ -55,7 +59,9 @@ impl EventTransform {
         if listeners.is_empty() {
             return;
         }
-        let puts = batch.rows().filter(|row| row.op == Op::Put && self.is_events(row.table));
+        let puts = batch
+            .rows()
+            .filter(|row| row.op == Op::Put && self.is_events(row.table));
         let uploads = puts.filter(|row| self.events.has_kind(*row, &ANNOUNCING));
         for event in uploads.filter_map(|row| self.events.decode(row)) {
             let text = |name: &str| event.fields.get(name)?.as_str();
@@ -69,7 +75,9 @@ impl EventTransform {
 
 impl Transform for EventTransform {
     fn rows(&self, batch: &mut Batch) -> Result<()> {
-        let Some(conversion) = &self.conversion else { return Ok(()) };
+        let Some(conversion) = &self.conversion else {
+            return Ok(());
+        };
         let now = driftless_core::timing::wall_clock();
         batch.edit(|row, draft| conversion.edit(row, now, draft))
     }
@@ -80,11 +88,22 @@ impl Transform for EventTransform {
     }
 
     fn stored_key<'k>(&self, _: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
-        Some(if self.conversion.is_some() { split(key).1 } else { key }.into())
+        Some(
+            if self.conversion.is_some() {
+                split(key).1
+            } else {
+                key
+            }
+            .into(),
+        )
     }
 
     fn check_table(&self, table: &Table) -> Result<()> {
-        if self.is_events(table) { self.events.refuse_other(table) } else { Ok(()) }
+        if self.is_events(table) {
+            self.events.refuse_other(table)
+        } else {
+            Ok(())
+        }
     }
 
     fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {

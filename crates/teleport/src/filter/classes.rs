@@ -124,7 +124,10 @@ impl Class {
 
     /// Returns whether the filter copies the class to a test cluster.
     pub fn is_for_tests(self) -> bool {
-        matches!(self, Self::Roles | Self::Users | Self::AccessLists | Self::Settings | Self::Namespaces)
+        matches!(
+            self,
+            Self::Roles | Self::Users | Self::AccessLists | Self::Settings | Self::Namespaces
+        )
     }
 }
 
@@ -233,19 +236,35 @@ const OF_USERS: &[(&str, Class)] = &[
     ("sessions", Class::Sessions),
 ];
 
-static PREFIXES: LazyLock<Prefixes<(&str, Class)>> =
-    LazyLock::new(|| Prefixes::new(TABLE.iter().map(|&(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class)))));
+static PREFIXES: LazyLock<Prefixes<(&str, Class)>> = LazyLock::new(|| {
+    Prefixes::new(
+        TABLE
+            .iter()
+            .map(|&(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class))),
+    )
+});
 
 /// Returns the class of a key, or `None` if the key matches no entry of the table.
 pub fn of(key: &[u8]) -> Option<Classified> {
-    let covers = |prefix: &str, len: usize| prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'));
-    let (len, &(prefix, class)) = PREFIXES.of(key).find(|(len, (prefix, _))| covers(prefix, *len))?;
-    Some(if prefix == USERS { of_user(key, len) } else { Classified { class, len } })
+    let covers = |prefix: &str, len: usize| {
+        prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'))
+    };
+    let (len, &(prefix, class)) = PREFIXES
+        .of(key)
+        .find(|(len, (prefix, _))| covers(prefix, *len))?;
+    Some(if prefix == USERS {
+        of_user(key, len)
+    } else {
+        Classified { class, len }
+    })
 }
 
 /// Returns the prefixes of the keys of a class.
 pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
-    TABLE.iter().filter(move |(_, of)| *of == class).map(|(prefix, _)| *prefix)
+    TABLE
+        .iter()
+        .filter(move |(_, of)| *of == class)
+        .map(|(prefix, _)| *prefix)
 }
 
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
@@ -258,14 +277,25 @@ pub fn is_authority(key: &[u8]) -> bool {
 /// occur if the user's name contains a `/`.
 fn of_user(key: &[u8], len: usize) -> Classified {
     let rest = &key[len..];
-    let slash = |bytes: &[u8]| bytes.iter().position(|&byte| byte == b'/').unwrap_or(bytes.len());
+    let slash = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .position(|&byte| byte == b'/')
+            .unwrap_or(bytes.len())
+    };
     let name = slash(rest);
     let what = rest.get(name + 1..).unwrap_or_default();
     let (what, below) = what.split_at(slash(what));
-    let secret = Classified { class: Class::Passwords, len: key.len() };
+    let secret = Classified {
+        class: Class::Passwords,
+        len: key.len(),
+    };
     match OF_USERS.iter().find(|(known, _)| known.as_bytes() == what) {
         Some((_, Class::Users)) if !below.is_empty() || name == 0 => secret,
-        Some((_, class)) => Classified { class: *class, len: len + name + 1 + what.len() },
+        Some((_, class)) => Classified {
+            class: *class,
+            len: len + name + 1 + what.len(),
+        },
         None => secret,
     }
 }
@@ -336,10 +366,22 @@ mod tests {
 
     #[test]
     fn similar_prefix_does_not_put_a_key_into_a_class() {
-        for key in ["/nodes", "/authoritiesx/y", "/rolesx", "/scoped_token/x", "", "/", "/web/x", "/apps/foo"] {
+        for key in [
+            "/nodes",
+            "/authoritiesx/y",
+            "/rolesx",
+            "/scoped_token/x",
+            "",
+            "/",
+            "/web/x",
+            "/apps/foo",
+        ] {
             assert_eq!(class(key), None, "{key}");
         }
-        assert_eq!(class("/cluster_configuration/networking_secret"), Some(Class::Cluster));
+        assert_eq!(
+            class("/cluster_configuration/networking_secret"),
+            Some(Class::Cluster)
+        );
         assert_eq!(class("/cluster_configuration/ui/x"), Some(Class::Settings));
     }
 
@@ -365,9 +407,19 @@ mod tests {
         let text = include_str!("../../../../docs/reference/filters.md");
         for class in Class::ALL {
             let row = format!("| `{}` |", class.name());
-            let line = text.lines().find(|line| line.starts_with(&row)).unwrap_or_else(|| panic!("no row {row}"));
-            for (prefix, _) in TABLE.iter().chain(OF_USERS).filter(|(_, known)| *known == class) {
-                assert!(line.contains(&format!("`{prefix}`")), "{prefix} is not in {line}");
+            let line = text
+                .lines()
+                .find(|line| line.starts_with(&row))
+                .unwrap_or_else(|| panic!("no row {row}"));
+            for (prefix, _) in TABLE
+                .iter()
+                .chain(OF_USERS)
+                .filter(|(_, known)| *known == class)
+            {
+                assert!(
+                    line.contains(&format!("`{prefix}`")),
+                    "{prefix} is not in {line}"
+                );
             }
             let (yes, last) = (class.is_for_tests(), line.rsplit('|').nth(1).unwrap());
             assert_eq!(last.contains("**yes**"), yes, "{line}");
@@ -383,14 +435,25 @@ mod tests {
 
     #[test]
     fn no_secret_class_is_for_tests_and_names_are_unique() {
-        assert!(Class::ALL.iter().all(|class| !(class.is_secret() && class.is_for_tests())));
-        let names: std::collections::BTreeSet<_> = Class::ALL.iter().map(|class| class.name()).collect();
+        assert!(
+            Class::ALL
+                .iter()
+                .all(|class| !(class.is_secret() && class.is_for_tests()))
+        );
+        let names: std::collections::BTreeSet<_> =
+            Class::ALL.iter().map(|class| class.name()).collect();
         assert_eq!(names.len(), Class::ALL.len());
         for (index, (prefix, _)) in TABLE.iter().enumerate() {
-            assert!(TABLE[..index].iter().all(|(other, _)| other != prefix), "{prefix} occurs twice");
+            assert!(
+                TABLE[..index].iter().all(|(other, _)| other != prefix),
+                "{prefix} occurs twice"
+            );
         }
         for class in Class::ALL {
-            let stands = TABLE.iter().chain(OF_USERS).any(|(_, known)| *known == class);
+            let stands = TABLE
+                .iter()
+                .chain(OF_USERS)
+                .any(|(_, known)| *known == class);
             assert!(stands, "no prefix has the class {}", class.name());
         }
     }

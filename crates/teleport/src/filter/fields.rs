@@ -21,8 +21,14 @@ impl MissingFields {
     /// Begins with all rules that name a field.
     pub fn new(rules: &Rules) -> Self {
         let fields = rules.replace.iter().filter_map(|rule| {
-            let Substitute::Field { path, .. } = &rule.with else { return None };
-            Some(MissingField { prefix: rule.prefix.clone(), path: path.clone(), has_items: false })
+            let Substitute::Field { path, .. } = &rule.with else {
+                return None;
+            };
+            Some(MissingField {
+                prefix: rule.prefix.clone(),
+                path: path.clone(),
+                has_items: false,
+            })
         });
         Self(fields.collect())
     }
@@ -33,7 +39,9 @@ impl MissingFields {
             if row.op != Op::Put || !row.key.starts_with(rule.prefix.as_bytes()) {
                 return true;
             }
-            let Ok(Some(value)) = bodies.value(row) else { return true };
+            let Ok(Some(value)) = bodies.value(row) else {
+                return true;
+            };
             let found = json::set(&value, &rule.path, None, &mut Vec::new());
             rule.has_items |= found.is_ok();
             found != Ok(true)
@@ -43,8 +51,14 @@ impl MissingFields {
     /// Describes each rule that has met items, but never its field. Reports a rule only once.
     pub fn take(&mut self) -> Vec<String> {
         let describe = |MissingField { prefix, path, .. }| {
-            format!("`replace` has found the field {:?} in no item under {prefix:?}", path.join("."))
+            format!(
+                "`replace` has found the field {:?} in no item under {prefix:?}",
+                path.join(".")
+            )
         };
-        self.0.extract_if(.., |rule| rule.has_items).map(describe).collect()
+        self.0
+            .extract_if(.., |rule| rule.has_items)
+            .map(describe)
+            .collect()
     }
 }

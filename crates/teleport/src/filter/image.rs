@@ -58,21 +58,36 @@ fn family(key: &[u8]) -> Option<&str> {
     let len = rest.iter().position(|&byte| byte == b'/')?;
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let named = (1..=40).contains(&len) && rest[..len].iter().all(plain);
-    if named { std::str::from_utf8(&key[..len + 2]).ok() } else { None }
+    if named {
+        std::str::from_utf8(&key[..len + 2]).ok()
+    } else {
+        None
+    }
 }
 
 impl Image {
     /// Returns whether a batch can pass unchanged. That requires a filter without rules, and a batch free of the items
     /// that driftless always leaves out, such as Teleport's internal locks.
     pub(super) fn passes(&self, batch: &Batch) -> bool {
-        let never = |row: Row<'_>| row.op != Op::Clear && self.filter.verdict(row.key) != Verdict::Take;
+        let never =
+            |row: Row<'_>| row.op != Op::Clear && self.filter.verdict(row.key) != Verdict::Take;
         !self.has_rules && !batch.rows().any(never)
     }
 
     /// Returns the edit that the filter makes to a change. `from_tail` is false if the row comes from a store.
-    pub(super) fn of(&self, row: Row<'_>, from_tail: bool, draft: &mut Draft, pass: &mut Pass) -> Result<Edit> {
+    pub(super) fn of(
+        &self,
+        row: Row<'_>,
+        from_tail: bool,
+        draft: &mut Draft,
+        pass: &mut Pass,
+    ) -> Result<Edit> {
         if row.op == Op::Clear {
-            return if self.has_rules { Err(cleared()) } else { Ok(Edit::Keep) };
+            return if self.has_rules {
+                Err(cleared())
+            } else {
+                Ok(Edit::Keep)
+            };
         }
         let verdict = self.filter.verdict(row.key);
         if let Verdict::Leave(why) = verdict {
@@ -94,18 +109,29 @@ impl Image {
             }
             Err(why) => {
                 pass.count(why, row.key);
-                Ok(if from_tail { Edit::Remove } else { Edit::LeaveOut })
+                Ok(if from_tail {
+                    Edit::Remove
+                } else {
+                    Edit::LeaveOut
+                })
             }
         }
     }
 
     /// Applies the remaining rules to a row whose key has passed the filter. If the row must be left out, returns the
     /// reason. Otherwise returns whether the row's value was masked; `pass` then holds the masked value.
-    fn in_image(&self, row: Row<'_>, verdict: Verdict, pass: &mut Pass) -> Result<Result<bool, Reason>> {
+    fn in_image(
+        &self,
+        row: Row<'_>,
+        verdict: Verdict,
+        pass: &mut Pass,
+    ) -> Result<Result<bool, Reason>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
-            let plain =
-                |key: &[u8]| self.filter.verdict(key) == Verdict::Take && self.filter.needs(key) == Needs::Nothing;
+            let plain = |key: &[u8]| {
+                self.filter.verdict(key) == Verdict::Take
+                    && self.filter.needs(key) == Needs::Nothing
+            };
             if !(plain(row.key) && plain(from)) {
                 return Err(unknown_row());
             }
@@ -129,10 +155,20 @@ impl Image {
     }
 
     /// Writes the renamed key and the masked value from `pass` into `draft`. Returns false if the row stays unchanged.
-    fn draft(&self, row: Row<'_>, renamed: bool, masked: bool, draft: &mut Draft, pass: &mut Pass) -> Result<bool> {
+    fn draft(
+        &self,
+        row: Row<'_>,
+        renamed: bool,
+        masked: bool,
+        draft: &mut Draft,
+        pass: &mut Pass,
+    ) -> Result<bool> {
         let mut drafted = renamed || masked;
         if drafted {
-            let (key, value) = (renamed.then_some(&pass.key[..]), masked.then_some(&pass.value[..]));
+            let (key, value) = (
+                renamed.then_some(&pass.key[..]),
+                masked.then_some(&pass.value[..]),
+            );
             draft.body(|out| self.source.rewrite(row, key, value, out))?;
         }
         if let Some(from) = row.from {

@@ -26,19 +26,34 @@ impl Bodies for Plain {
     }
 
     fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
-        Ok(Some(parts(row.body)[2]).filter(|value| *value != b"?").map(Cow::Borrowed))
+        Ok(Some(parts(row.body)[2])
+            .filter(|value| *value != b"?")
+            .map(Cow::Borrowed))
     }
 
-    fn rewrite(&self, row: Row<'_>, key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) -> Result<bool> {
+    fn rewrite(
+        &self,
+        row: Row<'_>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         let all = parts(row.body);
-        out.extend_from_slice(&[key.unwrap_or(all[0]), all[1], value.unwrap_or(all[2])].join(&b'|'));
+        out.extend_from_slice(
+            &[key.unwrap_or(all[0]), all[1], value.unwrap_or(all[2])].join(&b'|'),
+        );
         Ok(true)
     }
 }
 
 fn image(rules: Rules) -> Image {
     let (source, sink) = (Arc::new(Plain), Arc::new(Plain));
-    Image { has_rules: !rules.is_empty(), filter: Filter::new(&rules).unwrap(), source, sink }
+    Image {
+        has_rules: !rules.is_empty(),
+        filter: Filter::new(&rules).unwrap(),
+        source,
+        sink,
+    }
 }
 
 type Change<'a> = (Op, &'a str, &'a str, Option<&'a str>);
@@ -48,7 +63,15 @@ fn batch(changes: &[Change<'_>]) -> Batch {
     batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
     let table = batch.table(&Arc::new(Table::default()));
     for (op, key, body, from) in changes {
-        batch.push_moved(*op, false, table, key.as_bytes(), body.as_bytes(), from.map(str::as_bytes), 0);
+        batch.push_moved(
+            *op,
+            false,
+            table,
+            key.as_bytes(),
+            body.as_bytes(),
+            from.map(str::as_bytes),
+            0,
+        );
     }
     batch
 }
@@ -66,37 +89,71 @@ fn of(image: &Image, from_tail: bool, change: Change<'_>) -> Result<String> {
     if row.is_left_out() {
         return Ok("-".to_owned());
     }
-    let from = row.from.map(|from| format!(" from {}", text(from))).unwrap_or_default();
-    Ok(format!("{:?} {} {}{from}", row.op, text(row.key), text(row.body)).trim_end().to_owned())
+    let from = row
+        .from
+        .map(|from| format!(" from {}", text(from)))
+        .unwrap_or_default();
+    Ok(
+        format!("{:?} {} {}{from}", row.op, text(row.key), text(row.body))
+            .trim_end()
+            .to_owned(),
+    )
 }
 
 fn rename() -> Vec<Rename> {
-    vec![Rename { from: "/a/".into(), to: "/b/".into() }]
+    vec![Rename {
+        from: "/a/".into(),
+        to: "/b/".into(),
+    }]
 }
 
 fn masks() -> Vec<Replace> {
-    let field = Substitute::Field { path: vec!["s".into()], json: None };
+    let field = Substitute::Field {
+        path: vec!["s".into()],
+        json: None,
+    };
     vec![
-        Replace { prefix: "/json/".into(), with: field },
-        Replace { prefix: "/fixed/".into(), with: Substitute::Value(b"X".to_vec()) },
+        Replace {
+            prefix: "/json/".into(),
+            with: field,
+        },
+        Replace {
+            prefix: "/fixed/".into(),
+            with: Substitute::Value(b"X".to_vec()),
+        },
     ]
 }
 
 #[test]
 fn renaming_changes_key_body_and_old_key() {
-    let image = image(Rules { rename: rename(), ..Rules::default() });
+    let image = image(Rules {
+        rename: rename(),
+        ..Rules::default()
+    });
     let of = |change| of(&image, true, change).unwrap();
     assert_eq!(of((Op::Put, "/a/k", "/a/k|n|v", None)), "Put /b/k /b/k|n|v");
     assert_eq!(of((Op::Delete, "/a/k", "", None)), "Delete /b/k");
-    assert_eq!(of((Op::Patch, "/a/k", "/a/k|n|?", Some("/a/old"))), "Patch /b/k /b/k|n|? from /b/old");
-    assert_eq!(of((Op::Patch, "/c", "/c|n|?", Some("/a/old"))), "Patch /c /c|n|? from /b/old");
-    assert_eq!(of((Op::Patch, "/a/k", "/a/k|n|?", Some("/c"))), "Patch /b/k /b/k|n|? from /c");
+    assert_eq!(
+        of((Op::Patch, "/a/k", "/a/k|n|?", Some("/a/old"))),
+        "Patch /b/k /b/k|n|? from /b/old"
+    );
+    assert_eq!(
+        of((Op::Patch, "/c", "/c|n|?", Some("/a/old"))),
+        "Patch /c /c|n|? from /b/old"
+    );
+    assert_eq!(
+        of((Op::Patch, "/a/k", "/a/k|n|?", Some("/c"))),
+        "Patch /b/k /b/k|n|? from /c"
+    );
     assert_eq!(of((Op::Put, "/c", "/c|n|v", None)), "Put /c /c|n|v");
 }
 
 #[test]
 fn possible_key_collision_stops_the_stream() {
-    let image = image(Rules { rename: rename(), ..Rules::default() });
+    let image = image(Rules {
+        rename: rename(),
+        ..Rules::default()
+    });
     for op in [Op::Put, Op::Delete] {
         let error = of(&image, true, (op, "/b/k", "/b/k|n|v", None)).unwrap_err();
         assert_eq!(error.fault(), Fault::Config);
@@ -107,37 +164,82 @@ fn possible_key_collision_stops_the_stream() {
 fn presence_row_that_gains_an_expiry_is_deleted() {
     let image = image(Rules {
         drop: vec![Class::Presence],
-        rename: vec![Rename { from: "/nodes/".into(), to: "/n/".into() }],
+        rename: vec![Rename {
+            from: "/nodes/".into(),
+            to: "/n/".into(),
+        }],
         ..Rules::default()
     });
     let of = |from_tail, op, body| of(&image, from_tail, (op, "/nodes/x", body, None));
-    assert_eq!(of(true, Op::Put, "/nodes/x|n|v").unwrap(), "Put /n/x /n/x|n|v");
+    assert_eq!(
+        of(true, Op::Put, "/nodes/x|n|v").unwrap(),
+        "Put /n/x /n/x|n|v"
+    );
     assert_eq!(of(true, Op::Put, "/nodes/x|y|v").unwrap(), "Delete /n/x");
-    assert_eq!(of(false, Op::Put, "/nodes/x|y|v").unwrap(), "-", "in a scan, the row is left out");
+    assert_eq!(
+        of(false, Op::Put, "/nodes/x|y|v").unwrap(),
+        "-",
+        "in a scan, the row is left out"
+    );
     assert_eq!(of(true, Op::Patch, "/nodes/x|y|?").unwrap(), "Delete /n/x");
-    assert_eq!(of(true, Op::Patch, "/nodes/x|?|v").unwrap_err().fault(), Fault::Rejected);
+    assert_eq!(
+        of(true, Op::Patch, "/nodes/x|?|v").unwrap_err().fault(),
+        Fault::Rejected
+    );
 }
 
 #[test]
 fn puts_and_patches_are_masked_or_removed() {
-    let image = image(Rules { replace: masks(), ..Rules::default() });
-    let of = |from_tail, op, key: &str, value: &str| of(&image, from_tail, (op, key, &format!("k|n|{value}"), None));
-    assert_eq!(of(true, Op::Put, "/json/k", r#"{"s":1,"t":2}"#).unwrap(), r#"Put /json/k k|n|{"t":2}"#);
-    assert_eq!(of(true, Op::Patch, "/json/k", r#"{"s":1,"t":2}"#).unwrap(), r#"Patch /json/k k|n|{"t":2}"#);
-    assert_eq!(of(true, Op::Put, "/json/k", "secret").unwrap(), "Delete /json/k");
+    let image = image(Rules {
+        replace: masks(),
+        ..Rules::default()
+    });
+    let of = |from_tail, op, key: &str, value: &str| {
+        of(&image, from_tail, (op, key, &format!("k|n|{value}"), None))
+    };
+    assert_eq!(
+        of(true, Op::Put, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
+        r#"Put /json/k k|n|{"t":2}"#
+    );
+    assert_eq!(
+        of(true, Op::Patch, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
+        r#"Patch /json/k k|n|{"t":2}"#
+    );
+    assert_eq!(
+        of(true, Op::Put, "/json/k", "secret").unwrap(),
+        "Delete /json/k"
+    );
     assert_eq!(of(false, Op::Put, "/json/k", "secret").unwrap(), "-");
-    assert_eq!(of(true, Op::Patch, "/json/k", "?").unwrap_err().fault(), Fault::Rejected);
-    assert_eq!(of(true, Op::Put, "/fixed/k", "secret").unwrap(), "Put /fixed/k k|n|X");
-    assert_eq!(of(true, Op::Patch, "/fixed/k", "?").unwrap(), "Patch /fixed/k k|n|?");
-    assert_eq!(of(true, Op::Delete, "/json/k", "").unwrap(), "Delete /json/k ".trim_end().to_owned() + " k|n|");
+    assert_eq!(
+        of(true, Op::Patch, "/json/k", "?").unwrap_err().fault(),
+        Fault::Rejected
+    );
+    assert_eq!(
+        of(true, Op::Put, "/fixed/k", "secret").unwrap(),
+        "Put /fixed/k k|n|X"
+    );
+    assert_eq!(
+        of(true, Op::Patch, "/fixed/k", "?").unwrap(),
+        "Patch /fixed/k k|n|?"
+    );
+    assert_eq!(
+        of(true, Op::Delete, "/json/k", "").unwrap(),
+        "Delete /json/k ".trim_end().to_owned() + " k|n|"
+    );
 }
 
 /// If a patch has changed a row's key, the rules may treat both keys differently. Then neither side has the complete
 /// row.
 #[test]
 fn patch_that_moves_a_row_across_a_rule_is_refused() {
-    let image = image(Rules { replace: masks(), exclude: vec!["/out/".into()], ..Rules::default() });
-    let of = |key, from| of(&image, true, (Op::Patch, key, "k|n|?", Some(from))).map_err(|error| error.fault());
+    let image = image(Rules {
+        replace: masks(),
+        exclude: vec!["/out/".into()],
+        ..Rules::default()
+    });
+    let of = |key, from| {
+        of(&image, true, (Op::Patch, key, "k|n|?", Some(from))).map_err(|error| error.fault())
+    };
     for (key, from) in [("/k", "/out/k"), ("/k", "/json/k"), ("/fixed/k", "/k")] {
         assert_eq!(of(key, from), Err(Fault::Rejected), "{key} from {from}");
     }
@@ -149,7 +251,15 @@ fn patch_that_moves_a_row_across_a_rule_is_refused() {
 fn clear_of_a_filtered_source_is_a_gap() {
     let clear = (Op::Clear, "", "", None);
     assert_eq!(of(&image(Rules::default()), true, clear).unwrap(), "Clear");
-    let error = of(&image(Rules { exclude: vec!["/a/".into()], ..Rules::default() }), true, clear).unwrap_err();
+    let error = of(
+        &image(Rules {
+            exclude: vec!["/a/".into()],
+            ..Rules::default()
+        }),
+        true,
+        clear,
+    )
+    .unwrap_err();
     assert_eq!(error.fault(), Fault::PositionLost);
 }
 
@@ -171,18 +281,42 @@ fn stream_owns_only_sink_rows_that_its_filter_can_produce() {
         ("/c", "k|y|v", true),
     ] {
         let batch = batch(&[(Op::Put, key, body, None)]);
-        assert_eq!(image.holds(batch.row(0), &mut Pass::default()).unwrap(), wanted, "{key} {body}");
+        assert_eq!(
+            image.holds(batch.row(0), &mut Pass::default()).unwrap(),
+            wanted,
+            "{key} {body}"
+        );
     }
 }
 
 #[test]
 fn left_out_rows_are_counted_by_reason_without_their_keys() {
-    let image = image(Rules { profile: Some(Profile::TestCluster), ..Rules::default() });
-    let keys = ["/tokens/1", "/tokens/2", "/custom/secret", "/custom/other", "/secret", "/s e/x", "odd", ".locks/x"];
-    let changes: Vec<Change<'_>> = keys.iter().map(|key| (Op::Put, *key, "k|n|v", None)).collect();
+    let image = image(Rules {
+        profile: Some(Profile::TestCluster),
+        ..Rules::default()
+    });
+    let keys = [
+        "/tokens/1",
+        "/tokens/2",
+        "/custom/secret",
+        "/custom/other",
+        "/secret",
+        "/s e/x",
+        "odd",
+        ".locks/x",
+    ];
+    let changes: Vec<Change<'_>> = keys
+        .iter()
+        .map(|key| (Op::Put, *key, "k|n|v", None))
+        .collect();
     let mut pass = Pass::default();
-    batch(&changes).edit(|row, draft| image.of(row, true, draft, &mut pass)).unwrap();
+    batch(&changes)
+        .edit(|row, draft| image.of(row, true, draft, &mut pass))
+        .unwrap();
     let tokens = Reason::Class(Class::Tokens);
-    assert_eq!(pass.counts, [(tokens, 2), (Reason::Unknown, 5), (Reason::Never, 1)]);
+    assert_eq!(
+        pass.counts,
+        [(tokens, 2), (Reason::Unknown, 5), (Reason::Never, 1)]
+    );
     assert_eq!(pass.families.into_iter().collect::<Vec<_>>(), ["/custom/"]);
 }

@@ -31,7 +31,12 @@ pub(crate) struct NotJson;
 ///
 /// # Errors
 /// [`NotJson`], if `text` is not one complete JSON value, or is nested too deeply.
-pub(crate) fn set(text: &[u8], path: &[String], with: Option<&str>, out: &mut Vec<u8>) -> Result<bool, NotJson> {
+pub(crate) fn set(
+    text: &[u8],
+    path: &[String],
+    with: Option<&str>,
+    out: &mut Vec<u8>,
+) -> Result<bool, NotJson> {
     let whole: &RawValue = serde_json::from_slice(text).map_err(|_| NotJson)?;
     Setter { with, out }.value(whole, path, DEPTH_MAX)
 }
@@ -58,7 +63,12 @@ impl Setter<'_> {
             return Ok(true);
         };
         match text.as_bytes().first() {
-            Some(b'{') => self.object(serde_json::from_str(text).map_err(|_| NotJson)?, name, rest, left),
+            Some(b'{') => self.object(
+                serde_json::from_str(text).map_err(|_| NotJson)?,
+                name,
+                rest,
+                left,
+            ),
             Some(b'[') => self.list(serde_json::from_str(text).map_err(|_| NotJson)?, path, left),
             _ => {
                 self.out.extend_from_slice(text.as_bytes());
@@ -67,7 +77,13 @@ impl Setter<'_> {
         }
     }
 
-    fn object(&mut self, members: Members<'_>, name: &str, rest: &[String], left: usize) -> Result<bool, NotJson> {
+    fn object(
+        &mut self,
+        members: Members<'_>,
+        name: &str,
+        rest: &[String],
+        left: usize,
+    ) -> Result<bool, NotJson> {
         let mut found = false;
         let mut first = true;
         self.out.push(b'{');
@@ -92,7 +108,12 @@ impl Setter<'_> {
         Ok(found)
     }
 
-    fn list(&mut self, elements: Vec<&RawValue>, path: &[String], left: usize) -> Result<bool, NotJson> {
+    fn list(
+        &mut self,
+        elements: Vec<&RawValue>,
+        path: &[String],
+        left: usize,
+    ) -> Result<bool, NotJson> {
         let mut found = false;
         self.out.push(b'[');
         for (index, element) in elements.into_iter().enumerate() {
@@ -159,42 +180,88 @@ mod tests {
     fn changing_a_field_keeps_the_text_of_other_values() {
         let text = r#"{"b":1.50,"spec":{"x":12345678901234567890123,"secret":{"a":[1]},"z":null},"a":"\u00e9"}"#;
         let replaced = r#"{"b":1.50,"spec":{"x":12345678901234567890123,"secret":"no","z":null},"a":"\u00e9"}"#;
-        assert_eq!(done(text, "spec.secret", Some("\"no\"")), (true, replaced.to_owned()));
+        assert_eq!(
+            done(text, "spec.secret", Some("\"no\"")),
+            (true, replaced.to_owned())
+        );
         let removed = r#"{"b":1.50,"spec":{"x":12345678901234567890123,"z":null},"a":"\u00e9"}"#;
         assert_eq!(done(text, "spec.secret", None), (true, removed.to_owned()));
-        assert_eq!(done(r#"{"secret":1}"#, "secret", None), (true, "{}".to_owned()));
-        assert_eq!(done(r#" {"secret" : 1 , "a" : 2} "#, "secret", None), (true, r#"{"a":2}"#.to_owned()));
+        assert_eq!(
+            done(r#"{"secret":1}"#, "secret", None),
+            (true, "{}".to_owned())
+        );
+        assert_eq!(
+            done(r#" {"secret" : 1 , "a" : 2} "#, "secret", None),
+            (true, r#"{"a":2}"#.to_owned())
+        );
     }
 
     #[test]
     fn every_spelling_of_a_field_is_changed() {
         let twice = r#"{"secret":"x","a":1,"secret":"y"}"#;
         assert_eq!(done(twice, "secret", None).1, r#"{"a":1}"#);
-        assert_eq!(done(twice, "secret", Some("0")).1, r#"{"secret":0,"a":1,"secret":0}"#);
-        assert_eq!(done(r#"{"sec\u0072et":"x"}"#, "secret", None), (true, "{}".to_owned()));
-        assert_eq!(done(r#"{"Secret":"x"}"#, "secret", None), (true, "{}".to_owned()));
-        let nested = r#"{"spec":[{"keys":[{"private":"x","public":1}]},{"keys":{"private":"y"}},3]}"#;
-        assert_eq!(done(nested, "spec.keys.private", None).1, r#"{"spec":[{"keys":[{"public":1}]},{"keys":{}},3]}"#);
+        assert_eq!(
+            done(twice, "secret", Some("0")).1,
+            r#"{"secret":0,"a":1,"secret":0}"#
+        );
+        assert_eq!(
+            done(r#"{"sec\u0072et":"x"}"#, "secret", None),
+            (true, "{}".to_owned())
+        );
+        assert_eq!(
+            done(r#"{"Secret":"x"}"#, "secret", None),
+            (true, "{}".to_owned())
+        );
+        let nested =
+            r#"{"spec":[{"keys":[{"private":"x","public":1}]},{"keys":{"private":"y"}},3]}"#;
+        assert_eq!(
+            done(nested, "spec.keys.private", None).1,
+            r#"{"spec":[{"keys":[{"public":1}]},{"keys":{}},3]}"#
+        );
     }
 
     #[test]
     fn missing_field_changes_nothing() {
-        for text in [r#"{"a":1}"#, "[]", "3", r#""secret""#, r#"{"spec":"secret"}"#] {
+        for text in [
+            r#"{"a":1}"#,
+            "[]",
+            "3",
+            r#""secret""#,
+            r#"{"spec":"secret"}"#,
+        ] {
             assert!(!done(text, "spec.secret", None).0, "{text}");
         }
     }
 
     #[test]
     fn text_that_is_not_one_json_value_is_refused() {
-        let texts: [&[u8]; 8] =
-            [b"", b"$2a$10$abc", b"{\"a\":1", b"{\"a\":1} {}", b"{\"a\":\xff}", b"{'a':1}", b"{\"a\":1}\0", b"nul"];
+        let texts: [&[u8]; 8] = [
+            b"",
+            b"$2a$10$abc",
+            b"{\"a\":1",
+            b"{\"a\":1} {}",
+            b"{\"a\":\xff}",
+            b"{'a':1}",
+            b"{\"a\":1}\0",
+            b"nul",
+        ];
         for text in texts {
-            assert_eq!(set(text, &path("a"), None, &mut Vec::new()), Err(NotJson), "{text:?}");
+            assert_eq!(
+                set(text, &path("a"), None, &mut Vec::new()),
+                Err(NotJson),
+                "{text:?}"
+            );
         }
         let deep = "[".repeat(100_000) + &"]".repeat(100_000);
-        assert_eq!(set(deep.as_bytes(), &path("a"), None, &mut Vec::new()), Err(NotJson));
+        assert_eq!(
+            set(deep.as_bytes(), &path("a"), None, &mut Vec::new()),
+            Err(NotJson)
+        );
         // Text outside the path is checked, too.
-        assert_eq!(set(br#"{"a":1,"b":[1,}"#, &path("a"), None, &mut Vec::new()), Err(NotJson));
+        assert_eq!(
+            set(br#"{"a":1,"b":[1,}"#, &path("a"), None, &mut Vec::new()),
+            Err(NotJson)
+        );
     }
 
     fn documents() -> impl Strategy<Value = Value> {
@@ -217,7 +284,9 @@ mod tests {
             Value::Array(all) => all.iter_mut().for_each(|each| plain(each, path, with)),
             Value::Object(map) => match (path, with) {
                 ([name], None) => drop(map.remove(name)),
-                ([name], Some(with)) if map.contains_key(name) => drop(map.insert(name.clone(), with.clone())),
+                ([name], Some(with)) if map.contains_key(name) => {
+                    drop(map.insert(name.clone(), with.clone()))
+                }
                 ([name, rest @ ..], _) => {
                     if let Some(inner) = map.get_mut(name).filter(|_| !rest.is_empty()) {
                         plain(inner, rest, with);

@@ -121,18 +121,29 @@ impl Filter {
     /// # Errors
     /// Config, if the rules contradict each other.
     pub fn new(rules: &Rules) -> Result<Self> {
-        rules.check().map_err(|(key, what)| Error::config(format!("cannot use the filter: `{key}` {what}")))?;
+        rules.check().map_err(|(key, what)| {
+            Error::config(format!("cannot use the filter: `{key}` {what}"))
+        })?;
         let named = |prefixes: &[String], taken| {
-            prefixes.iter().map(move |prefix| (prefix.as_bytes().to_vec(), taken)).collect::<Vec<_>>()
+            prefixes
+                .iter()
+                .map(move |prefix| (prefix.as_bytes().to_vec(), taken))
+                .collect::<Vec<_>>()
         };
         let removed = rules.profile.iter().flat_map(|profile| {
             Class::ALL.into_iter().filter_map(|class| {
-                let path = profile.removes(class)?.iter().map(|&name| name.to_owned()).collect();
+                let path = profile
+                    .removes(class)?
+                    .iter()
+                    .map(|&name| name.to_owned())
+                    .collect();
                 Some((class, Field { path, json: None }))
             })
         });
         Ok(Self {
-            named: Prefixes::new([named(&rules.include, true), named(&rules.exclude, false)].concat()),
+            named: Prefixes::new(
+                [named(&rules.include, true), named(&rules.exclude, false)].concat(),
+            ),
             others: rules.profile.is_some() || rules.include.is_empty(),
             drop: rules.drop.clone(),
             profile: rules.profile,
@@ -154,12 +165,20 @@ impl Filter {
         }
         if self.profile.is_some() || !self.drop.is_empty() {
             let classified = classes::of(key);
-            let is_named = named.is_some_and(|(len, _)| classified.is_none_or(|classified| len >= classified.len));
-            if !is_named && let Some(verdict) = self.verdict_of_class(classified.map(|classified| classified.class)) {
+            let is_named = named
+                .is_some_and(|(len, _)| classified.is_none_or(|classified| len >= classified.len));
+            if !is_named
+                && let Some(verdict) =
+                    self.verdict_of_class(classified.map(|classified| classified.class))
+            {
                 return verdict;
             }
         }
-        if named.is_some() || self.others { Verdict::Take } else { Verdict::Leave(Reason::Prefix) }
+        if named.is_some() || self.others {
+            Verdict::Take
+        } else {
+            Verdict::Leave(Reason::Prefix)
+        }
     }
 
     /// Decides about the items of a class. Returns `None` if no rule covers the class.
@@ -167,9 +186,15 @@ impl Filter {
         match (class, self.profile) {
             (None, None) => None,
             (None, Some(_)) => Some(Verdict::Leave(Reason::Unknown)),
-            (Some(class), Some(profile)) if !profile.takes(class) => Some(Verdict::Leave(Reason::Class(class))),
-            (Some(Class::Presence), _) if self.drop.contains(&Class::Presence) => Some(Verdict::TakeUnlessItExpires),
-            (Some(class), _) if self.drop.contains(&class) => Some(Verdict::Leave(Reason::Class(class))),
+            (Some(class), Some(profile)) if !profile.takes(class) => {
+                Some(Verdict::Leave(Reason::Class(class)))
+            }
+            (Some(Class::Presence), _) if self.drop.contains(&Class::Presence) => {
+                Some(Verdict::TakeUnlessItExpires)
+            }
+            (Some(class), _) if self.drop.contains(&class) => {
+                Some(Verdict::Leave(Reason::Class(class)))
+            }
             (Some(_), _) => None,
         }
     }
@@ -182,7 +207,11 @@ impl Filter {
 
     /// Appends the sink's key for `key` to `out`. Returns false if the key stays.
     pub(crate) fn rekey(&self, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
-        let Some(key) = self.pseudonyms.as_ref().and_then(|pseudonyms| pseudonyms.key(key)) else {
+        let Some(key) = self
+            .pseudonyms
+            .as_ref()
+            .and_then(|pseudonyms| pseudonyms.key(key))
+        else {
             return self.renaming.forward(key, out);
         };
         if !self.renaming.forward(&key, out)? {
@@ -216,7 +245,10 @@ impl Filter {
             Some((_, Mask::Fields(fields))) => fields.as_slice(),
             None => &[],
         };
-        let mut masked = self.pseudonyms.as_ref().map_or(Ok(false), |pseudonyms| pseudonyms.value(value, out))?;
+        let mut masked = self
+            .pseudonyms
+            .as_ref()
+            .map_or(Ok(false), |pseudonyms| pseudonyms.value(value, out))?;
         let mut next = Vec::new();
         for Field { path, json } in self.removed(key).into_iter().chain(fields) {
             let now = if masked { out.as_slice() } else { value };
@@ -235,8 +267,16 @@ impl Filter {
 
     /// Returns the field that the profile removes from the item with this key.
     fn removed(&self, key: &[u8]) -> Option<&Field> {
-        let class = if self.removed.is_empty() { None } else { classes::of(key) }?.class;
-        self.removed.iter().find(|(removed, _)| *removed == class).map(|(_, field)| field)
+        let class = if self.removed.is_empty() {
+            None
+        } else {
+            classes::of(key)
+        }?
+        .class;
+        self.removed
+            .iter()
+            .find(|(removed, _)| *removed == class)
+            .map(|(_, field)| field)
     }
 }
 
@@ -245,14 +285,20 @@ impl Filter {
 /// the order of the configuration.
 fn masks(rules: &Rules) -> Prefixes<Mask> {
     Prefixes::new(rules.replace.iter().map(|named| {
-        let over = rules.replace.iter().filter(|rule| named.prefix.starts_with(&rule.prefix));
+        let over = rules
+            .replace
+            .iter()
+            .filter(|rule| named.prefix.starts_with(&rule.prefix));
         let whole = over.clone().filter_map(|rule| match &rule.with {
             Substitute::Value(value) => Some((rule.prefix.len(), value)),
             Substitute::Field { .. } => None,
         });
         let fields = over.filter_map(|rule| match &rule.with {
             Substitute::Value(_) => None,
-            Substitute::Field { path, json } => Some(Field { path: path.clone(), json: json.clone() }),
+            Substitute::Field { path, json } => Some(Field {
+                path: path.clone(),
+                json: json.clone(),
+            }),
         });
         let mask = match whole.max_by_key(|(len, _)| *len) {
             Some((_, value)) => Mask::Value(value.clone()),

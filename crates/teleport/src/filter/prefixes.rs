@@ -21,13 +21,22 @@ struct Entry<T> {
 impl<T> Prefixes<T> {
     /// Creates a table of the prefixes in `all`. If two are equal, only one of them can be found.
     pub(crate) fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
-        let mut entries: Vec<Entry<T>> =
-            all.into_iter().map(|(prefix, value)| Entry { prefix, within: None, value }).collect();
+        let mut entries: Vec<Entry<T>> = all
+            .into_iter()
+            .map(|(prefix, value)| Entry {
+                prefix,
+                within: None,
+                value,
+            })
+            .collect();
         entries.sort_by(|a, b| a.prefix.cmp(&b.prefix));
         // The entries that the current one begins with, the longest last.
         let mut open: Vec<usize> = Vec::new();
         for index in 0..entries.len() {
-            while open.pop_if(|outer| !entries[index].prefix.starts_with(&entries[*outer].prefix)).is_some() {}
+            while open
+                .pop_if(|outer| !entries[index].prefix.starts_with(&entries[*outer].prefix))
+                .is_some()
+            {}
             entries[index].within = open.last().copied();
             open.push(index);
         }
@@ -36,7 +45,10 @@ impl<T> Prefixes<T> {
 
     /// Returns the prefixes with which `key` begins, with their lengths and values, the longest first.
     pub(crate) fn of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (usize, &'a T)> {
-        let last = self.entries.partition_point(|entry| entry.prefix.as_slice() <= key).checked_sub(1);
+        let last = self
+            .entries
+            .partition_point(|entry| entry.prefix.as_slice() <= key)
+            .checked_sub(1);
         let up = move |entry: &&'a Entry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
             .filter(move |entry| key.starts_with(&entry.prefix))

@@ -27,7 +27,16 @@ const KEYS: [(&str, usize, bool); 5] = [
     ("/access_list_review/", 1, true),
 ];
 /// Accounts that belong to no person.
-const SHARED: [&str; 8] = ["", "*", "root", "ubuntu", "ec2-user", "postgres", "Administrator", "system"];
+const SHARED: [&str; 8] = [
+    "",
+    "*",
+    "root",
+    "ubuntu",
+    "ec2-user",
+    "postgres",
+    "Administrator",
+    "system",
+];
 /// Traits that describe no single person, or that must be numbers.
 const SHARED_TRAITS: [&str; 8] = [
     "groups",
@@ -40,7 +49,13 @@ const SHARED_TRAITS: [&str; 8] = [
     "host_user_gid",
 ];
 /// The operands of Teleport's predicates that hold users.
-const OPERANDS: [&str; 5] = ["user.metadata.name", "user.name", "request.user", "session.user", "session.participants"];
+const OPERANDS: [&str; 5] = [
+    "user.metadata.name",
+    "user.name",
+    "request.user",
+    "session.user",
+    "session.participants",
+];
 
 /// What a string in a resource holds.
 enum Content {
@@ -53,7 +68,14 @@ enum Content {
 /// Classifies `field` of the object `parent`. `is_named` says whether the resource's own name gets a pseudonym.
 fn content(is_named: bool, parent: &str, field: &str) -> Content {
     match (parent, field) {
-        ("traits" | "original_traits" | "annotations" | "system_annotations" | "resolve_annotations", _) => {
+        (
+            "traits"
+            | "original_traits"
+            | "annotations"
+            | "system_annotations"
+            | "resolve_annotations",
+            _,
+        ) => {
             if SHARED_TRAITS.contains(&field) {
                 Content::Other
             } else {
@@ -64,13 +86,34 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
         ("labels", _) if field.starts_with("teleport.internal/bot") => Content::Other,
         ("metadata" | "spec", "name") | ("labels", _) if is_named => Content::Name,
         ("user" | "owners" | "access_list", "name")
-        | (_, "user" | "users" | "username" | "user_id" | "teleport_user" | "identity" | "owner" | "email")
-        | (_, "author" | "reviewers" | "suggested_reviewers" | "created_by" | "added_by" | "removed_members")
-        | (_, "login" | "logins" | "login_hint" | "db_users" | "kubernetes_users" | "windows_desktop_logins")
+        | (
+            _,
+            "user" | "users" | "username" | "user_id" | "teleport_user" | "identity" | "owner"
+            | "email",
+        )
+        | (
+            _,
+            "author"
+            | "reviewers"
+            | "suggested_reviewers"
+            | "created_by"
+            | "added_by"
+            | "removed_members",
+        )
+        | (
+            _,
+            "login"
+            | "logins"
+            | "login_hint"
+            | "db_users"
+            | "kubernetes_users"
+            | "windows_desktop_logins",
+        )
         | (_, "access_list" | "member_of" | "owner_of") => Content::Name,
         (
             _,
-            "description" | "message" | "locked_message" | "notes" | "reason" | "request_reason" | "resolve_reason",
+            "description" | "message" | "locked_message" | "notes" | "reason" | "request_reason"
+            | "resolve_reason",
         ) => Content::Prose,
         (_, "where" | "filter") => Content::Predicate,
         _ => Content::Other,
@@ -105,19 +148,39 @@ impl Pseudonyms {
 
     fn name(&self, name: &str) -> String {
         // Teleport expands templates, and finds bots and its own users by their names.
-        if SHARED.contains(&name) || name.contains("{{") || name.starts_with("bot-") || name.starts_with("@teleport-") {
+        if SHARED.contains(&name)
+            || name.contains("{{")
+            || name.starts_with("bot-")
+            || name.starts_with("@teleport-")
+        {
             return name.to_owned();
         }
         // An address stays one, for templates such as `{{email.local(external.email)}}`.
-        format!("anon-{}{}", self.hash(name), if name.contains('@') { "@example.invalid" } else { "" })
+        format!(
+            "anon-{}{}",
+            self.hash(name),
+            if name.contains('@') {
+                "@example.invalid"
+            } else {
+                ""
+            }
+        )
     }
 
     /// Returns `key` with pseudonyms, or `None` if such keys hold no name.
     pub(super) fn key(&self, key: &[u8]) -> Option<Vec<u8>> {
-        let (prefix, names, has_rest) = KEYS.into_iter().find(|(prefix, ..)| key.starts_with(prefix.as_bytes()))?;
+        let (prefix, names, has_rest) = KEYS
+            .into_iter()
+            .find(|(prefix, ..)| key.starts_with(prefix.as_bytes()))?;
         let rest = String::from_utf8_lossy(&key[prefix.len()..]);
-        let mut parts: Vec<_> = rest.splitn(names + usize::from(has_rest), '/').map(str::to_owned).collect();
-        parts.iter_mut().take(names).for_each(|part| *part = self.name(part));
+        let mut parts: Vec<_> = rest
+            .splitn(names + usize::from(has_rest), '/')
+            .map(str::to_owned)
+            .collect();
+        parts
+            .iter_mut()
+            .take(names)
+            .for_each(|part| *part = self.name(part));
         Some(format!("{prefix}{}", parts.join("/")).into_bytes())
     }
 
@@ -143,7 +206,10 @@ impl Pseudonyms {
         while let Some((value, parent, field)) = pending.pop() {
             match value {
                 Value::Array(all) => pending.extend(all.iter_mut().map(|one| (one, parent, field))),
-                Value::Object(all) => pending.extend(all.iter_mut().map(|(name, one)| (one, field, name.as_str()))),
+                Value::Object(all) => pending.extend(
+                    all.iter_mut()
+                        .map(|(name, one)| (one, field, name.as_str())),
+                ),
                 Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
                     Content::Name => *text = self.name(text),
                     Content::Prose => "redacted".clone_into(text),
@@ -161,12 +227,22 @@ impl Pseudonyms {
         let parts: Vec<_> = text.split('"').collect();
         let is_name = |at: usize| {
             let before = parts[at - 1].trim_end_matches(is_operator);
-            let after = parts.get(at + 1).map_or("", |after| after.trim_start_matches(is_operator));
+            let after = parts
+                .get(at + 1)
+                .map_or("", |after| after.trim_start_matches(is_operator));
             let follows_trait = before == "]" && at >= 3 && parts[at - 3].ends_with("traits[");
             (follows_trait && !SHARED_TRAITS.contains(&parts[at - 2]))
-                || OPERANDS.iter().any(|operand| before.ends_with(operand) || after.starts_with(operand))
+                || OPERANDS
+                    .iter()
+                    .any(|operand| before.ends_with(operand) || after.starts_with(operand))
         };
-        let part = |at: usize| if at % 2 == 1 && is_name(at) { self.name(parts[at]) } else { parts[at].to_owned() };
+        let part = |at: usize| {
+            if at % 2 == 1 && is_name(at) {
+                self.name(parts[at])
+            } else {
+                parts[at].to_owned()
+            }
+        };
         (0..parts.len()).map(part).collect::<Vec<_>>().join("\"")
     }
 }

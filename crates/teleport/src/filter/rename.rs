@@ -21,9 +21,18 @@ pub(super) struct Renaming {
 impl Renaming {
     pub(super) fn new(rules: &[Rename]) -> Self {
         let table = |side: fn(&Rename) -> &String| {
-            Prefixes::new(rules.iter().enumerate().map(|(index, rule)| (side(rule).clone().into_bytes(), index)))
+            Prefixes::new(
+                rules
+                    .iter()
+                    .enumerate()
+                    .map(|(index, rule)| (side(rule).clone().into_bytes(), index)),
+            )
         };
-        Self { rules: rules.to_vec(), from: table(|rule| &rule.from), to: table(|rule| &rule.to) }
+        Self {
+            rules: rules.to_vec(),
+            from: table(|rule| &rule.from),
+            to: table(|rule| &rule.to),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -41,7 +50,9 @@ impl Renaming {
             out.extend_from_slice(&key[len..]);
             return Ok(true);
         }
-        let Some(index) = self.origin(key, &mut Vec::new()) else { return Ok(false) };
+        let Some(index) = self.origin(key, &mut Vec::new()) else {
+            return Ok(false);
+        };
         let Rename { from, to } = &self.rules[index];
         Err(Error::config(format!(
             "cannot rename the keys under {from:?}: the source already has a key under the new prefix {to:?}, so two \
@@ -50,7 +61,11 @@ impl Renaming {
     }
 
     /// Returns the source key that maps to the destination key `image`, or `None` if there is none.
-    pub(super) fn reverse<'a>(&self, image: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    pub(super) fn reverse<'a>(
+        &self,
+        image: &'a [u8],
+        scratch: &'a mut Vec<u8>,
+    ) -> Option<&'a [u8]> {
         if self.is_empty() {
             return Some(image);
         }
@@ -82,37 +97,68 @@ mod tests {
     use super::*;
 
     fn renaming(all: &[(&str, &str)]) -> Renaming {
-        let rules: Vec<_> = all.iter().map(|(from, to)| Rename { from: (*from).into(), to: (*to).into() }).collect();
+        let rules: Vec<_> = all
+            .iter()
+            .map(|(from, to)| Rename {
+                from: (*from).into(),
+                to: (*to).into(),
+            })
+            .collect();
         let renaming = Renaming::new(&rules);
-        super::super::rules::Rules { rename: rules, ..Default::default() }.check().unwrap();
+        super::super::rules::Rules {
+            rename: rules,
+            ..Default::default()
+        }
+        .check()
+        .unwrap();
         renaming
     }
 
     fn image(renaming: &Renaming, key: &str) -> Result<String> {
         let mut out = Vec::new();
         let renamed = renaming.forward(key.as_bytes(), &mut out)?;
-        Ok(if renamed { String::from_utf8(out).unwrap() } else { key.to_owned() })
+        Ok(if renamed {
+            String::from_utf8(out).unwrap()
+        } else {
+            key.to_owned()
+        })
     }
 
     fn origin(renaming: &Renaming, image: &str) -> Option<String> {
         let mut scratch = Vec::new();
-        renaming.reverse(image.as_bytes(), &mut scratch).map(|key| String::from_utf8(key.to_vec()).unwrap())
+        renaming
+            .reverse(image.as_bytes(), &mut scratch)
+            .map(|key| String::from_utf8(key.to_vec()).unwrap())
     }
 
     #[test]
     fn longest_prefix_is_renamed_and_can_be_reversed() {
         let renaming = renaming(&[("/a/", "/x/"), ("/a/b/", "/y/")]);
-        for (key, wanted) in [("/a/k", "/x/k"), ("/a/b/k", "/y/k"), ("/a/b", "/x/b"), ("/c", "/c"), ("/a", "/a")] {
+        for (key, wanted) in [
+            ("/a/k", "/x/k"),
+            ("/a/b/k", "/y/k"),
+            ("/a/b", "/x/b"),
+            ("/c", "/c"),
+            ("/a", "/a"),
+        ] {
             assert_eq!(image(&renaming, key).unwrap(), wanted);
             assert_eq!(origin(&renaming, wanted).as_deref(), Some(key));
         }
-        assert_eq!(origin(&renaming, "/a/k"), None, "a rule renames this key, so no image has it");
+        assert_eq!(
+            origin(&renaming, "/a/k"),
+            None,
+            "a rule renames this key, so no image has it"
+        );
         assert_eq!(
             origin(&renaming, "/x/b/k").as_deref(),
             Some("/x/b/k"),
             "`/a/b/k` has another image, because of the longer rule"
         );
-        assert_eq!(image(&renaming, "/x/b/k").unwrap(), "/x/b/k", "no other key has this image");
+        assert_eq!(
+            image(&renaming, "/x/b/k").unwrap(),
+            "/x/b/k",
+            "no other key has this image"
+        );
     }
 
     #[test]
@@ -120,7 +166,10 @@ mod tests {
         let renaming = renaming(&[("/a/", "/b/")]);
         let error = image(&renaming, "/b/secret").unwrap_err();
         assert_eq!(error.fault(), Fault::Config);
-        assert!(error.to_string().contains("\"/b/\"") && !error.to_string().contains("secret"), "{error}");
+        assert!(
+            error.to_string().contains("\"/b/\"") && !error.to_string().contains("secret"),
+            "{error}"
+        );
     }
 
     #[test]

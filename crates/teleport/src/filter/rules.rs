@@ -130,12 +130,20 @@ impl Rules {
     pub fn check(&self) -> Result<(), RuleError> {
         for (key, prefixes) in [("include", &self.include), ("exclude", &self.exclude)] {
             if prefixes.iter().any(String::is_empty) {
-                let what = if key == "exclude" { "which would leave out everything" } else { "which takes everything" };
+                let what = if key == "exclude" {
+                    "which would leave out everything"
+                } else {
+                    "which takes everything"
+                };
                 return Err((key, format!("holds an empty prefix, {what}")));
             }
         }
         self.check_beginnings()?;
-        if let Some(both) = self.include.iter().find(|prefix| self.exclude.contains(prefix)) {
+        if let Some(both) = self
+            .include
+            .iter()
+            .find(|prefix| self.exclude.contains(prefix))
+        {
             return Err(("include", format!("names {both:?}, and so does `exclude`")));
         }
         self.check_rename()?;
@@ -145,17 +153,27 @@ impl Rules {
     /// Checks that each prefix begins with `/` or `.`, as all Teleport keys do. Any other prefix would match no key, so
     /// a mistyped `exclude` would silently let items through.
     fn check_beginnings(&self) -> Result<(), RuleError> {
-        let renamed = self.rename.iter().flat_map(|rename| [&rename.from, &rename.to]);
+        let renamed = self
+            .rename
+            .iter()
+            .flat_map(|rename| [&rename.from, &rename.to]);
         let named = self.include.iter().map(|prefix| ("include", prefix));
         let mut named = named
             .chain(self.exclude.iter().map(|prefix| ("exclude", prefix)))
             .chain(renamed.map(|prefix| ("rename", prefix)))
-            .chain(self.replace.iter().map(|replace| ("replace", &replace.prefix)));
+            .chain(
+                self.replace
+                    .iter()
+                    .map(|replace| ("replace", &replace.prefix)),
+            );
         match named.find(|(_, prefix)| !prefix.is_empty() && !prefix.starts_with(['/', '.'])) {
             None => Ok(()),
             Some((key, prefix)) => {
                 let meant = format!("/{prefix}");
-                Err((key, format!("names {prefix:?}, but no key begins like that; write {meant:?}")))
+                Err((
+                    key,
+                    format!("names {prefix:?}, but no key begins like that; write {meant:?}"),
+                ))
             }
         }
     }
@@ -167,10 +185,17 @@ impl Rules {
                 return wrong("holds an empty prefix".to_owned());
             }
             if from.ends_with('/') != to.ends_with('/') {
-                return wrong(format!("turns {from:?} into {to:?}, but only one ends in `/`"));
+                return wrong(format!(
+                    "turns {from:?} into {to:?}, but only one ends in `/`"
+                ));
             }
-            if [from, to].iter().any(|prefix| prefix.starts_with(NEVER) || NEVER.starts_with(prefix.as_str())) {
-                return wrong(format!("has a prefix that overlaps `{NEVER}`, which is never copied"));
+            if [from, to]
+                .iter()
+                .any(|prefix| prefix.starts_with(NEVER) || NEVER.starts_with(prefix.as_str()))
+            {
+                return wrong(format!(
+                    "has a prefix that overlaps `{NEVER}`, which is never copied"
+                ));
             }
             for other in &self.rename[..index] {
                 if other.from == *from {
@@ -193,7 +218,8 @@ impl Rules {
             if prefix.is_empty() {
                 return wrong("holds an empty prefix".to_owned());
             }
-            if matches!(with, Substitute::Field { path, .. } if path.iter().any(String::is_empty) || path.is_empty()) {
+            if matches!(with, Substitute::Field { path, .. } if path.iter().any(String::is_empty) || path.is_empty())
+            {
                 return wrong(format!("has an empty name in the `field` for {prefix:?}"));
             }
             for other in &self.replace[..index] {
@@ -201,11 +227,20 @@ impl Rules {
                     (Substitute::Value(_), Substitute::Value(_)) if other.prefix == *prefix => {
                         return wrong(format!("replaces the value of {prefix:?} twice"));
                     }
-                    (Substitute::Value(_), Substitute::Field { .. }) if prefix.starts_with(&other.prefix) => {
-                        return wrong(format!("sets a field of {prefix:?}, but also replaces the whole value"));
+                    (Substitute::Value(_), Substitute::Field { .. })
+                        if prefix.starts_with(&other.prefix) =>
+                    {
+                        return wrong(format!(
+                            "sets a field of {prefix:?}, but also replaces the whole value"
+                        ));
                     }
-                    (Substitute::Field { .. }, Substitute::Value(_)) if other.prefix.starts_with(prefix) => {
-                        return wrong(format!("sets a field of {:?}, but also replaces the whole value", other.prefix));
+                    (Substitute::Field { .. }, Substitute::Value(_))
+                        if other.prefix.starts_with(prefix) =>
+                    {
+                        return wrong(format!(
+                            "sets a field of {:?}, but also replaces the whole value",
+                            other.prefix
+                        ));
                     }
                     _ => {}
                 }
@@ -216,30 +251,52 @@ impl Rules {
 
     /// Describes the rules that must never change for a stream: the profile and the renamings. Empty if there are none.
     pub fn layout(&self) -> String {
-        let mut renames: Vec<_> = self.rename.iter().map(|r| format!(", {:?} renamed to {:?}", r.from, r.to)).collect();
+        let mut renames: Vec<_> = self
+            .rename
+            .iter()
+            .map(|r| format!(", {:?} renamed to {:?}", r.from, r.to))
+            .collect();
         renames.sort_unstable();
-        let profile = self.profile.map(|profile| format!(", profile {}", profile.name()));
+        let profile = self
+            .profile
+            .map(|profile| format!(", profile {}", profile.name()));
         profile.into_iter().chain(renames).collect()
     }
 
     /// Describes the rules whose change causes a resync, in no particular order.
     pub fn extent(&self) -> Vec<String> {
-        let mut all: Vec<String> = self.exclude.iter().map(|prefix| format!("not {prefix:?}")).collect();
+        let mut all: Vec<String> = self
+            .exclude
+            .iter()
+            .map(|prefix| format!("not {prefix:?}"))
+            .collect();
         all.extend(self.include.iter().map(|prefix| format!("with {prefix:?}")));
         all.extend(self.drop.iter().map(|class| format!("no {}", class.name())));
         if !self.drop.is_empty() || self.profile.is_some() {
             all.push(format!("classes {}", classes::VERSION));
         }
-        all.extend(self.pseudonyms.iter().map(|pseudonyms| format!("pseudonyms {}", pseudonyms.fingerprint())));
+        all.extend(
+            self.pseudonyms
+                .iter()
+                .map(|pseudonyms| format!("pseudonyms {}", pseudonyms.fingerprint())),
+        );
         all.extend(self.replace.iter().enumerate().map(|(index, replace)| {
             // Fields are replaced in the order of the file. Only a hash of a new value is stored: the value may be
             // secret.
             let Replace { prefix, with } = replace;
             match with {
                 Substitute::Value(value) => format!("value of {prefix:?} {}", fingerprint(value)),
-                Substitute::Field { path, json: None } => format!("field {index} of {prefix:?} {path:?} removed"),
-                Substitute::Field { path, json: Some(json) } => {
-                    format!("field {index} of {prefix:?} {path:?} {}", fingerprint(json.as_bytes()))
+                Substitute::Field { path, json: None } => {
+                    format!("field {index} of {prefix:?} {path:?} removed")
+                }
+                Substitute::Field {
+                    path,
+                    json: Some(json),
+                } => {
+                    format!(
+                        "field {index} of {prefix:?} {path:?} {}",
+                        fingerprint(json.as_bytes())
+                    )
                 }
             }
         }));
@@ -257,17 +314,35 @@ mod tests {
     use super::*;
 
     fn rename(all: &[(&str, &str)]) -> Rules {
-        let rename = all.iter().map(|(from, to)| Rename { from: (*from).into(), to: (*to).into() }).collect();
-        Rules { rename, ..Rules::default() }
+        let rename = all
+            .iter()
+            .map(|(from, to)| Rename {
+                from: (*from).into(),
+                to: (*to).into(),
+            })
+            .collect();
+        Rules {
+            rename,
+            ..Rules::default()
+        }
     }
 
     fn value(prefix: &str, text: &str) -> Replace {
-        Replace { prefix: prefix.into(), with: Substitute::Value(text.into()) }
+        Replace {
+            prefix: prefix.into(),
+            with: Substitute::Value(text.into()),
+        }
     }
 
     fn field(prefix: &str, name: &str, json: Option<&str>) -> Replace {
-        let with = Substitute::Field { path: vec![name.into()], json: json.map(str::to_owned) };
-        Replace { prefix: prefix.into(), with }
+        let with = Substitute::Field {
+            path: vec![name.into()],
+            json: json.map(str::to_owned),
+        };
+        Replace {
+            prefix: prefix.into(),
+            with,
+        }
     }
 
     #[test]
@@ -280,36 +355,101 @@ mod tests {
         assert!(why(&[("", "/c/")]).contains("empty"));
         assert!(why(&[("/a/", ".locks/")]).contains(".locks/"));
         assert!(why(&[(".locks/x/", "/a/")]).contains(".locks/"));
-        for fine in [&[("/a/", "/b/"), ("/b/", "/a/")][..], &[("/a/", "/b/"), ("/a/x/", "/c/")], &[("/a/", "/a/a/")]] {
+        for fine in [
+            &[("/a/", "/b/"), ("/b/", "/a/")][..],
+            &[("/a/", "/b/"), ("/a/x/", "/c/")],
+            &[("/a/", "/a/a/")],
+        ] {
             assert_eq!(rename(fine).check(), Ok(()), "{fine:?}");
         }
     }
 
     #[test]
     fn contradictory_replacements_are_refused() {
-        let why = |replace: Vec<Replace>| Rules { replace, ..Rules::default() }.check().map_err(|(key, _)| key);
-        assert_eq!(why(vec![value("/a/", "x"), value("/a/", "y")]), Err("replace"));
-        assert_eq!(why(vec![value("/a/", "x"), field("/a/b/", "f", None)]), Err("replace"));
-        assert_eq!(why(vec![field("/a/b/", "f", None), value("/a/", "x")]), Err("replace"));
+        let why = |replace: Vec<Replace>| {
+            Rules {
+                replace,
+                ..Rules::default()
+            }
+            .check()
+            .map_err(|(key, _)| key)
+        };
+        assert_eq!(
+            why(vec![value("/a/", "x"), value("/a/", "y")]),
+            Err("replace")
+        );
+        assert_eq!(
+            why(vec![value("/a/", "x"), field("/a/b/", "f", None)]),
+            Err("replace")
+        );
+        assert_eq!(
+            why(vec![field("/a/b/", "f", None), value("/a/", "x")]),
+            Err("replace")
+        );
         assert_eq!(why(vec![field("/a/", "", None)]), Err("replace"));
-        assert_eq!(why(vec![field("/a/", "f", None), value("/a/b/", "x"), field("/a/", "g", Some("1"))]), Ok(()));
+        assert_eq!(
+            why(vec![
+                field("/a/", "f", None),
+                value("/a/b/", "x"),
+                field("/a/", "g", Some("1"))
+            ]),
+            Ok(())
+        );
     }
 
     #[test]
     fn prefix_cannot_be_both_included_and_excluded() {
-        let rules = Rules { include: vec!["/a/".into()], exclude: vec!["/a/".into()], ..Rules::default() };
+        let rules = Rules {
+            include: vec!["/a/".into()],
+            exclude: vec!["/a/".into()],
+            ..Rules::default()
+        };
         assert_eq!(rules.check().unwrap_err().0, "include");
-        let rules = Rules { exclude: vec![String::new()], ..Rules::default() };
-        assert!(rules.check().unwrap_err().1.contains("would leave out everything"));
+        let rules = Rules {
+            exclude: vec![String::new()],
+            ..Rules::default()
+        };
+        assert!(
+            rules
+                .check()
+                .unwrap_err()
+                .1
+                .contains("would leave out everything")
+        );
     }
 
     #[test]
     fn prefix_that_matches_no_teleport_key_is_refused() {
-        let prefixes = |all: &[&str]| all.iter().map(|&prefix| prefix.to_owned()).collect::<Vec<_>>();
+        let prefixes = |all: &[&str]| {
+            all.iter()
+                .map(|&prefix| prefix.to_owned())
+                .collect::<Vec<_>>()
+        };
         for (rules, key, meant) in [
-            (Rules { exclude: prefixes(&["/nodes/", "authorities/"]), ..Rules::default() }, "exclude", "authorities/"),
-            (Rules { include: prefixes(&["roles/"]), ..Rules::default() }, "include", "roles/"),
-            (Rules { replace: vec![value("tokens/", "x")], ..Rules::default() }, "replace", "tokens/"),
+            (
+                Rules {
+                    exclude: prefixes(&["/nodes/", "authorities/"]),
+                    ..Rules::default()
+                },
+                "exclude",
+                "authorities/",
+            ),
+            (
+                Rules {
+                    include: prefixes(&["roles/"]),
+                    ..Rules::default()
+                },
+                "include",
+                "roles/",
+            ),
+            (
+                Rules {
+                    replace: vec![value("tokens/", "x")],
+                    ..Rules::default()
+                },
+                "replace",
+                "tokens/",
+            ),
             (rename(&[("a/", "/b/")]), "rename", "a/"),
             (rename(&[("/a/", "b/")]), "rename", "b/"),
         ] {
@@ -317,23 +457,36 @@ mod tests {
             assert_eq!(wrong, key);
             assert!(why.contains(&format!("write \"/{meant}\"")), "{why}");
         }
-        let rules = Rules { exclude: prefixes(&["/", ".flags/"]), ..Rules::default() };
+        let rules = Rules {
+            exclude: prefixes(&["/", ".flags/"]),
+            ..Rules::default()
+        };
         assert_eq!(rules.check(), Ok(()));
     }
 
     /// Compares the texts with those in the records of existing streams.
     #[test]
     fn recorded_filter_texts_are_stable() {
-        assert_eq!((Rules::default().layout(), Rules::default().extent()), (String::new(), Vec::new()));
+        assert_eq!(
+            (Rules::default().layout(), Rules::default().extent()),
+            (String::new(), Vec::new())
+        );
         let rules = Rules {
             include: vec!["/custom/".into()],
             exclude: vec!["/a/".into()],
             drop: vec![Class::Presence],
             profile: Some(Profile::TestCluster),
-            replace: vec![value("/v/", "secret"), field("/f/", "x", Some("1")), field("/f/", "y", None)],
+            replace: vec![
+                value("/v/", "secret"),
+                field("/f/", "x", Some("1")),
+                field("/f/", "y", None),
+            ],
             ..rename(&[("/b/", "/c/"), ("/a/", "/d/")])
         };
-        assert_eq!(rules.layout(), ", profile test-cluster, \"/a/\" renamed to \"/d/\", \"/b/\" renamed to \"/c/\"");
+        assert_eq!(
+            rules.layout(),
+            ", profile test-cluster, \"/a/\" renamed to \"/d/\", \"/b/\" renamed to \"/c/\""
+        );
         assert_eq!(
             rules.extent(),
             [

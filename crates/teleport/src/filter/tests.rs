@@ -15,8 +15,14 @@ fn texts(all: &[&str]) -> Vec<String> {
 }
 
 fn field(prefix: &str, path: &[&str], json: Option<&str>) -> Replace {
-    let with = Substitute::Field { path: texts(path), json: json.map(str::to_owned) };
-    Replace { prefix: prefix.into(), with }
+    let with = Substitute::Field {
+        path: texts(path),
+        json: json.map(str::to_owned),
+    };
+    Replace {
+        prefix: prefix.into(),
+        with,
+    }
 }
 
 fn check(filter: &Filter, all: &[(&str, Verdict)]) {
@@ -42,9 +48,23 @@ fn only_internal_locks_are_left_out_by_default() {
 
 #[test]
 fn longest_matching_prefix_decides() {
-    let exclude = filter(Rules { exclude: texts(&["/excluded/"]), ..Rules::default() });
-    check(&exclude, &[("/excluded/a", Leave(Reason::Prefix)), ("/excluded", Take), ("/b", Take)]);
-    let both = Rules { include: texts(&["/a/", "/a/b/c/"]), exclude: texts(&["/a/b/"]), ..Rules::default() };
+    let exclude = filter(Rules {
+        exclude: texts(&["/excluded/"]),
+        ..Rules::default()
+    });
+    check(
+        &exclude,
+        &[
+            ("/excluded/a", Leave(Reason::Prefix)),
+            ("/excluded", Take),
+            ("/b", Take),
+        ],
+    );
+    let both = Rules {
+        include: texts(&["/a/", "/a/b/c/"]),
+        exclude: texts(&["/a/b/"]),
+        ..Rules::default()
+    };
     check(
         &filter(both),
         &[
@@ -55,13 +75,19 @@ fn longest_matching_prefix_decides() {
             (".locks/x", Leave(Reason::Never)),
         ],
     );
-    let all = filter(Rules { include: texts(&[".locks/", "/"]), ..Rules::default() });
+    let all = filter(Rules {
+        include: texts(&[".locks/", "/"]),
+        ..Rules::default()
+    });
     check(&all, &[(".locks/x", Leave(Reason::Never)), ("/x", Take)]);
 }
 
 #[test]
 fn dropped_presence_keeps_rows_without_an_expiry() {
-    let rules = Rules { drop: vec![Class::Presence, Class::Sessions], ..Rules::default() };
+    let rules = Rules {
+        drop: vec![Class::Presence, Class::Sessions],
+        ..Rules::default()
+    };
     check(
         &filter(rules.clone()),
         &[
@@ -71,7 +97,11 @@ fn dropped_presence_keeps_rows_without_an_expiry() {
             ("/unknown/x", Take),
         ],
     );
-    let rules = Rules { include: texts(&["/nodes/default/keep", "/web/"]), exclude: texts(&["/unknown/"]), ..rules };
+    let rules = Rules {
+        include: texts(&["/nodes/default/keep", "/web/"]),
+        exclude: texts(&["/unknown/"]),
+        ..rules
+    };
     check(
         &filter(rules),
         &[
@@ -87,7 +117,10 @@ fn dropped_presence_keeps_rows_without_an_expiry() {
 
 #[test]
 fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
-    let rules = Rules { profile: Some(Profile::TestCluster), ..Rules::default() };
+    let rules = Rules {
+        profile: Some(Profile::TestCluster),
+        ..Rules::default()
+    };
     let plain = filter(rules.clone());
     check(
         &plain,
@@ -95,11 +128,20 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
             ("/roles/access/params", Take),
             ("/web/users/alice/params", Take),
             ("/cluster_configuration/networking", Take),
-            ("/cluster_configuration/name", Leave(Reason::Class(Class::Cluster))),
-            ("/authorities/host/x", Leave(Reason::Class(Class::Authorities))),
+            (
+                "/cluster_configuration/name",
+                Leave(Reason::Class(Class::Cluster)),
+            ),
+            (
+                "/authorities/host/x",
+                Leave(Reason::Class(Class::Authorities)),
+            ),
             ("/tokens/x", Leave(Reason::Class(Class::Tokens))),
             ("/locks/x", Leave(Reason::Class(Class::Locks))),
-            ("/web/users/alice/pwd", Leave(Reason::Class(Class::Passwords))),
+            (
+                "/web/users/alice/pwd",
+                Leave(Reason::Class(Class::Passwords)),
+            ),
             ("/web/users/alice/mfa/1", Leave(Reason::Class(Class::Mfa))),
             ("/nodes/default/x", Leave(Reason::Class(Class::Presence))),
             ("/custom/x", Leave(Reason::Unknown)),
@@ -107,31 +149,61 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
         ],
     );
     // A short prefix in `include` adds unknown keys, but never a known secret.
-    let wide = filter(Rules { include: texts(&["/", "/web/users/"]), ..rules.clone() });
+    let wide = filter(Rules {
+        include: texts(&["/", "/web/users/"]),
+        ..rules.clone()
+    });
     check(
         &wide,
         &[
             ("/custom/x", Take),
-            ("/authorities/host/x", Leave(Reason::Class(Class::Authorities))),
-            ("/web/users/alice/pwd", Leave(Reason::Class(Class::Passwords))),
-            ("/web/users/alice/new", Leave(Reason::Class(Class::Passwords))),
+            (
+                "/authorities/host/x",
+                Leave(Reason::Class(Class::Authorities)),
+            ),
+            (
+                "/web/users/alice/pwd",
+                Leave(Reason::Class(Class::Passwords)),
+            ),
+            (
+                "/web/users/alice/new",
+                Leave(Reason::Class(Class::Passwords)),
+            ),
             ("/web/users/alice/params", Take),
         ],
     );
-    let named = filter(Rules { include: texts(&["/db/"]), exclude: texts(&["/roles/admin"]), ..rules });
-    check(&named, &[("/db/x", Take), ("/roles/admin/params", Leave(Reason::Prefix)), ("/roles/access/params", Take)]);
+    let named = filter(Rules {
+        include: texts(&["/db/"]),
+        exclude: texts(&["/roles/admin"]),
+        ..rules
+    });
+    check(
+        &named,
+        &[
+            ("/db/x", Take),
+            ("/roles/admin/params", Leave(Reason::Prefix)),
+            ("/roles/access/params", Take),
+        ],
+    );
 }
 
 /// Returns the replacement of one value.
 fn masked(filter: &Filter, key: &str, value: &str) -> Result<String, Reason> {
     let mut out = b"what was there".to_vec();
     let masked = filter.mask(key.as_bytes(), value.as_bytes(), &mut out)?;
-    Ok(if masked { String::from_utf8(out).unwrap() } else { value.to_owned() })
+    Ok(if masked {
+        String::from_utf8(out).unwrap()
+    } else {
+        value.to_owned()
+    })
 }
 
 #[test]
 fn values_are_replaced_whole_or_field_by_field() {
-    let value = |prefix: &str, text: &str| Replace { prefix: prefix.into(), with: Substitute::Value(text.into()) };
+    let value = |prefix: &str, text: &str| Replace {
+        prefix: prefix.into(),
+        with: Substitute::Value(text.into()),
+    };
     let filter = filter(Rules {
         replace: vec![
             field("/a/", &["spec", "x"], Some("1")),
@@ -145,36 +217,67 @@ fn values_are_replaced_whole_or_field_by_field() {
         masked(&filter, "/a/k", r#"{"spec":{"x":7,"y":8},"z":9}"#).unwrap(),
         r#"{"spec":{"x":1,"y":8},"z":"${}"}"#
     );
-    assert_eq!(masked(&filter, "/a/b/k", r#"{"spec":{"x":7,"y":8}}"#).unwrap(), r#"{"spec":{"x":1}}"#);
-    assert_eq!(masked(&filter, "/a/k", r#"{ "q": 1 }"#).unwrap(), r#"{ "q": 1 }"#);
-    assert_eq!(masked(&filter, "/a/k", "$2a$10$secret"), Err(Reason::NotJson));
+    assert_eq!(
+        masked(&filter, "/a/b/k", r#"{"spec":{"x":7,"y":8}}"#).unwrap(),
+        r#"{"spec":{"x":1}}"#
+    );
+    assert_eq!(
+        masked(&filter, "/a/k", r#"{ "q": 1 }"#).unwrap(),
+        r#"{ "q": 1 }"#
+    );
+    assert_eq!(
+        masked(&filter, "/a/k", "$2a$10$secret"),
+        Err(Reason::NotJson)
+    );
     assert_eq!(masked(&filter, "/a/k", ""), Err(Reason::NotJson));
     assert_eq!(masked(&filter, "/a/v/k", "$2a$10$secret").unwrap(), "fixed");
     assert_eq!(masked(&filter, "/a/v/k", "fixed").unwrap(), "fixed");
-    for (key, needs) in [("/a/k", Needs::Value), ("/a/v/k", Needs::Presence), ("/b", Needs::Nothing)] {
+    for (key, needs) in [
+        ("/a/k", Needs::Value),
+        ("/a/v/k", Needs::Presence),
+        ("/b", Needs::Nothing),
+    ] {
         assert_eq!(filter.needs(key.as_bytes()), needs, "{key}");
     }
 }
 
 #[test]
 fn test_cluster_gets_users_without_credentials() {
-    let rules = Rules { profile: Some(Profile::TestCluster), ..Rules::default() };
+    let rules = Rules {
+        profile: Some(Profile::TestCluster),
+        ..Rules::default()
+    };
     let plain = filter(rules.clone());
     let user = r#"{"kind":"user","spec":{"roles":["access"],"local_auth":{"password_hash":"x"}}}"#;
     let wanted = r#"{"kind":"user","spec":{"roles":["access"]}}"#;
     assert_eq!(plain.needs(b"/web/users/alice/params"), Needs::Value);
-    assert_eq!(masked(&plain, "/web/users/alice/params", user).unwrap(), wanted);
-    assert_eq!(masked(&plain, "/web/users/alice/params", "gob"), Err(Reason::NotJson));
+    assert_eq!(
+        masked(&plain, "/web/users/alice/params", user).unwrap(),
+        wanted
+    );
+    assert_eq!(
+        masked(&plain, "/web/users/alice/params", "gob"),
+        Err(Reason::NotJson)
+    );
     assert_eq!(plain.needs(b"/roles/access/params"), Needs::Nothing);
-    let more = filter(Rules { replace: vec![field("/web/users/", &["kind"], Some("0"))], ..rules });
-    assert_eq!(masked(&more, "/web/users/alice/params", user).unwrap(), wanted.replace("\"user\"", "0"));
+    let more = filter(Rules {
+        replace: vec![field("/web/users/", &["kind"], Some("0"))],
+        ..rules
+    });
+    assert_eq!(
+        masked(&more, "/web/users/alice/params", user).unwrap(),
+        wanted.replace("\"user\"", "0")
+    );
 }
 
 #[test]
 fn renamed_key_gets_the_verdict_of_its_original() {
     let filter = filter(Rules {
         exclude: texts(&["/a/secret/"]),
-        rename: vec![Rename { from: "/a/".into(), to: "/b/".into() }],
+        rename: vec![Rename {
+            from: "/a/".into(),
+            to: "/b/".into(),
+        }],
         ..Rules::default()
     });
     let said = |image: &str| filter.verdict_of_image(image.as_bytes(), &mut Vec::new());
@@ -186,6 +289,14 @@ fn renamed_key_gets_the_verdict_of_its_original() {
 
 #[test]
 fn invalid_rules_make_no_filter() {
-    let rules = Rules { exclude: vec![String::new()], ..Rules::default() };
-    assert!(Filter::new(&rules).unwrap_err().to_string().contains("`exclude` holds an empty prefix"));
+    let rules = Rules {
+        exclude: vec![String::new()],
+        ..Rules::default()
+    };
+    assert!(
+        Filter::new(&rules)
+            .unwrap_err()
+            .to_string()
+            .contains("`exclude` holds an empty prefix")
+    );
 }

@@ -29,10 +29,19 @@ pub fn transforms(
     source: Arc<dyn Bodies>,
     sink: Arc<dyn Bodies>,
 ) -> Result<[Arc<dyn Transform>; 2]> {
-    let image = Arc::new(Image { filter: Filter::new(rules)?, has_rules: !rules.is_empty(), source, sink });
+    let image = Arc::new(Image {
+        filter: Filter::new(rules)?,
+        has_rules: !rules.is_empty(),
+        source,
+        sink,
+    });
     let fields = Mutex::new(MissingFields::new(rules));
-    let source =
-        SourceFilter { pipeline: pipeline.to_owned(), image: Arc::clone(&image), logged: Mutex::default(), fields };
+    let source = SourceFilter {
+        pipeline: pipeline.to_owned(),
+        image: Arc::clone(&image),
+        logged: Mutex::default(),
+        fields,
+    };
     Ok([Arc::new(source), Arc::new(SinkFilter(image))])
 }
 
@@ -58,8 +67,13 @@ impl SourceFilter {
 
     fn report_missing_fields(&self, batch: &Batch) {
         let mut fields = self.fields.lock();
-        batch.rows().for_each(|row| fields.note(row, &*self.image.source));
-        fields.take().iter().for_each(|what| telemetry::missing_field(&self.pipeline, what));
+        batch
+            .rows()
+            .for_each(|row| fields.note(row, &*self.image.source));
+        fields
+            .take()
+            .iter()
+            .for_each(|what| telemetry::missing_field(&self.pipeline, what));
     }
 
     fn report(&self, pass: &Pass) {
@@ -107,7 +121,8 @@ impl Transform for SourceFilter {
                 return Ok(ranges);
             }
             let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
-            let may_show = |key: &[u8]| !matches!(self.image.filter.verdict(key), Verdict::Leave(_));
+            let may_show =
+                |key: &[u8]| !matches!(self.image.filter.verdict(key), Verdict::Leave(_));
             let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
                 return store.ranges(1).await;
             };
@@ -133,6 +148,12 @@ impl Transform for SinkFilter {
             return Ok(());
         }
         let mut pass = Pass::default();
-        batch.edit(|row, _| Ok(if self.0.holds(row, &mut pass)? { Edit::Keep } else { Edit::LeaveOut }))
+        batch.edit(|row, _| {
+            Ok(if self.0.holds(row, &mut pass)? {
+                Edit::Keep
+            } else {
+                Edit::LeaveOut
+            })
+        })
     }
 }

@@ -46,12 +46,26 @@ impl Cluster {
             Some(Input::TeleportConfig) | None if is_config => auth_server(&top),
             Some(Input::HelmValues) | None if is_values => {
                 let values = values.unwrap_or_default();
-                let chart = Some(Chart { values: values.json(), wrapper: wrapper.flatten().map(str::to_owned) });
-                helm::config(&values).and_then(|config| Ok(Self { chart, ..Self::read(&config)? }))
+                let chart = Some(Chart {
+                    values: values.json(),
+                    wrapper: wrapper.flatten().map(str::to_owned),
+                });
+                helm::config(&values).and_then(|config| {
+                    Ok(Self {
+                        chart,
+                        ..Self::read(&config)?
+                    })
+                })
             }
-            _ if is_config => Err(Error::config("the file is a teleport.yaml; pass it with `--teleport-config`")),
-            _ if is_values => Err(Error::config("the file holds Helm values; pass it with `--helm-values`")),
-            _ => Err(Error::config("the file is neither a teleport.yaml nor the values of the chart teleport-cluster")),
+            _ if is_config => Err(Error::config(
+                "the file is a teleport.yaml; pass it with `--teleport-config`",
+            )),
+            _ if is_values => Err(Error::config(
+                "the file holds Helm values; pass it with `--helm-values`",
+            )),
+            _ => Err(Error::config(
+                "the file is neither a teleport.yaml nor the values of the chart teleport-cluster",
+            )),
         };
         cluster.map_err(|error| error.during(format!("read {file}")))
     }
@@ -80,25 +94,40 @@ impl Cluster {
 
     /// Returns the folder of the state, if the pods of a chart have no volume there.
     pub(crate) fn unmounted_state(&self) -> Option<String> {
-        let (Some(chart), Store::Sqlite(keys)) = (&self.chart, &self.state) else { return None };
-        let mounts = chart.values["extraVolumeMounts"].as_array().into_iter().flatten();
-        let mut mounts = mounts.filter_map(|one| one["mountPath"].as_str()).chain(["/var/lib/teleport"]);
-        keys.str("path").filter(|path| !mounts.any(|mount| Path::new(path).starts_with(mount))).map(str::to_owned)
+        let (Some(chart), Store::Sqlite(keys)) = (&self.chart, &self.state) else {
+            return None;
+        };
+        let mounts = chart.values["extraVolumeMounts"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        let mut mounts = mounts
+            .filter_map(|one| one["mountPath"].as_str())
+            .chain(["/var/lib/teleport"]);
+        keys.str("path")
+            .filter(|path| !mounts.any(|mount| Path::new(path).starts_with(mount)))
+            .map(str::to_owned)
     }
 
     /// Reads the keys of a `teleport.yaml`.
     fn read(config: &Keys) -> Result<Self> {
         let teleport = config.section("teleport")?;
-        let data_dir = teleport.text("data_dir")?.unwrap_or_else(|| "/var/lib/teleport".to_owned());
+        let data_dir = teleport
+            .text("data_dir")?
+            .unwrap_or_else(|| "/var/lib/teleport".to_owned());
         if !data_dir.starts_with('/') {
-            return Err(Error::config("`data_dir` must be an absolute path, so that driftless finds the same folder"));
+            return Err(Error::config(
+                "`data_dir` must be an absolute path, so that driftless finds the same folder",
+            ));
         }
         let (defaults, storage) = (Self::in_folder(&data_dir), teleport.section("storage")?);
         let store = |part, key: &str, text: &str| {
             Store::parse(part, text, &storage).map_err(|error| error.about(format!("`{key}`")))
         };
         let state = match (storage.text("type")?.as_deref(), defaults.state) {
-            (Some("sqlite" | "dir"), Store::Sqlite(keys)) => Store::Sqlite(keys.merge(storage.clone())),
+            (Some("sqlite" | "dir"), Store::Sqlite(keys)) => {
+                Store::Sqlite(keys.merge(storage.clone()))
+            }
             (Some("dynamodb"), _) => Store::DynamoDb(storage.clone()),
             (Some("postgresql" | "postgres"), _) => Store::Postgres(storage.clone()),
             (Some("firestore"), _) => Store::Firestore(storage.clone()),
@@ -107,13 +136,27 @@ impl Cluster {
             (None, default) => default,
         };
         let uris = storage.texts("audit_events_uri")?;
-        let audit = uris.iter().map(|uri| store(Part::Audit, "audit_events_uri", uri)).collect::<Result<Vec<_>>>()?;
+        let audit = uris
+            .iter()
+            .map(|uri| store(Part::Audit, "audit_events_uri", uri))
+            .collect::<Result<Vec<_>>>()?;
         let recordings = match storage.text("audit_sessions_uri")? {
             Some(uri) => store(Part::Recordings, "audit_sessions_uri", &uri)?,
             None => defaults.recordings,
         };
-        let audit = if audit.is_empty() { defaults.audit } else { audit };
-        Ok(Self { state, audit, recordings, region: storage.text("region")?, config: config.json(), chart: None })
+        let audit = if audit.is_empty() {
+            defaults.audit
+        } else {
+            audit
+        };
+        Ok(Self {
+            state,
+            audit,
+            recordings,
+            region: storage.text("region")?,
+            config: config.json(),
+            chart: None,
+        })
     }
 }
 
@@ -121,15 +164,25 @@ impl Cluster {
 fn auth_server(top: &Keys) -> Result<Cluster> {
     let auth = top.section("auth_service")?;
     let is_off = auth.get("enabled").is_none()
-        || auth.str("enabled").is_some_and(|word| !YES.contains(&word.to_lowercase().as_str()));
+        || auth
+            .str("enabled")
+            .is_some_and(|word| !YES.contains(&word.to_lowercase().as_str()));
     if auth.has("enabled") && is_off {
-        return Err(Error::config("`auth_service` is not enabled; use the teleport.yaml of an auth server"));
+        return Err(Error::config(
+            "`auth_service` is not enabled; use the teleport.yaml of an auth server",
+        ));
     }
     Cluster::read(top)
 }
 
 /// Removes an empty last document, which Teleport and Helm ignore.
 pub(super) fn without_empty_end(text: &str) -> &str {
-    let is_empty = |rest: &str| rest.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'));
-    text.rsplit_once("\n---").filter(|(_, rest)| is_empty(rest)).map_or(text, |(first, _)| &text[..=first.len()])
+    let is_empty = |rest: &str| {
+        rest.lines()
+            .map(str::trim)
+            .all(|line| line.is_empty() || line.starts_with('#'))
+    };
+    text.rsplit_once("\n---")
+        .filter(|(_, rest)| is_empty(rest))
+        .map_or(text, |(first, _)| &text[..=first.len()])
 }

@@ -25,19 +25,33 @@ const AUTH_SERVICE: [(&str, &str); 12] = [
     ("proxyListenerMode", "proxy_listener_mode"),
     ("authentication.type", "authentication.type"),
     ("authenticationType", "authentication.type"),
-    ("authentication.secondFactor", "authentication.second_factor"),
-    ("authenticationSecondFactor.secondFactor", "authentication.second_factor"),
-    ("authentication.secondFactors", "authentication.second_factors"),
+    (
+        "authentication.secondFactor",
+        "authentication.second_factor",
+    ),
+    (
+        "authenticationSecondFactor.secondFactor",
+        "authentication.second_factor",
+    ),
+    (
+        "authentication.secondFactors",
+        "authentication.second_factors",
+    ),
     ("authentication.localAuth", "authentication.local_auth"),
     ("authentication.lockingMode", "authentication.locking_mode"),
     ("authentication.passwordless", "authentication.passwordless"),
-    ("authentication.connectorName", "authentication.connector_name"),
+    (
+        "authentication.connectorName",
+        "authentication.connector_name",
+    ),
 ];
 
 /// Returns the chart's values as its auth servers see them, and the key under which a wrapper chart has them.
 pub(super) fn values(top: &Keys) -> Option<(Keys, Option<&str>)> {
     let has = |keys: &Keys, names: &[&str]| names.iter().any(|name| keys.has(name));
-    let mut children = top.iter().filter_map(|(name, value)| Some((Keys::of(value)?, Some(name))));
+    let mut children = top
+        .iter()
+        .filter_map(|(name, value)| Some((Keys::of(value)?, Some(name))));
     let is_top = has(top, &["chartMode", "clusterName", "auth", "teleportConfig"]);
     let wrapped = children.find(|(keys, name)| {
         *name == Some("teleport-cluster") || (!is_top && has(keys, &["chartMode", "clusterName"]))
@@ -49,15 +63,24 @@ pub(super) fn values(top: &Keys) -> Option<(Keys, Option<&str>)> {
 
 /// Returns the keys of `teleport.yaml` that matter in a failover. Of the chart's defaults, it has only the storage's.
 pub(super) fn config(values: &Keys) -> Result<Keys> {
-    let mode = values.text("chartMode")?.unwrap_or_else(|| "standalone".to_owned());
-    let cloud = Cloud { name: &mode, keys: values.section(&mode)? };
+    let mode = values
+        .text("chartMode")?
+        .unwrap_or_else(|| "standalone".to_owned());
+    let cloud = Cloud {
+        name: &mode,
+        keys: values.section(&mode)?,
+    };
     let storage = match mode.as_str() {
         "aws" => aws(&cloud)?,
         "gcp" => gcp(&cloud)?,
         "azure" => azure(&cloud)?,
         "standalone" => Keys::default(),
         "scratch" => return values.section("teleportConfig"),
-        _ => return Err(Error::config("`chartMode` must be aws, gcp, azure, standalone or scratch")),
+        _ => {
+            return Err(Error::config(
+                "`chartMode` must be aws, gcp, azure, standalone or scratch",
+            ));
+        }
     };
     let mut config = Keys::default().set_at("teleport.storage", storage.into_value());
     for (from, to) in AUTH_SERVICE {
@@ -80,15 +103,25 @@ struct Cloud<'a> {
 
 impl Cloud<'_> {
     fn required(&self, key: &str) -> Result<String> {
-        let missing = || format!("`{}.{key}` is missing; `helm get values RELEASE` prints all your values", self.name);
+        let missing = || {
+            format!(
+                "`{}.{key}` is missing; `helm get values RELEASE` prints all your values",
+                self.name
+            )
+        };
         self.keys.text(key)?.ok_or_else(|| Error::config(missing()))
     }
 
     /// Returns the keys of `storage:` that set the backend type, the audit event URIs and the recordings URI.
     fn storage(&self, backend: &str, mut audit: Vec<String>, recordings: String) -> Keys {
-        audit.extend(self.keys.get("auditLogMirrorOnStdout").map(|_| "stdout://".to_owned()));
+        audit.extend(
+            self.keys
+                .get("auditLogMirrorOnStdout")
+                .map(|_| "stdout://".to_owned()),
+        );
         let keys = Keys::default().set_text("type", backend);
-        keys.set_texts("audit_events_uri", audit).set_text("audit_sessions_uri", recordings)
+        keys.set_texts("audit_events_uri", audit)
+            .set_text("audit_sessions_uri", recordings)
     }
 }
 
@@ -108,38 +141,81 @@ fn aws(aws: &Cloud<'_>) -> Result<Keys> {
             }
         },
     };
-    let mut storage = aws.storage("dynamodb", audit, format!("s3://{}", aws.required("sessionRecordingBucket")?));
-    storage = storage.set_text("region", region).set_text("table_name", backend_table);
+    let mut storage = aws.storage(
+        "dynamodb",
+        audit,
+        format!("s3://{}", aws.required("sessionRecordingBucket")?),
+    );
+    storage = storage
+        .set_text("region", region)
+        .set_text("table_name", backend_table);
     let mut renamed = vec![("backups", "continuous_backups")];
     if aws.keys.get("dynamoAutoScaling").is_some() {
-        storage = storage.set("auto_scaling", Value::Bool(true)).set_text("billing_mode", "provisioned");
+        storage = storage
+            .set("auto_scaling", Value::Bool(true))
+            .set_text("billing_mode", "provisioned");
         renamed.extend(AUTO_SCALING);
     }
-    let values = renamed.into_iter().filter_map(|(name, key)| Some((key, aws.keys.get(name)?.clone())));
+    let values = renamed
+        .into_iter()
+        .filter_map(|(name, key)| Some((key, aws.keys.get(name)?.clone())));
     Ok(values.fold(storage, |storage, (key, value)| storage.set(key, value)))
 }
 
 fn gcp(gcp: &Cloud<'_>) -> Result<Keys> {
     // The chart mounts a secret with credentials, unless the secret's name is set to "".
-    let has_secret = !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
-    let (project, file) =
-        (gcp.required("projectId")?, has_secret.then_some("/etc/teleport-secrets/gcp-credentials.json"));
-    let query =
-        format!("?projectID={project}{}", file.map(|file| format!("&credentialsPath={file}")).unwrap_or_default());
-    let audit = vec![format!("firestore://{}{query}", gcp.required("auditLogTable")?)];
-    let storage = gcp.storage("firestore", audit, format!("gs://{}{query}", gcp.required("sessionRecordingBucket")?));
-    let storage = storage.set_text("project_id", project).set_text("collection_name", gcp.required("backendTable")?);
-    Ok(file.into_iter().fold(storage, |storage, file| storage.set_text("credentials_path", file)))
+    let has_secret =
+        !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
+    let (project, file) = (
+        gcp.required("projectId")?,
+        has_secret.then_some("/etc/teleport-secrets/gcp-credentials.json"),
+    );
+    let query = format!(
+        "?projectID={project}{}",
+        file.map(|file| format!("&credentialsPath={file}"))
+            .unwrap_or_default()
+    );
+    let audit = vec![format!(
+        "firestore://{}{query}",
+        gcp.required("auditLogTable")?
+    )];
+    let storage = gcp.storage(
+        "firestore",
+        audit,
+        format!("gs://{}{query}", gcp.required("sessionRecordingBucket")?),
+    );
+    let storage = storage
+        .set_text("project_id", project)
+        .set_text("collection_name", gcp.required("backendTable")?);
+    Ok(file.into_iter().fold(storage, |storage, file| {
+        storage.set_text("credentials_path", file)
+    }))
 }
 
 fn azure(azure: &Cloud<'_>) -> Result<Keys> {
-    let (user, host) = (encode(&azure.required("databaseUser")?), azure.required("databaseHost")?);
+    let (user, host) = (
+        encode(&azure.required("databaseUser")?),
+        azure.required("databaseHost")?,
+    );
     let database = |key, default: &str| {
         let name = encode(azure.keys.text(key)?.as_deref().unwrap_or(default));
-        Ok::<_, Error>(format!("postgresql://{user}@{host}/{name}?sslmode=verify-full"))
+        Ok::<_, Error>(format!(
+            "postgresql://{user}@{host}/{name}?sslmode=verify-full"
+        ))
     };
     let audit = vec![database("auditLogDatabase", "teleport_audit")? + "#auth_mode=azure"];
-    let storage =
-        azure.storage("postgresql", audit, format!("azblob://{}", azure.required("sessionRecordingStorageAccount")?));
-    Ok(storage.set_text("conn_string", database("backendDatabase", "teleport_backend")?).set_text("auth_mode", "azure"))
+    let storage = azure.storage(
+        "postgresql",
+        audit,
+        format!(
+            "azblob://{}",
+            azure.required("sessionRecordingStorageAccount")?
+        ),
+    );
+    Ok(storage
+        .set_text(
+            "conn_string",
+            database("backendDatabase", "teleport_backend")?,
+        )
+        .set_text("auth_mode", "azure"))
 }

@@ -12,9 +12,17 @@ pub(crate) struct Keys(Vec<(String, Value)>);
 impl Keys {
     /// Returns the keys of a map, or `None` if the value is not a map.
     pub(crate) fn of(value: &Value) -> Option<Self> {
-        let Value::Map(entries) = value else { return None };
-        let entries = entries.iter().filter(|(_, node)| !matches!(node.value, Value::Null));
-        Some(Self(entries.map(|(key, node)| (key.name.clone(), node.value.clone())).collect()))
+        let Value::Map(entries) = value else {
+            return None;
+        };
+        let entries = entries
+            .iter()
+            .filter(|(_, node)| !matches!(node.value, Value::Null));
+        Some(Self(
+            entries
+                .map(|(key, node)| (key.name.clone(), node.value.clone()))
+                .collect(),
+        ))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
@@ -27,16 +35,23 @@ impl Keys {
 
     /// Returns the value of a key. As in Teleport and Helm, `""`, `0` and `false` count as not set.
     pub(crate) fn get(&self, key: &str) -> Option<&Value> {
-        self.iter().find(|(name, _)| *name == key).map(|(_, value)| value).filter(|value| match value {
-            Value::Text(text) => !text.is_empty(),
-            Value::Bool(false) | Value::Int(0) => false,
-            _ => true,
-        })
+        self.iter()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| value)
+            .filter(|value| match value {
+                Value::Text(text) => !text.is_empty(),
+                Value::Bool(false) | Value::Int(0) => false,
+                _ => true,
+            })
     }
 
     /// Returns the value of a key if it is text.
     pub(crate) fn str(&self, key: &str) -> Option<&str> {
-        if let Some(Value::Text(text)) = self.get(key) { Some(text) } else { None }
+        if let Some(Value::Text(text)) = self.get(key) {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     /// Reads a text or a whole number. Fails if the key has another type.
@@ -54,13 +69,25 @@ impl Keys {
 
     /// Reads a map inside this one. A missing map is empty.
     pub(crate) fn section(&self, key: &str) -> Result<Self> {
-        let Some(value) = self.get(key) else { return Ok(Self::default()) };
-        Self::of(value).ok_or_else(|| Error::config(format!("`{key}` must be a map of keys, found {}", value.name())))
+        let Some(value) = self.get(key) else {
+            return Ok(Self::default());
+        };
+        Self::of(value).ok_or_else(|| {
+            Error::config(format!(
+                "`{key}` must be a map of keys, found {}",
+                value.name()
+            ))
+        })
     }
 
     /// Returns only the keys in `names` that are set, in that order.
     pub(crate) fn only(&self, names: &[&str]) -> Self {
-        Self(names.iter().filter_map(|name| Some(((*name).to_owned(), self.get(name)?.clone()))).collect())
+        Self(
+            names
+                .iter()
+                .filter_map(|name| Some(((*name).to_owned(), self.get(name)?.clone())))
+                .collect(),
+        )
     }
 
     pub(crate) fn set(mut self, key: &str, value: Value) -> Self {
@@ -76,7 +103,10 @@ impl Keys {
     }
 
     pub(crate) fn set_texts(self, key: &str, texts: impl IntoIterator<Item = String>) -> Self {
-        let nodes = texts.into_iter().map(|text| Node { line: 0, value: Value::Text(text) });
+        let nodes = texts.into_iter().map(|text| Node {
+            line: 0,
+            value: Value::Text(text),
+        });
         self.set(key, Value::List(nodes.collect()))
     }
 
@@ -92,16 +122,25 @@ impl Keys {
 
     /// Sets a key of a map inside this one. `path` has dots between the keys.
     pub(crate) fn set_at(self, path: &str, value: Value) -> Self {
-        let nested = path.rsplit('.').fold(value, |value, key| Self::default().set(key, value).into_value());
+        let nested = path.rsplit('.').fold(value, |value, key| {
+            Self::default().set(key, value).into_value()
+        });
         self.merge(Self::of(&nested).unwrap_or_default())
     }
 
     pub(crate) fn into_value(self) -> Value {
-        Value::Map(self.0.into_iter().map(|(name, value)| (Key { name, line: 0 }, Node { line: 0, value })).collect())
+        Value::Map(
+            self.0
+                .into_iter()
+                .map(|(name, value)| (Key { name, line: 0 }, Node { line: 0, value }))
+                .collect(),
+        )
     }
 
     pub(crate) fn json(&self) -> serde_json::Value {
-        self.iter().map(|(key, value)| (key, value.json())).collect()
+        self.iter()
+            .map(|(key, value)| (key, value.json()))
+            .collect()
     }
 }
 
@@ -109,6 +148,9 @@ fn text(key: &str, value: &Value) -> Result<String> {
     match value {
         Value::Text(text) => Ok(text.clone()),
         Value::Int(number) => Ok(number.to_string()),
-        other => Err(Error::config(format!("`{key}` must be text, found {}", other.name()))),
+        other => Err(Error::config(format!(
+            "`{key}` must be text, found {}",
+            other.name()
+        ))),
     }
 }

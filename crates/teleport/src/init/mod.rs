@@ -76,9 +76,15 @@ pub struct Written {
 /// # Errors
 /// Config, if an input is invalid, or if no backend can be copied. Also if the configuration holds a password and the
 /// request names no file.
-pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() -> Result<bool>) -> Result<Written> {
+pub fn configuration(
+    request: &Request<'_>,
+    may_enable_streams: impl FnOnce() -> Result<bool>,
+) -> Result<Written> {
     let (format, file) = request.input;
-    let ((cluster, text), to) = (read(file, Some(format))?, request.to.map(destination).transpose()?);
+    let ((cluster, text), to) = (
+        read(file, Some(format))?,
+        request.to.map(destination).transpose()?,
+    );
     let plan = Plan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && text::has_password(&plan) {
         return Err(Error::config(
@@ -86,29 +92,54 @@ pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() ->
         ));
     }
     let enable_streams = plan.pipelines.iter().any(Pipeline::needs_stream) && may_enable_streams()?;
-    let (files, unread) = if request.backup.is_some() { files(file, &cluster) } else { Default::default() };
+    let (files, unread) = if request.backup.is_some() {
+        files(file, &cluster)
+    } else {
+        Default::default()
+    };
     let mut written = text::write(&plan, request, enable_streams, files);
-    written
-        .warnings
-        .extend(unread.iter().map(|file| format!("{} is not backed up: you cannot read it", file.display())));
+    written.warnings.extend(
+        unread
+            .iter()
+            .map(|file| format!("{} is not backed up: you cannot read it", file.display())),
+    );
     if !cluster.config["teleport"]["storage"]["audit_retention_period"].is_null() {
-        written.warnings.push("Teleport ignores `audit_retention_period`; its key is `retention_period`".to_owned());
+        written.warnings.push(
+            "Teleport ignores `audit_retention_period`; its key is `retention_period`".to_owned(),
+        );
     }
-    if plan.pipelines.iter().all(|pipeline| pipeline.part != store::Part::State) {
+    if plan
+        .pipelines
+        .iter()
+        .all(|pipeline| pipeline.part != store::Part::State)
+    {
         return Ok(written);
     }
     if let Some(own) = request.to.map(Path::new).filter(|to| to.is_file()) {
-        written.text += &text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
+        written.text +=
+            &text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
     } else if let Some(output) = request.output {
-        let name = format!("{}-standby.yaml", output.file_stem().unwrap_or_default().display());
-        let (text, notes) = standby::write(&file.display().to_string(), &text, &cluster, &plan, request.gate_image)?;
-        written.warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
+        let name = format!(
+            "{}-standby.yaml",
+            output.file_stem().unwrap_or_default().display()
+        );
+        let (text, notes) = standby::write(
+            &file.display().to_string(),
+            &text,
+            &cluster,
+            &plan,
+            request.gate_image,
+        )?;
+        written
+            .warnings
+            .extend(notes.iter().map(|note| format!("{name}: {note}")));
         written.text += &text::standby(Path::new(&name));
         written.standby = Some((output.with_file_name(name), text));
     } else {
-        written
-            .warnings
-            .push("with `-o FILE`, `init` also writes the configuration of the standby's auth servers".to_owned());
+        written.warnings.push(
+            "with `-o FILE`, `init` also writes the configuration of the standby's auth servers"
+                .to_owned(),
+        );
     }
     Ok(written)
 }
@@ -116,7 +147,11 @@ pub fn configuration(request: &Request<'_>, may_enable_streams: impl FnOnce() ->
 /// Returns the files of a cluster that this user can read on this machine, and the others that exist here.
 fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
     // The paths in a chart are those of its pods.
-    let mut all = if cluster.chart.is_none() { backup::candidates(&cluster.config) } else { Default::default() };
+    let mut all = if cluster.chart.is_none() {
+        backup::candidates(&cluster.config)
+    } else {
+        Default::default()
+    };
     all.extend(input.canonicalize());
     all.into_iter()
         .filter(|file| file.is_absolute() && file.is_file())
@@ -125,7 +160,8 @@ fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
 
 fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {
     let shown = file.display().to_string();
-    let text = read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
+    let text =
+        read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
     Ok((Cluster::parse(&shown, &text, format)?, text))
 }
 
@@ -136,7 +172,11 @@ fn destination(to: &str) -> Result<To> {
         Ok(To::Region(to.to_owned()))
     } else if path.exists() && !path.is_dir() {
         Ok(To::Cluster(Box::new(read(path, None)?.0)))
-    } else if path.is_absolute() && !path.extension().is_some_and(|ending| ending == "yaml" || ending == "yml") {
+    } else if path.is_absolute()
+        && !path
+            .extension()
+            .is_some_and(|ending| ending == "yaml" || ending == "yml")
+    {
         Ok(To::Cluster(Box::new(Cluster::in_folder(to))))
     } else {
         Err(Error::config(

@@ -45,7 +45,9 @@ impl Pipeline {
     /// Fails if Teleport could not log in to the destination, because the URI lacks the options for it.
     fn check_login(&self) -> Result<()> {
         const CLOUD_SQL: Option<&str> = Some("gcp-cloudsql");
-        let Store::Postgres(dst) = &self.dst else { return Ok(()) };
+        let Store::Postgres(dst) = &self.dst else {
+            return Ok(());
+        };
         let unsaid = match &self.src {
             Store::Postgres(src) if !dst.has("auth_mode") => src.str("auth_mode"),
             _ => None,
@@ -57,7 +59,9 @@ impl Pipeline {
                 self.part.option()
             )));
         }
-        if unsaid == CLOUD_SQL || (dst.str("auth_mode") == CLOUD_SQL && dst.get("gcp_connection_name").is_none()) {
+        if unsaid == CLOUD_SQL
+            || (dst.str("auth_mode") == CLOUD_SQL && dst.get("gcp_connection_name").is_none())
+        {
             return Err(Error::config(format!(
                 "cannot use `{}`: Teleport finds Cloud SQL by its connection name; end the URI with \
                  `#auth_mode=gcp-cloudsql&gcp_connection_name=PROJECT:REGION:INSTANCE`, or with `#auth_mode=` for a \
@@ -78,48 +82,90 @@ impl Plan {
     pub(super) fn new(cluster: &Cluster, to: Option<&To>, request: &Request<'_>) -> Result<Self> {
         let (region, standby) = match to {
             Some(To::Region(region)) if cluster.region.as_ref() == Some(region) => {
-                return Err(Error::config("cannot use `--to`: the cluster is in that region; name another one"));
+                return Err(Error::config(
+                    "cannot use `--to`: the cluster is in that region; name another one",
+                ));
             }
             Some(To::Region(region)) => (Some(region.clone()), None),
             Some(To::Cluster(standby)) => (None, Some(standby)),
             None => (None, None),
         };
-        let default_region = region.as_ref().or(standby.and_then(|standby| standby.region.as_ref()));
-        let storage = Keys::default().set_text("region", default_region.cloned().unwrap_or_default());
+        let default_region = region
+            .as_ref()
+            .or(standby.and_then(|standby| standby.region.as_ref()));
+        let storage =
+            Keys::default().set_text("region", default_region.cloned().unwrap_or_default());
         let option = |part, uri: &str| from_option(part, uri, &storage);
-        let mut plan = Self { region, ..Self::default() };
+        let mut plan = Self {
+            region,
+            ..Self::default()
+        };
 
-        let state = request.to_state.map(|uri| option(Part::State, uri)).transpose()?;
-        let state = state.map(|dst| inherit(dst, &cluster.state)).or(standby.map(|standby| standby.state.clone()));
+        let state = request
+            .to_state
+            .map(|uri| option(Part::State, uri))
+            .transpose()?;
+        let state = state
+            .map(|dst| inherit(dst, &cluster.state))
+            .or(standby.map(|standby| standby.state.clone()));
         plan.add("state", Part::State, "teleport", &cluster.state, state);
         if request.backup.is_some() && plan.pipelines.is_empty() {
             if let Store::Unsupported(name) = &cluster.state {
-                return Err(Error::config(format!("cannot use `--backup-to`: driftless cannot read {name}")));
+                return Err(Error::config(format!(
+                    "cannot use `--backup-to`: driftless cannot read {name}"
+                )));
             }
             plan.backed_up = Some(cluster.state.clone());
         }
 
-        let audit = request.to_audit.iter().map(|uri| option(Part::Audit, uri)).collect::<Result<_>>()?;
+        let audit = request
+            .to_audit
+            .iter()
+            .map(|uri| option(Part::Audit, uri))
+            .collect::<Result<_>>()?;
         // The standby's file is made from the cluster's, and keeps its `audit_events_uri`.
-        let keeps_uris = standby.is_some_and(|one| one.config.is_null()) && cluster.audit[0].data_dir().is_none();
-        let logs = standby.iter().flat_map(|standby| &standby.audit).map(|log| match log.data_dir() {
-            Some(folder) if keeps_uris => Store::Files(Keys::default().set_text("path", format!("{folder}/log"))),
-            _ => log.clone(),
-        });
+        let keeps_uris = standby.is_some_and(|one| one.config.is_null())
+            && cluster.audit[0].data_dir().is_none();
+        let logs = standby
+            .iter()
+            .flat_map(|standby| &standby.audit)
+            .map(|log| match log.data_dir() {
+                Some(folder) if keeps_uris => {
+                    Store::Files(Keys::default().set_text("path", format!("{folder}/log")))
+                }
+                _ => log.clone(),
+            });
         plan.add_audit(&cluster.audit, audit, logs.collect())?;
 
-        let recordings = request.to_recordings.map(|uri| option(Part::Recordings, uri)).transpose()?;
+        let recordings = request
+            .to_recordings
+            .map(|uri| option(Part::Recordings, uri))
+            .transpose()?;
         let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
-        plan.add("recordings", Part::Recordings, "recordings", &cluster.recordings, recordings);
+        plan.add(
+            "recordings",
+            Part::Recordings,
+            "recordings",
+            &cluster.recordings,
+            recordings,
+        );
 
         plan.pipelines.iter().try_for_each(Pipeline::check_login)?;
         if plan.pipelines.is_empty() && plan.backed_up.is_none() {
-            return Err(Error::config(format!("cannot write a configuration: {}", plan.not_copied.join("; "))));
+            return Err(Error::config(format!(
+                "cannot write a configuration: {}",
+                plan.not_copied.join("; ")
+            )));
         }
         Ok(plan)
     }
 
-    fn add_audit(&mut self, sources: &[Store], mut options: Vec<Store>, mut standby: Vec<Store>) -> Result<()> {
+    fn add_audit(
+        &mut self,
+        sources: &[Store],
+        mut options: Vec<Store>,
+        mut standby: Vec<Store>,
+    ) -> Result<()> {
         let mut chosen = vec![None; sources.len()];
         assign(sources, &mut options, &mut chosen, inherit);
         if let Some(unused) = options.first() {
@@ -133,7 +179,11 @@ impl Plan {
         let mut number = 0;
         for (src, dst) in sources.iter().zip(chosen) {
             number += usize::from(!matches!(src, Store::Unsupported(_)));
-            let name = if number == 1 { "audit".to_owned() } else { format!("audit-{number}") };
+            let name = if number == 1 {
+                "audit".to_owned()
+            } else {
+                format!("audit-{number}")
+            };
             match src {
                 Store::Athena { .. } => self.add_athena(&name, src, dst.as_ref()),
                 _ => self.add(&name, Part::Audit, "audit", src, dst),
@@ -145,15 +195,29 @@ impl Plan {
     /// Adds one pipeline for each of Athena's two locations in S3.
     fn add_athena(&mut self, name: &str, src: &Store, dst: Option<&Store>) {
         let locations = |store: Option<&Store>| match store {
-            Some(Store::Athena { events, large_events }) => [Some(events.clone()), large_events.clone()],
+            Some(Store::Athena {
+                events,
+                large_events,
+            }) => [Some(events.clone()), large_events.clone()],
             _ => [None, None],
         };
-        let is_first = self.pipelines.iter().all(|pipeline| pipeline.layout != "raw");
+        let is_first = self
+            .pipelines
+            .iter()
+            .all(|pipeline| pipeline.layout != "raw");
         let large = format!("{}-large-events", if is_first { "audit" } else { name });
         let pairs = locations(Some(src)).into_iter().zip(locations(dst));
-        for ((name, layout), (src, dst)) in [(name, "athena"), (&large, "raw")].into_iter().zip(pairs) {
+        for ((name, layout), (src, dst)) in
+            [(name, "athena"), (&large, "raw")].into_iter().zip(pairs)
+        {
             if let Some(src) = src {
-                self.add(name, Part::Audit, layout, &Store::Objects(src), dst.map(Store::Objects));
+                self.add(
+                    name,
+                    Part::Audit,
+                    layout,
+                    &Store::Objects(src),
+                    dst.map(Store::Objects),
+                );
             }
         }
         self.not_copied.push(
@@ -164,7 +228,14 @@ impl Plan {
     }
 
     /// Adds a pipeline, or the reason why there is none. Without a `dst`, derives one from the region.
-    fn add(&mut self, name: &str, part: Part, layout: &'static str, src: &Store, dst: Option<Store>) {
+    fn add(
+        &mut self,
+        name: &str,
+        part: Part,
+        layout: &'static str,
+        src: &Store,
+        dst: Option<Store>,
+    ) {
         let what = match layout {
             "athena" => "Athena's `locationS3`".to_owned(),
             "raw" => "Athena's `largeEventsS3`".to_owned(),
@@ -173,15 +244,23 @@ impl Plan {
         if let Store::Unsupported(kind) = src {
             let why = match kind.as_str() {
                 "stdout" => "Teleport only prints them",
-                kind if ACTIVE_ACTIVE.contains(&kind) => "that backend is active in several regions by itself",
+                kind if ACTIVE_ACTIVE.contains(&kind) => {
+                    "that backend is active in several regions by itself"
+                }
                 _ => "driftless cannot read that backend",
             };
-            return self.not_copied.push(format!("not copied: {what}, because {why}"));
+            return self
+                .not_copied
+                .push(format!("not copied: {what}, because {why}"));
         }
         let mut notes = Vec::new();
         let dst = match (dst, &self.region) {
-            (Some(Store::Unsupported(_)), _) => Err("driftless cannot write to the standby's backend"),
-            (Some(dst), _) if dst.address() == src.address() => Err("the destination is the source itself"),
+            (Some(Store::Unsupported(_)), _) => {
+                Err("driftless cannot write to the standby's backend")
+            }
+            (Some(dst), _) if dst.address() == src.address() => {
+                Err("the destination is the source itself")
+            }
             (Some(dst), _) => Ok(dst),
             (None, Some(region)) => region::derive(src, region, &mut notes),
             (None, None) => Err("you named no destination that can hold this data"),
@@ -198,18 +277,26 @@ impl Plan {
                         }
                     },
                 ));
-                self.pipelines.push(Pipeline { name: name.to_owned(), part, layout, src: src.clone(), dst, notes })
+                self.pipelines.push(Pipeline {
+                    name: name.to_owned(),
+                    part,
+                    layout,
+                    src: src.clone(),
+                    dst,
+                    notes,
+                })
             }
             Err(why) => {
                 let (option, forms) = (part.option(), forms(layout));
-                self.not_copied.push(format!("not copied: {what}, because {why}; add `{option}` with {forms}"));
+                self.not_copied.push(format!(
+                    "not copied: {what}, because {why}; add `{option}` with {forms}"
+                ));
             }
         }
     }
 }
 
-const AUDIT_ROUTES: &str =
-    "driftless copies DynamoDB, Firestore, PostgreSQL or log files into any of these, and Athena into Athena";
+const AUDIT_ROUTES: &str = "driftless copies DynamoDB, Firestore, PostgreSQL or log files into any of these, and Athena into Athena";
 
 /// Returns the kinds of URI that a destination of this layout may have, for messages.
 fn forms(layout: &str) -> &'static str {
@@ -224,12 +311,14 @@ fn forms(layout: &str) -> &'static str {
 /// Reads the value of `--to-state`, `--to-audit` or `--to-recordings`.
 fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
-        (Store::Unsupported(_), Part::State) => {
-            Err(Error::config(format!("the URI must begin with {}", forms("teleport"))))
-        }
-        (Store::Unsupported(_), Part::Recordings) => {
-            Err(Error::config(format!("the URI must begin with {}", forms("recordings"))))
-        }
+        (Store::Unsupported(_), Part::State) => Err(Error::config(format!(
+            "the URI must begin with {}",
+            forms("teleport")
+        ))),
+        (Store::Unsupported(_), Part::Recordings) => Err(Error::config(format!(
+            "the URI must begin with {}",
+            forms("recordings")
+        ))),
         (Store::Unsupported(_), Part::Audit) => Err(Error::config(AUDIT_ROUTES)),
         (store, _) => Ok(store),
     });
@@ -239,11 +328,12 @@ fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
 /// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.
 fn inherit(dst: Store, src: &Store) -> Store {
     if let (Store::Etcd(src), Store::Etcd(dst)) = (src, &dst)
-        && src
-            .texts("peers")
-            .unwrap_or_default()
-            .iter()
-            .any(|peer| dst.texts("peers").unwrap_or_default().iter().any(|host| peer.rsplit('/').next() == Some(host)))
+        && src.texts("peers").unwrap_or_default().iter().any(|peer| {
+            dst.texts("peers")
+                .unwrap_or_default()
+                .iter()
+                .any(|host| peer.rsplit('/').next() == Some(host))
+        })
     {
         // Another prefix of the same cluster needs the same certificates.
         return Store::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
@@ -258,21 +348,40 @@ fn inherit(dst: Store, src: &Store) -> Store {
     match dst {
         Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
         Store::Postgres(keys) => Store::Postgres(inherited.only(&[RETENTION]).merge(keys)),
-        Store::Firestore(keys) => Store::Firestore(src.only(&[RETENTION, "credentials_path"]).merge(keys)),
+        Store::Firestore(keys) => {
+            Store::Firestore(src.only(&[RETENTION, "credentials_path"]).merge(keys))
+        }
         other => other,
     }
 }
 
 /// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
 /// `sources`. Prefers a destination of the same type as the source.
-fn assign(sources: &[Store], free: &mut Vec<Store>, chosen: &mut [Option<Store>], adapt: fn(Store, &Store) -> Store) {
+fn assign(
+    sources: &[Store],
+    free: &mut Vec<Store>,
+    chosen: &mut [Option<Store>],
+    adapt: fn(Store, &Store) -> Store,
+) {
     let is_searched = |store: &Store| {
-        matches!(store, Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_) | Store::Files(_))
+        matches!(
+            store,
+            Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_) | Store::Files(_)
+        )
     };
     for may_convert in [false, true] {
-        for (src, chosen) in sources.iter().zip(chosen.iter_mut()).filter(|(_, chosen)| chosen.is_none()) {
-            let fits = |dst: &Store| dst.name() == src.name() || (may_convert && is_searched(src) && is_searched(dst));
-            *chosen = free.iter().position(fits).map(|index| adapt(free.remove(index), src));
+        for (src, chosen) in sources
+            .iter()
+            .zip(chosen.iter_mut())
+            .filter(|(_, chosen)| chosen.is_none())
+        {
+            let fits = |dst: &Store| {
+                dst.name() == src.name() || (may_convert && is_searched(src) && is_searched(dst))
+            };
+            *chosen = free
+                .iter()
+                .position(fits)
+                .map(|index| adapt(free.remove(index), src));
         }
     }
 }

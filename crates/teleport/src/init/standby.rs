@@ -11,11 +11,25 @@ use super::store::{FIRESTORE, Part, RETENTION, Store, dynamodb_retention};
 use super::uri::Uri;
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
-const ADDRESS: [&str; 7] = ["table_name", "collection_name", "conn_string", FEED, "peers", "prefix", "path"];
+const ADDRESS: [&str; 7] = [
+    "table_name",
+    "collection_name",
+    "conn_string",
+    FEED,
+    "peers",
+    "prefix",
+    "path",
+];
 const LOGIN: [&str; 3] = ["auth_mode", "gcp_connection_name", "gcp_ip_type"];
 const FEED: &str = "change_feed_conn_string";
 /// The keys for etcd that stay unless the destination sets them.
-const ETCD: [&str; 5] = ["tls_ca_file", "tls_cert_file", "tls_key_file", "username", "password_file"];
+const ETCD: [&str; 5] = [
+    "tls_ca_file",
+    "tls_cert_file",
+    "tls_key_file",
+    "username",
+    "password_file",
+];
 
 /// The text of a cluster's file, while it becomes the standby's.
 struct Draft<'a> {
@@ -36,12 +50,22 @@ pub(super) fn write(
     plan: &Plan,
     gate_image: Option<&str>,
 ) -> Result<(String, Vec<String>)> {
-    let region = plan.pipelines.iter().find_map(|pipeline| match &pipeline.dst {
-        Store::DynamoDb(keys) => keys.str("region").map(str::to_owned),
-        Store::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
-        _ => None,
-    });
-    let mut draft = Draft { file, text: without_empty_end(text).to_owned(), cluster, plan, region, notes: Vec::new() };
+    let region = plan
+        .pipelines
+        .iter()
+        .find_map(|pipeline| match &pipeline.dst {
+            Store::DynamoDb(keys) => keys.str("region").map(str::to_owned),
+            Store::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
+            _ => None,
+        });
+    let mut draft = Draft {
+        file,
+        text: without_empty_end(text).to_owned(),
+        cluster,
+        plan,
+        region,
+        notes: Vec::new(),
+    };
     draft.chart(gate_image)?;
     draft.data_dir()?;
     draft.state()?;
@@ -59,7 +83,8 @@ impl<'a> Draft<'a> {
     /// State and events may share a collection, and so an address.
     fn replica(&self, part: Part, source: &Store) -> Option<&'a Store> {
         let mut all = self.plan.pipelines.iter();
-        all.find(|pipeline| pipeline.part == part && pipeline.src.address() == source.address()).map(|one| &one.dst)
+        all.find(|pipeline| pipeline.part == part && pipeline.src.address() == source.address())
+            .map(|one| &one.dst)
     }
 
     fn read(&self) -> Result<Cluster> {
@@ -73,11 +98,17 @@ impl<'a> Draft<'a> {
     /// Sets a value of the chart wherever the file has it: at the top, and under `auth:`. Adds it under `auth:` if
     /// `may_add`.
     fn set_value(&mut self, path: &[&str], value: &Value, mut may_add: bool) -> Result<()> {
-        let wrapper = self.cluster.chart.as_ref().and_then(|chart| chart.wrapper.as_deref());
+        let wrapper = self
+            .cluster
+            .chart
+            .as_ref()
+            .and_then(|chart| chart.wrapper.as_deref());
         let top = tree::parse(self.file, &self.text)?.value.json();
         for section in [&[][..], &["auth"]] {
             let path = [wrapper.as_slice(), section, path].concat();
-            if !path.iter().fold(&top, |map, key| &map[key]).is_null() || (may_add && !section.is_empty()) {
+            if !path.iter().fold(&top, |map, key| &map[key]).is_null()
+                || (may_add && !section.is_empty())
+            {
                 (self.text, may_add) = (edit::set(self.file, &self.text, &path, value)?, false);
             }
         }
@@ -100,17 +131,32 @@ impl<'a> Draft<'a> {
 
     /// Changes the chart's own values for AWS, and adds the gate. All other addresses go into `teleportConfig`.
     fn chart(&mut self, gate_image: Option<&str>) -> Result<()> {
-        let Some(chart) = &self.cluster.chart else { return Ok(()) };
+        let Some(chart) = &self.cluster.chart else {
+            return Ok(());
+        };
         let name = |part, source: &Store| match (source, self.replica(part, source)?) {
-            (Store::DynamoDb(_), Store::DynamoDb(keys)) => keys.str("table_name").map(str::to_owned),
-            (_, Store::Objects(uri)) if uri.scheme == "s3" => Some(format!("{}{}", uri.host, uri.path)),
+            (Store::DynamoDb(_), Store::DynamoDb(keys)) => {
+                keys.str("table_name").map(str::to_owned)
+            }
+            (_, Store::Objects(uri)) if uri.scheme == "s3" => {
+                Some(format!("{}{}", uri.host, uri.path))
+            }
             _ => None,
         };
         let aws = [
             ("region", self.region.clone()),
             ("backendTable", name(Part::State, &self.cluster.state)),
-            ("auditLogTable", self.cluster.audit.iter().find_map(|source| name(Part::Audit, source))),
-            ("sessionRecordingBucket", name(Part::Recordings, &self.cluster.recordings)),
+            (
+                "auditLogTable",
+                self.cluster
+                    .audit
+                    .iter()
+                    .find_map(|source| name(Part::Audit, source)),
+            ),
+            (
+                "sessionRecordingBucket",
+                name(Part::Recordings, &self.cluster.recordings),
+            ),
         ];
         for (key, value) in aws.into_iter().filter(|(_, value)| value.is_some()) {
             self.set_value(&["aws", key], &value.into(), false)?;
@@ -128,12 +174,22 @@ impl<'a> Draft<'a> {
                 "initContainers",
                 json!({"name": "gate", "image": image, "args": ["gate", "--wait", "-c", "/etc/driftless/clone.yaml"]}),
             ),
-            ("extraVolumes", json!({"name": "driftless", "secret": {"secretName": "driftless"}})),
-            ("extraVolumeMounts", json!({"name": "driftless", "mountPath": "/etc/driftless", "readOnly": true})),
+            (
+                "extraVolumes",
+                json!({"name": "driftless", "secret": {"secretName": "driftless"}}),
+            ),
+            (
+                "extraVolumeMounts",
+                json!({"name": "driftless", "mountPath": "/etc/driftless", "readOnly": true}),
+            ),
         ];
         for (key, entry) in gate {
             // A list under `auth:` replaces the one at the top, which proxies get too.
-            let others = chart.values[key].as_array().into_iter().flatten().filter(|one| one["name"] != entry["name"]);
+            let others = chart.values[key]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|one| one["name"] != entry["name"]);
             let all = others.chain([&entry]).cloned().collect();
             self.text = edit::set(
                 self.file,
@@ -147,7 +203,12 @@ impl<'a> Draft<'a> {
 
     /// Teleport finds the old events of its default log only in `log` of its `data_dir`.
     fn data_dir(&mut self) -> Result<()> {
-        let Some(folder) = self.plan.pipelines.iter().find_map(|pipeline| pipeline.dst.data_dir()) else {
+        let Some(folder) = self
+            .plan
+            .pipelines
+            .iter()
+            .find_map(|pipeline| pipeline.dst.data_dir())
+        else {
             return Ok(());
         };
         self.notes
@@ -156,7 +217,9 @@ impl<'a> Draft<'a> {
     }
 
     fn state(&mut self) -> Result<()> {
-        let Some(replica) = self.replica(Part::State, &self.cluster.state) else { return Ok(()) };
+        let Some(replica) = self.replica(Part::State, &self.cluster.state) else {
+            return Ok(());
+        };
         let (kind, keys) = match replica {
             _ if self.read()?.state.address() == replica.address() => return Ok(()),
             Store::DynamoDb(keys) => ("dynamodb", keys),
@@ -169,30 +232,49 @@ impl<'a> Draft<'a> {
         if replica.name() != self.cluster.state.name() || self.storage("type").is_null() {
             self.set_storage("type", kind)?;
         }
-        let has_firestore = [replica, &self.cluster.state].iter().any(|store| matches!(store, Store::Firestore(_)));
-        let firestore = FIRESTORE.into_iter().filter(|_| has_firestore).map(|(key, _)| key);
-        for key in ADDRESS.into_iter().chain(firestore).chain(LOGIN).chain(ETCD.into_iter().filter(|key| keys.has(key)))
+        let has_firestore = [replica, &self.cluster.state]
+            .iter()
+            .any(|store| matches!(store, Store::Firestore(_)));
+        let firestore = FIRESTORE
+            .into_iter()
+            .filter(|_| has_firestore)
+            .map(|(key, _)| key);
+        for key in ADDRESS
+            .into_iter()
+            .chain(firestore)
+            .chain(LOGIN)
+            .chain(ETCD.into_iter().filter(|key| keys.has(key)))
         {
             self.set_storage(key, keys.json()[key].take())?;
         }
         if kind == "postgresql" && self.storage(FEED).is_string() && !keys.has(FEED) {
-            self.notes.push(format!("it has no `{FEED}`; add one unless the user of `conn_string` may replicate"));
+            self.notes.push(format!(
+                "it has no `{FEED}`; add one unless the user of `conn_string` may replicate"
+            ));
         }
         Ok(())
     }
 
     fn audit(&mut self) -> Result<()> {
         let known = self.storage("audit_events_uri");
-        let texts =
-            known.as_array().map_or(std::slice::from_ref(known), Vec::as_slice).iter().filter_map(Value::as_str);
+        let texts = known
+            .as_array()
+            .map_or(std::slice::from_ref(known), Vec::as_slice)
+            .iter()
+            .filter_map(Value::as_str);
         let mut texts: Vec<String> = texts.map(str::to_owned).collect();
         if let [log] = &self.cluster.audit[..]
             && let Some(folder) = log.data_dir()
-            && self.replica(Part::Audit, log).is_some_and(|replica| replica.data_dir().is_none())
+            && self
+                .replica(Part::Audit, log)
+                .is_some_and(|replica| replica.data_dir().is_none())
         {
             texts.push(Uri::of_folder(&format!("{folder}/log")).to_string());
         }
-        let uris = texts.iter().zip(&self.cluster.audit).map(|(text, source)| self.uri(Part::Audit, text, source));
+        let uris = texts
+            .iter()
+            .zip(&self.cluster.audit)
+            .map(|(text, source)| self.uri(Part::Audit, text, source));
         let uris = uris.collect::<Result<Vec<_>>>()?;
         match &uris[..] {
             [] => Ok(()),
@@ -204,11 +286,15 @@ impl<'a> Draft<'a> {
     fn recordings(&mut self) -> Result<()> {
         let source = &self.cluster.recordings;
         let uri = match (
-            self.storage("audit_sessions_uri").as_str().filter(|text| !text.is_empty()),
+            self.storage("audit_sessions_uri")
+                .as_str()
+                .filter(|text| !text.is_empty()),
             self.replica(Part::Recordings, source),
         ) {
             (Some(text), _) => self.uri(Part::Recordings, text, source)?,
-            (None, Some(replica @ Store::Objects(uri))) if self.read()?.recordings.address() != replica.address() => {
+            (None, Some(replica @ Store::Objects(uri)))
+                if self.read()?.recordings.address() != replica.address() =>
+            {
                 uri.to_string()
             }
             (None, _) => return Ok(()),
@@ -220,15 +306,31 @@ impl<'a> Draft<'a> {
     fn uri(&mut self, part: Part, text: &str, source: &Store) -> Result<String> {
         let (old, replica) = (Uri::parse(text)?, self.replica(part, source));
         let is_converted = replica.is_some_and(|replica| replica.name() != source.name());
-        let retention = replica
-            .and_then(Store::retention)
-            .filter(|new| Some(*new) != if is_converted { Some(Retention::USUAL) } else { source.retention() });
+        let retention = replica.and_then(Store::retention).filter(|new| {
+            Some(*new)
+                != if is_converted {
+                    Some(Retention::USUAL)
+                } else {
+                    source.retention()
+                }
+        });
         let new = match (source, replica) {
-            (Store::Athena { events, large_events }, _) => {
-                let locations = [("locationS3", Some(events)), ("largeEventsS3", large_events.as_ref())];
+            (
+                Store::Athena {
+                    events,
+                    large_events,
+                },
+                _,
+            ) => {
+                let locations = [
+                    ("locationS3", Some(events)),
+                    ("largeEventsS3", large_events.as_ref()),
+                ];
                 locations.into_iter().fold(old.clone(), |uri, (key, from)| {
                     match from.and_then(|from| self.replica(part, &Store::Objects(from.clone()))) {
-                        Some(Store::Objects(to)) => uri.with(key, Some(&format!("s3://{}{}", to.host, to.path))),
+                        Some(Store::Objects(to)) => {
+                            uri.with(key, Some(&format!("s3://{}{}", to.host, to.path)))
+                        }
                         _ => uri,
                     }
                 })
@@ -237,28 +339,47 @@ impl<'a> Draft<'a> {
                 if let Some(retention) = retention {
                     self.set_storage(RETENTION, dynamodb_retention(retention))?;
                 }
-                let mut uri = if is_converted { Uri::parse("dynamodb://")? } else { old.clone() };
+                let mut uri = if is_converted {
+                    Uri::parse("dynamodb://")?
+                } else {
+                    old.clone()
+                };
                 uri.host = keys.str("table_name").unwrap_or_default().to_owned();
-                uri.with("region", keys.str("region")).with("endpoint", keys.str("endpoint"))
+                uri.with("region", keys.str("region"))
+                    .with("endpoint", keys.str("endpoint"))
             }
             (_, Some(Store::Firestore(keys))) => {
-                let mut uri = if is_converted { Uri::parse("firestore://")? } else { old.clone() };
+                let mut uri = if is_converted {
+                    Uri::parse("firestore://")?
+                } else {
+                    old.clone()
+                };
                 uri.host = keys.str("collection_name").unwrap_or_default().to_owned();
-                let uri = FIRESTORE.into_iter().fold(uri, |uri, (key, name)| uri.with(name, keys.str(key)));
+                let uri = FIRESTORE
+                    .into_iter()
+                    .fold(uri, |uri, (key, name)| uri.with(name, keys.str(key)));
                 retention.into_iter().fold(uri, Uri::with_retention)
             }
             (_, Some(Store::Postgres(keys))) => {
                 let mut uri = Uri::parse(keys.str("conn_string").unwrap_or_default())?;
                 uri.fragment.clone_from(&old.fragment);
-                let uri = LOGIN.into_iter().fold(uri, |uri, key| uri.with_option(key, keys.str(key)));
+                let uri = LOGIN
+                    .into_iter()
+                    .fold(uri, |uri, key| uri.with_option(key, keys.str(key)));
                 retention.into_iter().fold(uri, Uri::with_retention)
             }
             (_, Some(Store::Files(keys))) => Uri::of_folder(keys.str("path").unwrap_or_default()),
             (_, Some(Store::Objects(uri))) => uri.clone(),
             _ => return Ok(text.to_owned()),
         };
-        let is_implied = !old.parameters().has("region") && new.parameters().str("region") == self.region.as_deref();
-        Ok(if is_implied { new.with("region", None) } else { new }.to_string())
+        let is_implied = !old.parameters().has("region")
+            && new.parameters().str("region") == self.region.as_deref();
+        Ok(if is_implied {
+            new.with("region", None)
+        } else {
+            new
+        }
+        .to_string())
     }
 
     /// Changes the region, and notes what else belongs to the old region or machine.
@@ -268,7 +389,10 @@ impl<'a> Draft<'a> {
         if let Some(region) = self.region.clone() {
             self.set_storage("region", region.as_str())?;
             if key_store["aws_kms"].is_object() {
-                self.set(&["auth_service", "ca_key_params", "aws_kms", "region"], &region.into())?;
+                self.set(
+                    &["auth_service", "ca_key_params", "aws_kms", "region"],
+                    &region.into(),
+                )?;
             }
         }
         if key_store.is_object() {
@@ -278,12 +402,27 @@ impl<'a> Draft<'a> {
                     .into(),
             );
         }
-        let old = self.cluster.region.as_deref().filter(|old| self.region.as_deref().is_some_and(|new| new != *old));
-        for (index, line) in self.text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with('#')) {
-            let word = old.into_iter().chain(["advertise_ip"]).find(|word| line.contains(word));
-            self.notes.extend(
-                word.map(|word| format!("line {} has `{word}`, which may work only for the old cluster", index + 1)),
-            );
+        let old = self
+            .cluster
+            .region
+            .as_deref()
+            .filter(|old| self.region.as_deref().is_some_and(|new| new != *old));
+        for (index, line) in self
+            .text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| !line.trim_start().starts_with('#'))
+        {
+            let word = old
+                .into_iter()
+                .chain(["advertise_ip"])
+                .find(|word| line.contains(word));
+            self.notes.extend(word.map(|word| {
+                format!(
+                    "line {} has `{word}`, which may work only for the old cluster",
+                    index + 1
+                )
+            }));
         }
         Ok(())
     }

@@ -92,39 +92,71 @@ impl Store {
         let uri = Uri::parse(text)?;
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
-            (_, "dynamodb" | "etcd" | "firestore" | "s3" | "gs" | "azblob") if uri.host.is_empty() => {
-                return Err(Error::config("the URI names no table, host or bucket after `://`"));
+            (_, "dynamodb" | "etcd" | "firestore" | "s3" | "gs" | "azblob")
+                if uri.host.is_empty() =>
+            {
+                return Err(Error::config(
+                    "the URI names no table, host or bucket after `://`",
+                ));
             }
-            (_, "file" | "sqlite") if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) => {
+            (_, "file" | "sqlite")
+                if uri.path.is_empty() || !["", "localhost"].contains(&uri.host.as_str()) =>
+            {
                 return Err(Error::config(
                     "the URI must have three slashes before the folder, as in file:///mnt/standby",
                 ));
             }
             (Part::State | Part::Audit, "dynamodb") => {
-                let shared = storage.only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());
+                let shared = storage
+                    .only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());
                 Self::DynamoDb(shared.merge(parameters).set_text("table_name", uri.host))
             }
             (Part::State | Part::Audit, "firestore") => firestore(&uri)?,
             (Part::State | Part::Audit, "postgresql" | "postgres") => postgres(uri),
             (Part::State, "sqlite") if uri.path.ends_with("/sqlite.db") => {
-                return Err(Error::config("the URI must name the folder; leave out /sqlite.db"));
+                return Err(Error::config(
+                    "the URI must name the folder; leave out /sqlite.db",
+                ));
             }
-            (Part::State, "sqlite") => Self::Sqlite(Keys::default().set_text("path", decode(&uri.path))),
+            (Part::State, "sqlite") => {
+                Self::Sqlite(Keys::default().set_text("path", decode(&uri.path)))
+            }
             (Part::State, "etcd") => {
-                let prefix = if uri.path.is_empty() { "/teleport".to_owned() } else { decode(&uri.path) };
-                Self::Etcd(parameters.set_texts("peers", uri.host.split(',').map(decode)).set_text("prefix", prefix))
+                let prefix = if uri.path.is_empty() {
+                    "/teleport".to_owned()
+                } else {
+                    decode(&uri.path)
+                };
+                Self::Etcd(
+                    parameters
+                        .set_texts("peers", uri.host.split(',').map(decode))
+                        .set_text("prefix", prefix),
+                )
             }
             (Part::Audit, "athena") => {
                 let region = parameters.str("region").or(storage.str("region"));
-                let bucket = |key| parameters.str(key).map(|text| Uri::parse(text).map(|uri| with_region(uri, region)));
-                let events = bucket("locationS3").ok_or_else(|| Error::config("it lacks `locationS3`"))??;
-                Self::Athena { events, large_events: bucket("largeEventsS3").transpose()? }
+                let bucket = |key| {
+                    parameters
+                        .str(key)
+                        .map(|text| Uri::parse(text).map(|uri| with_region(uri, region)))
+                };
+                let events = bucket("locationS3")
+                    .ok_or_else(|| Error::config("it lacks `locationS3`"))??;
+                Self::Athena {
+                    events,
+                    large_events: bucket("largeEventsS3").transpose()?,
+                }
             }
-            (Part::Audit, "file") => Self::Files(Keys::default().set_text("path", decode(&uri.path))),
+            (Part::Audit, "file") => {
+                Self::Files(Keys::default().set_text("path", decode(&uri.path)))
+            }
             (Part::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
                 Self::Objects(with_region(uri, storage.str("region")))
             }
-            (Part::Audit, "s3") => Self::Athena { events: with_region(uri, storage.str("region")), large_events: None },
+            (Part::Audit, "s3") => Self::Athena {
+                events: with_region(uri, storage.str("region")),
+                large_events: None,
+            },
             _ => Self::Unsupported(uri.scheme),
         })
     }
@@ -151,24 +183,44 @@ impl Store {
 
     /// Returns how long Teleport keeps audit events here; `None` unless this is a table.
     pub(crate) fn retention(&self) -> Option<Retention> {
-        let (Self::DynamoDb(keys) | Self::Firestore(keys) | Self::Postgres(keys)) = self else { return None };
-        keys.str(RETENTION).map_or(Some(Retention::USUAL), Retention::parse)
+        let (Self::DynamoDb(keys) | Self::Firestore(keys) | Self::Postgres(keys)) = self else {
+            return None;
+        };
+        keys.str(RETENTION)
+            .map_or(Some(Retention::USUAL), Retention::parse)
     }
 
     /// Returns the `data_dir` whose default log this is.
     pub(crate) fn data_dir(&self) -> Option<&str> {
-        if let Self::Files(keys) = self { keys.str("data_dir") } else { None }
+        if let Self::Files(keys) = self {
+            keys.str("data_dir")
+        } else {
+            None
+        }
     }
 
     /// Returns the type of store, and the values that distinguish it from other stores of that type.
     pub(crate) fn address(&self) -> (&str, Vec<String>) {
         let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
-            names.iter().flat_map(|name| keys.texts(name).unwrap_or_default()).collect()
+            names
+                .iter()
+                .flat_map(|name| keys.texts(name).unwrap_or_default())
+                .collect()
         };
         let address = match self {
             Self::DynamoDb(keys) | Self::Postgres(keys) | Self::Etcd(keys) | Self::Sqlite(keys) => {
-                let names = ["table_name", "region", "endpoint", "profile", "role_arn", "access_key"];
-                values(keys, &[&names[..], &["conn_string", "peers", "prefix", "path"]].concat())
+                let names = [
+                    "table_name",
+                    "region",
+                    "endpoint",
+                    "profile",
+                    "role_arn",
+                    "access_key",
+                ];
+                values(
+                    keys,
+                    &[&names[..], &["conn_string", "peers", "prefix", "path"]].concat(),
+                )
             }
             Self::Firestore(keys) => {
                 let mut parts = values(keys, &["project_id", "database_id", "collection_name"]);
@@ -177,12 +229,25 @@ impl Store {
             }
             Self::Files(keys) => {
                 let log = keys.str("data_dir").map(|folder| format!("{folder}/log"));
-                Vec::from_iter(log.or(keys.str("path").map(|path| path.trim_end_matches('/').to_owned())))
+                Vec::from_iter(
+                    log.or(keys
+                        .str("path")
+                        .map(|path| path.trim_end_matches('/').to_owned())),
+                )
             }
             // The name of a bucket is the same in all regions.
             Self::Objects(uri) | Self::Athena { events: uri, .. } => {
-                let place = format!("{}{}#{}", uri.host, uri.path.trim_end_matches('/'), uri.fragment);
-                [vec![place], values(&uri.parameters(), &["endpoint", "path"])].concat()
+                let place = format!(
+                    "{}{}#{}",
+                    uri.host,
+                    uri.path.trim_end_matches('/'),
+                    uri.fragment
+                );
+                [
+                    vec![place],
+                    values(&uri.parameters(), &["endpoint", "path"]),
+                ]
+                .concat()
             }
             Self::Unsupported(_) => Vec::new(),
         };
@@ -203,14 +268,23 @@ fn postgres(mut uri: Uri) -> Store {
 fn firestore(uri: &Uri) -> Result<Store> {
     let parameters = uri.parameters();
     if parameters.get("projectID").is_none() {
-        return Err(Error::config("the URI must name the project, as in firestore://COLLECTION?projectID=PROJECT"));
+        return Err(Error::config(
+            "the URI must name the project, as in firestore://COLLECTION?projectID=PROJECT",
+        ));
     }
     let forever = is_true(parameters.str("disableExpiredDocumentPurge")).then_some("forever");
-    let retention = (RETENTION, forever.or(parameters.str("eventRetentionPeriod")));
-    let all = FIRESTORE.map(|(key, name)| (key, parameters.str(name))).into_iter().chain([retention]);
+    let retention = (
+        RETENTION,
+        forever.or(parameters.str("eventRetentionPeriod")),
+    );
+    let all = FIRESTORE
+        .map(|(key, name)| (key, parameters.str(name)))
+        .into_iter()
+        .chain([retention]);
     let keys = Keys::default().set_text("collection_name", &uri.host);
     Ok(Store::Firestore(
-        all.filter_map(|(key, text)| Some((key, text?))).fold(keys, |keys, (key, text)| keys.set_text(key, text)),
+        all.filter_map(|(key, text)| Some((key, text?)))
+            .fold(keys, |keys, (key, text)| keys.set_text(key, text)),
     ))
 }
 
@@ -221,10 +295,16 @@ fn is_true(word: Option<&str>) -> bool {
 
 /// Adds the region to an S3 URI that has none.
 fn with_region(uri: Uri, region: Option<&str>) -> Uri {
-    if uri.scheme == "s3" && uri.parameters().get("region").is_none() { uri.with("region", region) } else { uri }
+    if uri.scheme == "s3" && uri.parameters().get("region").is_none() {
+        uri.with("region", region)
+    } else {
+        uri
+    }
 }
 
 /// Returns the value of `retention_period` for DynamoDB, where Teleport has no word for forever.
 pub(crate) fn dynamodb_retention(retention: Retention) -> String {
-    retention.period().map_or_else(|| "876000h".to_owned(), |_| retention.to_string())
+    retention
+        .period()
+        .map_or_else(|| "876000h".to_owned(), |_| retention.to_string())
 }

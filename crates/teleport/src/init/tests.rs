@@ -13,8 +13,7 @@ const EKS: &str = "chartMode: aws\nclusterName: example.com\naws:\n  region: us-
 const TABLE: &str = "  auditLogTable: events\n";
 const ATHENA: &str = "auth:\n  aws:\n    athenaURL: athena://db.events?locationS3=s3%3A%2F%2Flong%2Fevents&\
                       largeEventsS3=s3://short/large&queueURL=https://sqs/queue\n";
-const GKE: &str =
-    "chartMode: gcp\ngcp: {projectId: p, backendTable: b, auditLogTable: a, sessionRecordingBucket: tapes}";
+const GKE: &str = "chartMode: gcp\ngcp: {projectId: p, backendTable: b, auditLogTable: a, sessionRecordingBucket: tapes}";
 
 fn aks(name: &str) -> String {
     format!(
@@ -29,7 +28,12 @@ fn storage(keys: &str) -> String {
 
 /// Returns the configuration for a cluster. `to` is a region, a folder, the text of the standby's file, or empty.
 fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written> {
-    let values = |name| options.iter().filter(move |(option, _)| *option == name).map(|(_, value)| *value);
+    let values = |name| {
+        options
+            .iter()
+            .filter(move |(option, _)| *option == name)
+            .map(|(_, value)| *value)
+    };
     let to_audit: Vec<String> = values("audit").map(str::to_owned).collect();
     let request = Request {
         backup: None,
@@ -43,33 +47,75 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
     };
     let to = match to {
         "" => None,
-        to if to.contains(": ") => Some(To::Cluster(Box::new(Cluster::parse("standby", to, None)?))),
+        to if to.contains(": ") => {
+            Some(To::Cluster(Box::new(Cluster::parse("standby", to, None)?)))
+        }
         to => Some(destination(to)?),
     };
-    let plan = Plan::new(&Cluster::parse("input", cluster, None)?, to.as_ref(), &request)?;
-    Ok(text::write(&plan, &request, values("streams").next().is_some(), Vec::new()))
+    let plan = Plan::new(
+        &Cluster::parse("input", cluster, None)?,
+        to.as_ref(),
+        &request,
+    )?;
+    Ok(text::write(
+        &plan,
+        &request,
+        values("streams").next().is_some(),
+        Vec::new(),
+    ))
 }
 
 /// Returns each pipeline of a configuration as a map.
 fn pipelines(written: &Written) -> Vec<Value> {
     let top = Keys::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
-    assert_eq!(top.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["state_dir", "pipelines"]);
-    let Some(Value::List(nodes)) = top.get("pipelines") else { panic!("no pipelines: {}", written.text) };
+    assert_eq!(
+        top.iter().map(|(key, _)| key).collect::<Vec<_>>(),
+        ["state_dir", "pipelines"]
+    );
+    let Some(Value::List(nodes)) = top.get("pipelines") else {
+        panic!("no pipelines: {}", written.text)
+    };
     nodes.iter().map(|node| node.value.clone()).collect()
 }
 
 /// Compares each pipeline, in one line and without quotes. Each warning must contain its text in `warnings`.
 #[track_caller]
-fn assert_init(cluster: &str, to: &str, options: &[(&str, &str)], expected: &[&str], warnings: &[&str]) {
+fn assert_init(
+    cluster: &str,
+    to: &str,
+    options: &[(&str, &str)],
+    expected: &[&str],
+    warnings: &[&str],
+) {
     let written = try_init(cluster, to, options).unwrap();
     let one_line = |pipeline: Value| {
-        let Value::Map(keys) = pipeline else { panic!("a pipeline is not a map") };
-        let line = map(keys.iter()).replace('"', "").replace("{ ", "{").replace(" }", "}");
+        let Value::Map(keys) = pipeline else {
+            panic!("a pipeline is not a map")
+        };
+        let line = map(keys.iter())
+            .replace('"', "")
+            .replace("{ ", "{")
+            .replace(" }", "}");
         line["{name: ".len()..line.len() - 1].to_owned()
     };
-    assert_eq!(pipelines(&written).into_iter().map(one_line).collect::<Vec<_>>(), expected);
-    assert_eq!(written.warnings.len(), warnings.len(), "{:#?}", written.warnings);
-    let comments: Vec<_> = written.text.lines().filter_map(|line| line.trim_start().strip_prefix("# ")).collect();
+    assert_eq!(
+        pipelines(&written)
+            .into_iter()
+            .map(one_line)
+            .collect::<Vec<_>>(),
+        expected
+    );
+    assert_eq!(
+        written.warnings.len(),
+        warnings.len(),
+        "{:#?}",
+        written.warnings
+    );
+    let comments: Vec<_> = written
+        .text
+        .lines()
+        .filter_map(|line| line.trim_start().strip_prefix("# "))
+        .collect();
     for (warning, expected) in written.warnings.iter().zip(warnings) {
         assert!(warning.contains(expected), "{warning}");
         assert!(comments.join(" ").contains(expected), "{}", written.text);
@@ -85,10 +131,25 @@ const EKS_RECORDINGS: &str = "recordings, src: {type: objects, layout: recording
 fn eks_with_dynamodb_gets_a_stream_only_with_consent() {
     let audit = "audit, src: {type: dynamodb, layout: audit, table_name: events, region: us-east-1}, \
                  dst: {type: dynamodb, layout: audit, table_name: events, region: us-west-2}";
-    let (values, recordings) = (format!("{EKS}{TABLE}"), format!("{EKS_RECORDINGS}, announced_by: audit"));
-    assert_init(&values, "us-west-2", &[], &[EKS_STATE, audit, &recordings], &["`--enable-streams`"]);
+    let (values, recordings) = (
+        format!("{EKS}{TABLE}"),
+        format!("{EKS_RECORDINGS}, announced_by: audit"),
+    );
+    assert_init(
+        &values,
+        "us-west-2",
+        &[],
+        &[EKS_STATE, audit, &recordings],
+        &["`--enable-streams`"],
+    );
     let managed = format!("{audit}, manage: {{stream: true}}");
-    assert_init(&values, "us-west-2", &[("streams", "")], &[EKS_STATE, &managed, &recordings], &[]);
+    assert_init(
+        &values,
+        "us-west-2",
+        &[("streams", "")],
+        &[EKS_STATE, &managed, &recordings],
+        &[],
+    );
 }
 
 #[test]
@@ -102,9 +163,29 @@ fn eks_with_athena_copies_both_locations_and_announces_nothing() {
         EKS_RECORDINGS,
     ];
     let values = format!("{EKS}  auditLogMirrorOnStdout: true\n{ATHENA}");
-    assert_init(&values, "us-west-2", &[], &expected, &["queue, Glue table and consumer lock", "in stdout"]);
-    let both = try_init(&format!("{EKS}{TABLE}  auditLogPrimaryBackend: athena\n{ATHENA}"), "us-west-2", &[]).unwrap();
-    assert_eq!(both.pipelines, ["state", "audit", "audit-large-events", "audit-2", "recordings"]);
+    assert_init(
+        &values,
+        "us-west-2",
+        &[],
+        &expected,
+        &["queue, Glue table and consumer lock", "in stdout"],
+    );
+    let both = try_init(
+        &format!("{EKS}{TABLE}  auditLogPrimaryBackend: athena\n{ATHENA}"),
+        "us-west-2",
+        &[],
+    )
+    .unwrap();
+    assert_eq!(
+        both.pipelines,
+        [
+            "state",
+            "audit",
+            "audit-large-events",
+            "audit-2",
+            "recordings"
+        ]
+    );
     assert!(both.text.contains("announced_by: audit-2\n"));
 }
 
@@ -129,14 +210,26 @@ fn new_tables_keep_their_settings_but_nothing_of_the_old_region() {
          region=eu-west-1}, dst: {type: objects, layout: recordings, uri: s3://tapes-us-west-2/a?endpoint=minio:9000&\
          region=us-west-2}, announced_by: audit",
     ];
-    let warnings = ["the public endpoint", "has no `sse_kms_key`", "has the source's endpoint"];
-    assert_init(&values, "us-west-2", &[("streams", "")], &expected, &warnings);
+    let warnings = [
+        "the public endpoint",
+        "has no `sse_kms_key`",
+        "has the source's endpoint",
+    ];
+    assert_init(
+        &values,
+        "us-west-2",
+        &[("streams", "")],
+        &expected,
+        &warnings,
+    );
 }
 
 #[test]
 fn azure_goes_to_the_stores_in_the_standbys_values() {
     let side = |name: &str, database: &str| {
-        format!("conn_string: postgresql://a%40b@{name}.db/teleport_{database}?sslmode=verify-full, auth_mode: azure")
+        format!(
+            "conn_string: postgresql://a%40b@{name}.db/teleport_{database}?sslmode=verify-full, auth_mode: azure"
+        )
     };
     let [state, audit] = [("state", "", "backend"), ("audit", "layout: audit, ", "audit")].map(|(name, layout, db)| {
         let (src, dst) = (side("east", db), side("west", db));
@@ -145,7 +238,13 @@ fn azure_goes_to_the_stores_in_the_standbys_values() {
     let recordings = "recordings, src: {type: objects, layout: recordings, uri: azblob://east.blob.core.windows.net}, \
                       dst: {type: objects, layout: recordings, uri: azblob://west.blob.core.windows.net}, \
                       announced_by: audit";
-    assert_init(&aks("east"), &aks("west"), &[], &[&state, &audit, recordings], &[]);
+    assert_init(
+        &aks("east"),
+        &aks("west"),
+        &[],
+        &[&state, &audit, recordings],
+        &[],
+    );
 }
 
 #[test]
@@ -167,15 +266,26 @@ fn gcp_is_copied_into_another_project() {
         ("audit", "firestore://a?projectID=q"),
         ("recordings", "gs://other?projectID=p"),
     ];
-    let (state, audit) = (pipeline("state", "", "b"), pipeline("audit", "layout: audit, ", "a"));
-    assert_init(GKE, "", &to, &[&state, &audit, recordings], &["needs the file in `credentials"; 5]);
+    let (state, audit) = (
+        pipeline("state", "", "b"),
+        pipeline("audit", "layout: audit, ", "a"),
+    );
+    assert_init(
+        GKE,
+        "",
+        &to,
+        &[&state, &audit, recordings],
+        &["needs the file in `credentials"; 5],
+    );
 }
 
 #[test]
 fn missing_keys_mean_teleports_defaults() {
     let files = |dir: &str| {
         [
-            format!("state, src: {{type: sqlite, path: {dir}/backend}}, dst: {{type: sqlite, path: /mnt/a b/backend}}"),
+            format!(
+                "state, src: {{type: sqlite, path: {dir}/backend}}, dst: {{type: sqlite, path: /mnt/a b/backend}}"
+            ),
             format!(
                 "audit, src: {{type: files, layout: audit, data_dir: {dir}}}, \
                  dst: {{type: files, layout: audit, data_dir: /mnt/a b}}"
@@ -189,10 +299,22 @@ fn missing_keys_mean_teleports_defaults() {
     for (cluster, dir) in [
         ("clusterName: example.com", "/var/lib/teleport"),
         ("auth_service: {enabled: yes}", "/var/lib/teleport"),
-        ("teleport: {data_dir: /data/, storage: {type: dir}}", "/data"),
-        ("chartMode: scratch\nauth: {teleportConfig: {teleport: {data_dir: /data}}}", "/data"),
+        (
+            "teleport: {data_dir: /data/, storage: {type: dir}}",
+            "/data",
+        ),
+        (
+            "chartMode: scratch\nauth: {teleportConfig: {teleport: {data_dir: /data}}}",
+            "/data",
+        ),
     ] {
-        assert_init(cluster, "/mnt/a b/", &[], &files(dir).each_ref().map(String::as_str), &[]);
+        assert_init(
+            cluster,
+            "/mnt/a b/",
+            &[],
+            &files(dir).each_ref().map(String::as_str),
+            &[],
+        );
     }
 }
 
@@ -202,7 +324,10 @@ fn each_audit_store_takes_a_destination_of_its_own_type_first() {
         "type: etcd, peers: ['a:2379'], prefix: /t/, audit_sessions_uri: 's3://tapes', audit_events_uri: ['stdout://', \
          'dynamodb://events', 'postgres://a/audit#retention_period=24h&cleanup_interval=1h', 'file:///log']",
     );
-    let options = [("state", "etcd://b,c:1/u/?tls_ca_file=/ca"), ("audit", "postgresql://b/audit#auth_mode=azure")];
+    let options = [
+        ("state", "etcd://b,c:1/u/?tls_ca_file=/ca"),
+        ("audit", "postgresql://b/audit#auth_mode=azure"),
+    ];
     let expected = [
         "state, src: {type: etcd, peers: [a:2379], prefix: /t/}, \
          dst: {type: etcd, peers: [b, c:1], prefix: /u/, tls_ca_file: /ca}",
@@ -224,11 +349,19 @@ fn each_audit_store_takes_a_destination_of_its_own_type_first() {
 
 #[test]
 fn an_option_takes_the_region_of_to() {
-    let options = [("state", "dynamodb://other"), ("audit", "postgresql://b/audit"), ("recordings", "s3://other")];
-    let text = try_init(&format!("{EKS}{TABLE}"), "us-west-2", &options).unwrap().text;
-    for expected in
-        ["\"other\"\n      region: \"us-west-2\"", "\"postgresql://b/audit\"", "s3://other?region=us-west-2"]
-    {
+    let options = [
+        ("state", "dynamodb://other"),
+        ("audit", "postgresql://b/audit"),
+        ("recordings", "s3://other"),
+    ];
+    let text = try_init(&format!("{EKS}{TABLE}"), "us-west-2", &options)
+        .unwrap()
+        .text;
+    for expected in [
+        "\"other\"\n      region: \"us-west-2\"",
+        "\"postgresql://b/audit\"",
+        "s3://other?region=us-west-2",
+    ] {
         assert!(text.contains(expected), "{text}");
     }
 }
@@ -236,20 +369,37 @@ fn an_option_takes_the_region_of_to() {
 #[test]
 fn events_that_never_expire_do_not_expire_in_the_copy() {
     let cluster = storage("audit_events_uri: 'postgres://a/audit#disable_cleanup=true'");
-    let text = try_init(&cluster, "", &[("audit", "dynamodb://other")]).unwrap().text;
-    assert_eq!(text.matches("retention_period: \"forever\"").count(), 2, "{text}");
+    let text = try_init(&cluster, "", &[("audit", "dynamodb://other")])
+        .unwrap()
+        .text;
+    assert_eq!(
+        text.matches("retention_period: \"forever\"").count(),
+        2,
+        "{text}"
+    );
 }
 
 #[test]
 fn hostile_values_stay_values() {
     let hostile = r#""${file:/etc/shadow} $${A} \"\n    force: true\r\u0085\u2028\u007f\\ # '""#;
-    let Value::Text(original) = tree::parse("", hostile).unwrap().value else { panic!("not text") };
-    let cluster = storage(&format!("type: postgresql, conn_string: {hostile}, auth_mode: {{{hostile}: 1}}"));
+    let Value::Text(original) = tree::parse("", hostile).unwrap().value else {
+        panic!("not text")
+    };
+    let cluster = storage(&format!(
+        "type: postgresql, conn_string: {hostile}, auth_mode: {{{hostile}: 1}}"
+    ));
     let written = try_init(&cluster, "/mnt/${HOME}\n", &[]).unwrap();
     let state = Keys::of(&pipelines(&written)[0]).unwrap();
-    assert_eq!(state.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["name", "src", "dst"]);
-    let read = |side, key| expand(state.section(side).unwrap().str(key).unwrap(), &Process).unwrap();
-    assert_eq!((read("src", "conn_string"), read("dst", "path")), (original, "/mnt/${HOME}\n/backend".to_owned()));
+    assert_eq!(
+        state.iter().map(|(key, _)| key).collect::<Vec<_>>(),
+        ["name", "src", "dst"]
+    );
+    let read =
+        |side, key| expand(state.section(side).unwrap().str(key).unwrap(), &Process).unwrap();
+    assert_eq!(
+        (read("src", "conn_string"), read("dst", "path")),
+        (original, "/mnt/${HOME}\n/backend".to_owned())
+    );
 }
 
 #[test]
@@ -259,26 +409,102 @@ fn bad_input_is_named_without_its_value() {
     assert!(try_init(&long, "us-west-2", &[]).unwrap().warnings[0].contains("63 characters"));
     let no_option = ("", "");
     for (cluster, to, option, expected) in [
-        ("- a", "/mnt", no_option, "cannot read input: the file is neither"),
-        ("auth_service: {enabled: no}", "/mnt", no_option, "`auth_service` is not enabled"),
-        ("teleport: {data_dir: data}", "/mnt", no_option, "`data_dir` must be an absolute path"),
-        ("teleport: {storage: planted-}", "/mnt", no_option, "`storage` must be a map of keys, found text"),
-        ("chartMode: custom", "/mnt", no_option, "`chartMode` must be"),
+        (
+            "- a",
+            "/mnt",
+            no_option,
+            "cannot read input: the file is neither",
+        ),
+        (
+            "auth_service: {enabled: no}",
+            "/mnt",
+            no_option,
+            "`auth_service` is not enabled",
+        ),
+        (
+            "teleport: {data_dir: data}",
+            "/mnt",
+            no_option,
+            "`data_dir` must be an absolute path",
+        ),
+        (
+            "teleport: {storage: planted-}",
+            "/mnt",
+            no_option,
+            "`storage` must be a map of keys, found text",
+        ),
+        (
+            "chartMode: custom",
+            "/mnt",
+            no_option,
+            "`chartMode` must be",
+        ),
         (EKS, "/mnt", no_option, "`aws.auditLogTable` is missing"),
-        (&format!("{eks}{ATHENA}"), "/mnt", no_option, "set `aws.auditLogPrimaryBackend`"),
-        (&storage("audit_events_uri: planted-"), "/mnt", no_option, "`audit_events_uri`: the value must be a URI"),
-        (&storage("audit_events_uri: 'athena://a.b'"), "/mnt", no_option, "it lacks `locationS3`"),
-        (&eks, "us-east-1", no_option, "the cluster is in that region"),
+        (
+            &format!("{eks}{ATHENA}"),
+            "/mnt",
+            no_option,
+            "set `aws.auditLogPrimaryBackend`",
+        ),
+        (
+            &storage("audit_events_uri: planted-"),
+            "/mnt",
+            no_option,
+            "`audit_events_uri`: the value must be a URI",
+        ),
+        (
+            &storage("audit_events_uri: 'athena://a.b'"),
+            "/mnt",
+            no_option,
+            "it lacks `locationS3`",
+        ),
+        (
+            &eks,
+            "us-east-1",
+            no_option,
+            "the cluster is in that region",
+        ),
         (&eks, secret, no_option, "cannot read `--to`: it must be"),
-        (&eks, "/no/standby.yaml", no_option, "cannot read `--to`: it must be"),
-        (&eks, &eks, no_option, "the destination is the source itself"),
-        (&eks, "", ("state", secret), "cannot read `--to-state`: the URI's password seems to contain `#`"),
-        (&eks, "", ("state", "s3://bucket"), "cannot read `--to-state`: the URI must begin with dynamodb://"),
+        (
+            &eks,
+            "/no/standby.yaml",
+            no_option,
+            "cannot read `--to`: it must be",
+        ),
+        (
+            &eks,
+            &eks,
+            no_option,
+            "the destination is the source itself",
+        ),
+        (
+            &eks,
+            "",
+            ("state", secret),
+            "cannot read `--to-state`: the URI's password seems to contain `#`",
+        ),
+        (
+            &eks,
+            "",
+            ("state", "s3://bucket"),
+            "cannot read `--to-state`: the URI must begin with dynamodb://",
+        ),
         (&eks, "", ("recordings", "file://mnt/a"), "three slashes"),
-        (&eks, "", ("audit", "s3://other"), "no further audit backend to copy to Athena"),
+        (
+            &eks,
+            "",
+            ("audit", "s3://other"),
+            "no further audit backend to copy to Athena",
+        ),
         ("teleport: {}", "us-west-2", no_option, "add `--to-state`"),
     ] {
-        let error = try_init(cluster, to, &[option]).err().map(|error| error.to_string()).unwrap_or_default();
-        assert!(error.contains(expected) && !error.contains("planted-"), "{expected}: {error}");
+        let error = try_init(cluster, to, &[option])
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
+        assert!(
+            error.contains(expected) && !error.contains("planted-"),
+            "{expected}: {error}"
+        );
     }
 }

@@ -27,7 +27,13 @@ const DYNAMODB: &[&str] = &[
     "access_key",
     "secret_key",
 ];
-const FIRESTORE: &[&str] = &["project_id", "database_id", "collection_name", "credentials_path", "endpoint"];
+const FIRESTORE: &[&str] = &[
+    "project_id",
+    "database_id",
+    "collection_name",
+    "credentials_path",
+    "endpoint",
+];
 const POSTGRES: &[&str] = &["conn_string", "change_feed_conn_string", "auth_mode"];
 const SQLITE: &[&str] = &["path", "busy_timeout", "events_off"];
 const ETCD: &[&str] = &[
@@ -54,29 +60,80 @@ const HEARTBEATS: &str = "Heartbeats are most of what this replica costs; `drift
                           your agents after a failover, or wait up to ten minutes until they announce themselves.";
 
 /// Returns the configuration, and its warnings.
-pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, files: Vec<PathBuf>) -> Written {
+pub(super) fn write(
+    plan: &Plan,
+    request: &Request<'_>,
+    enable_streams: bool,
+    files: Vec<PathBuf>,
+) -> Written {
     let mut warnings = plan.not_copied.clone();
-    let mut text = comment("", &format!("Written by `driftless init` from {}.", request.input.1.display()));
-    text.extend(warnings.iter().map(|warning| format!("#\n{}", comment("", warning))));
+    let mut text = comment(
+        "",
+        &format!(
+            "Written by `driftless init` from {}.",
+            request.input.1.display()
+        ),
+    );
+    text.extend(
+        warnings
+            .iter()
+            .map(|warning| format!("#\n{}", comment("", warning))),
+    );
     // The packaged service has its configuration in /etc, and may write only to /var/lib/driftless.
     let is_service = request.output.is_some_and(|file| file.starts_with("/etc"));
     text += "\n# Journals and local state. A path is relative to this file. Under systemd, use /var/lib/driftless.\n";
-    text += if is_service { "state_dir: /var/lib/driftless\n" } else { "state_dir: driftless-state\n" };
+    text += if is_service {
+        "state_dir: /var/lib/driftless\n"
+    } else {
+        "state_dir: driftless-state\n"
+    };
     text += "\npipelines:";
-    let backup = request.backup.as_ref().map(|request| backup(request, &files)).unwrap_or_default();
+    let backup = request
+        .backup
+        .as_ref()
+        .map(|request| backup(request, &files))
+        .unwrap_or_default();
     if let Some(src) = &plan.backed_up {
-        text += &format!("\n  - name: state\n{}{backup}", section("src", &keys(src, &[])));
+        text += &format!(
+            "\n  - name: state\n{}{backup}",
+            section("src", &keys(src, &[]))
+        );
         warnings.extend(advice("src", src));
     }
-    let announcer = plan.pipelines.iter().find(|pipeline| pipeline.layout == "audit");
+    let announcer = plan
+        .pipelines
+        .iter()
+        .find(|pipeline| pipeline.layout == "audit");
     for pipeline in &plan.pipelines {
-        let Pipeline { name, part, src, dst, .. } = pipeline;
+        let Pipeline {
+            name,
+            part,
+            src,
+            dst,
+            ..
+        } = pipeline;
         let mut notes = pipeline.notes.clone();
-        notes.extend([("src", src), ("dst", dst)].into_iter().flat_map(|(side, store)| advice(side, store)));
+        notes.extend(
+            [("src", src), ("dst", dst)]
+                .into_iter()
+                .flat_map(|(side, store)| advice(side, store)),
+        );
         notes.extend((pipeline.needs_stream() && !enable_streams).then(|| NO_STREAM.to_owned()));
-        let what = if pipeline.layout == "raw" { "Athena's large events".to_owned() } else { part.to_string() };
-        text += &format!("\n  # Copies {what} from {} to {}.\n", src.name(), dst.name());
-        text.extend(notes.iter().map(|note| comment("  ", &format!("note: {note}"))));
+        let what = if pipeline.layout == "raw" {
+            "Athena's large events".to_owned()
+        } else {
+            part.to_string()
+        };
+        text += &format!(
+            "\n  # Copies {what} from {} to {}.\n",
+            src.name(),
+            dst.name()
+        );
+        text.extend(
+            notes
+                .iter()
+                .map(|note| comment("  ", &format!("note: {note}"))),
+        );
         text += &format!("  - name: {name}\n");
         text.extend(sides(pipeline).map(|(side, keys)| section(side, &keys)));
         text.extend((*part == Part::State).then_some(&*backup));
@@ -87,7 +144,10 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, fi
             text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
         }
         if let Some(audit) = announcer.filter(|_| *part == Part::Recordings) {
-            text += &format!("    # This audit pipeline reports new recordings.\n    announced_by: {}\n", audit.name);
+            text += &format!(
+                "    # This audit pipeline reports new recordings.\n    announced_by: {}\n",
+                audit.name
+            );
         }
         warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
     }
@@ -107,14 +167,21 @@ pub(super) fn write(plan: &Plan, request: &Request<'_>, enable_streams: bool, fi
 
 /// Returns a section of a pipeline.
 fn section(name: &str, keys: &Keys) -> String {
-    keys.iter().fold(format!("    {name}:\n"), |text, (key, value)| text + "      " + &line(key, &literal(value)))
+    keys.iter()
+        .fold(format!("    {name}:\n"), |text, (key, value)| {
+            text + "      " + &line(key, &literal(value))
+        })
 }
 
 fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
-    let keys = Keys::default().set_text("uri", *uri).set_texts("recipients", [(*recipient).to_owned()]);
+    let keys = Keys::default()
+        .set_text("uri", *uri)
+        .set_texts("recipients", [(*recipient).to_owned()]);
     let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
-    comment("    ", "Keep the recipient secret: it cannot read the backup, but it can add to it.")
-        + &section("backup", &keys)
+    comment(
+        "    ",
+        "Keep the recipient secret: it cannot read the backup, but it can add to it.",
+    ) + &section("backup", &keys)
 }
 
 /// Returns the keys of a pipeline with only a `dst`, for the URI of a backend that holds `dataset`. They may
@@ -123,9 +190,21 @@ fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf
 /// # Errors
 /// Config, if the URI names no backend.
 pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
-    let store = Store::parse(if dataset == Dataset::Audit { Part::Audit } else { Part::State }, uri, &Keys::default())?;
+    let store = Store::parse(
+        if dataset == Dataset::Audit {
+            Part::Audit
+        } else {
+            Part::State
+        },
+        uri,
+        &Keys::default(),
+    )?;
     if matches!(store, Store::Unsupported(_) | Store::Athena { .. }) {
-        let other = if dataset == Dataset::Audit { "file:///DIR" } else { "sqlite:///DIR, etcd://HOST/PREFIX" };
+        let other = if dataset == Dataset::Audit {
+            "file:///DIR"
+        } else {
+            "sqlite:///DIR, etcd://HOST/PREFIX"
+        };
         return Err(Error::config(format!(
             "it must be {other}, postgresql://…, dynamodb://TABLE?region=… or firestore://COLLECTION?projectID=…"
         )));
@@ -136,8 +215,13 @@ pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
         Dataset::Raw => "raw",
     };
     let dst = Keys::default().set_text("layout", layout);
-    let dst = keys(&store, NEW_TABLE).iter().fold(dst, |dst, (key, value)| dst.set(key, literal(value)));
-    Ok(Node { line: 0, value: Keys::default().set("dst", dst.into_value()).into_value() })
+    let dst = keys(&store, NEW_TABLE)
+        .iter()
+        .fold(dst, |dst, (key, value)| dst.set(key, literal(value)));
+    Ok(Node {
+        line: 0,
+        value: Keys::default().set("dst", dst.into_value()).into_value(),
+    })
 }
 
 /// Returns the section that names the standby's `file`.
@@ -151,23 +235,43 @@ pub(super) fn standby(file: &Path) -> String {
 /// Whether the configuration would hold a password or a secret key.
 pub(super) fn has_password(plan: &Plan) -> bool {
     let is_secret = |text: &str| {
-        let user = text.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+        let user = text
+            .split_once("://")
+            .and_then(|(_, rest)| rest.rsplit_once('@'));
         text.contains("password") || user.is_some_and(|(user, _)| user.contains(':'))
     };
     let backed_up = plan.backed_up.iter().map(|src| ("src", keys(src, &[])));
-    plan.pipelines.iter().flat_map(sides).chain(backed_up).any(|(_, keys)| {
-        let mut texts = ["conn_string", "change_feed_conn_string"].into_iter().filter_map(|key| keys.str(key));
-        keys.has("secret_key") || texts.any(is_secret)
-    })
+    plan.pipelines
+        .iter()
+        .flat_map(sides)
+        .chain(backed_up)
+        .any(|(_, keys)| {
+            let mut texts = ["conn_string", "change_feed_conn_string"]
+                .into_iter()
+                .filter_map(|key| keys.str(key));
+            keys.has("secret_key") || texts.any(is_secret)
+        })
 }
 
 /// Returns the keys of `src` and `dst`.
 fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
-    [("src", &pipeline.src, &[][..]), ("dst", &pipeline.dst, NEW_TABLE)].map(|(side, store, new_table)| {
-        let retention = if pipeline.part == Part::Audit { &[RETENTION][..] } else { &[] };
+    [
+        ("src", &pipeline.src, &[][..]),
+        ("dst", &pipeline.dst, NEW_TABLE),
+    ]
+    .map(|(side, store, new_table)| {
+        let retention = if pipeline.part == Part::Audit {
+            &[RETENTION][..]
+        } else {
+            &[]
+        };
         let keys = keys(store, &[new_table, retention].concat());
         let head = keys.only(&["type"]);
-        let head = if pipeline.part == Part::State { head } else { head.set_text("layout", pipeline.layout) };
+        let head = if pipeline.part == Part::State {
+            head
+        } else {
+            head.set_text("layout", pipeline.layout)
+        };
         (side, head.merge(keys))
     })
 }
@@ -175,14 +279,19 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
 /// Returns the keys that reach a store, and those of `more` that a table has.
 fn keys(store: &Store, more: &[&str]) -> Keys {
     let (backend, keys) = match store {
-        Store::DynamoDb(keys) => ("dynamodb", with_scheme(keys).only(&[DYNAMODB, more].concat())),
+        Store::DynamoDb(keys) => (
+            "dynamodb",
+            with_scheme(keys).only(&[DYNAMODB, more].concat()),
+        ),
         Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, more].concat())),
         Store::Firestore(keys) => ("firestore", keys.only(&[FIRESTORE, more].concat())),
         Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
         Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
         Store::Files(keys) => ("files", keys.clone()),
         Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
-        Store::Athena { .. } | Store::Unsupported(_) => unreachable!("a plan copies only databases and objects"),
+        Store::Athena { .. } | Store::Unsupported(_) => {
+            unreachable!("a plan copies only databases and objects")
+        }
     };
     Keys::default().set_text("type", backend).merge(keys)
 }
@@ -191,39 +300,59 @@ fn keys(store: &Store, more: &[&str]) -> Keys {
 /// `insecure: true` if the endpoint is unencrypted.
 fn with_scheme(keys: &Keys) -> Keys {
     match keys.str("endpoint") {
-        Some(host) if !host.contains("://") => keys.clone().set_text("endpoint", format!("https://{host}")),
+        Some(host) if !host.contains("://") => {
+            keys.clone().set_text("endpoint", format!("https://{host}"))
+        }
         _ if is_unencrypted(keys) => keys.clone().set("insecure", Value::Bool(true)),
         _ => keys.clone(),
     }
 }
 
 fn is_unencrypted(keys: &Keys) -> bool {
-    let host = keys.str("endpoint").and_then(|endpoint| endpoint.strip_prefix("http://"));
+    let host = keys
+        .str("endpoint")
+        .and_then(|endpoint| endpoint.strip_prefix("http://"));
     host.is_some_and(|host| !is_loopback(host.trim_end_matches('/')))
 }
 
 /// Returns a note for each setting of a store that driftless treats differently from Teleport.
 fn advice(side: &str, store: &Store) -> Vec<String> {
-    const NO_REGION: &str = "names no region, so driftless uses the environment's region; add `region`";
+    const NO_REGION: &str =
+        "names no region, so driftless uses the environment's region; add `region`";
     const FIPS: &str = "has `use_fips_endpoint` in Teleport; set `endpoint` and `streams_endpoint` to the FIPS URLs";
-    const HTTP: &str = "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
-    const CLOUD_SQL: &str = "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
+    const HTTP: &str =
+        "has `insecure: true`, because its endpoint does not encrypt; prefer `https://`";
+    const CLOUD_SQL: &str =
+        "cannot use the Cloud SQL connector; put the instance's address into `conn_string`";
     const KEY_FILE: &str = "needs the file in `credentialsPath` on the machine that runs driftless";
-    const CREDENTIALS: &str = "needs the file in `credentials_path` on the machine that runs driftless";
+    const CREDENTIALS: &str =
+        "needs the file in `credentials_path` on the machine that runs driftless";
     let notes = match store {
         Store::DynamoDb(keys) => {
-            let is_fips = keys.get("use_fips_endpoint").is_some() && keys.str("use_fips_endpoint") != Some("false");
-            vec![(keys.get("region").is_none(), NO_REGION), (is_fips, FIPS), (is_unencrypted(keys), HTTP)]
+            let is_fips = keys.get("use_fips_endpoint").is_some()
+                && keys.str("use_fips_endpoint") != Some("false");
+            vec![
+                (keys.get("region").is_none(), NO_REGION),
+                (is_fips, FIPS),
+                (is_unencrypted(keys), HTTP),
+            ]
         }
         Store::Firestore(keys) => vec![(keys.get("credentials_path").is_some(), CREDENTIALS)],
         Store::Postgres(keys) => vec![(keys.get("gcp_connection_name").is_some(), CLOUD_SQL)],
         Store::Objects(uri) => {
             let has = |key| uri.parameters().get(key).is_some();
-            vec![(uri.scheme == "s3" && !has("region"), NO_REGION), (has("credentialsPath"), KEY_FILE)]
+            vec![
+                (uri.scheme == "s3" && !has("region"), NO_REGION),
+                (has("credentialsPath"), KEY_FILE),
+            ]
         }
         _ => Vec::new(),
     };
-    notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("`{side}` {note}")).collect()
+    notes
+        .into_iter()
+        .filter(|(applies, _)| *applies)
+        .map(|(_, note)| format!("`{side}` {note}"))
+        .collect()
 }
 
 /// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. A map is emptied instead
@@ -231,9 +360,15 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
 fn literal(value: &Value) -> Value {
     match value {
         Value::Text(text) => Value::Text(text.replace("${", "$${")),
-        Value::List(nodes) => {
-            Value::List(nodes.iter().map(|node| Node { line: node.line, value: literal(&node.value) }).collect())
-        }
+        Value::List(nodes) => Value::List(
+            nodes
+                .iter()
+                .map(|node| Node {
+                    line: node.line,
+                    value: literal(&node.value),
+                })
+                .collect(),
+        ),
         Value::Map(_) => Value::Map(Vec::new()),
         other => other.clone(),
     }
@@ -243,7 +378,10 @@ fn literal(value: &Value) -> Value {
 fn comment(indent: &str, text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(|c| c == ' ' || is_unprintable(c)) {
-        match lines.last_mut().filter(|line| line.len() + word.len() < WIDTH) {
+        match lines
+            .last_mut()
+            .filter(|line| line.len() + word.len() < WIDTH)
+        {
             Some(line) => line.extend([" ", word]),
             None => lines.push(format!("{indent}# {word}")),
         }

@@ -22,7 +22,11 @@ pub(crate) struct Uri {
 impl Uri {
     /// Reads a URI. An absolute path counts as a `file://` URI.
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        let is_scheme = |scheme: &str| {
+            scheme
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || c == '-')
+        };
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) if !scheme.is_empty() && is_scheme(scheme) => (scheme, rest),
             _ if text.starts_with('/') => return Ok(Self::of_folder(text)),
@@ -34,20 +38,34 @@ impl Uri {
         };
         let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
         if fragment.contains('@') {
-            return Err(Error::config("the URI's password seems to contain `#`; write `#` as %23"));
+            return Err(Error::config(
+                "the URI's password seems to contain `#`; write `#` as %23",
+            ));
         }
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         if host.contains(':') && path.contains('@') {
-            return Err(Error::config("the URI's password seems to contain `/`; write `/` as %2F, and `@` as %40"));
+            return Err(Error::config(
+                "the URI's password seems to contain `/`; write `/` as %2F, and `@` as %40",
+            ));
         }
         let [host, path, query, fragment] = [host, path, query, fragment].map(str::to_owned);
-        Ok(Self { scheme: scheme.to_ascii_lowercase(), host, path, query, fragment })
+        Ok(Self {
+            scheme: scheme.to_ascii_lowercase(),
+            host,
+            path,
+            query,
+            fragment,
+        })
     }
 
     pub(crate) fn of_folder(path: &str) -> Self {
         let path = path.split('/').map(encode).collect::<Vec<_>>().join("/");
-        Self { scheme: "file".to_owned(), path, ..Self::default() }
+        Self {
+            scheme: "file".to_owned(),
+            path,
+            ..Self::default()
+        }
     }
 
     /// Returns the decoded parameters after the `?`.
@@ -62,19 +80,29 @@ impl Uri {
 
     /// Sets a parameter, or removes it if `value` is `None`.
     pub(crate) fn with(self, name: &str, value: Option<&str>) -> Self {
-        Self { query: with_pair(&self.query, name, value), ..self }
+        Self {
+            query: with_pair(&self.query, name, value),
+            ..self
+        }
     }
 
     /// The same for an option after the `#`.
     pub(crate) fn with_option(self, name: &str, value: Option<&str>) -> Self {
-        Self { fragment: with_pair(&self.fragment, name, value), ..self }
+        Self {
+            fragment: with_pair(&self.fragment, name, value),
+            ..self
+        }
     }
 
     /// Sets the options with which Teleport keeps audit events in PostgreSQL this long.
     pub(crate) fn with_retention(self, retention: Retention) -> Self {
         match retention {
-            Retention::Forever if self.scheme == "firestore" => self.with("disableExpiredDocumentPurge", Some("true")),
-            _ if self.scheme == "firestore" => self.with("eventRetentionPeriod", Some(&retention.to_string())),
+            Retention::Forever if self.scheme == "firestore" => {
+                self.with("disableExpiredDocumentPurge", Some("true"))
+            }
+            _ if self.scheme == "firestore" => {
+                self.with("eventRetentionPeriod", Some(&retention.to_string()))
+            }
             Retention::Forever => self.with_option("disable_cleanup", Some("true")),
             Retention::For(_) => self.with_option("retention_period", Some(&retention.to_string())),
         }
@@ -85,18 +113,27 @@ impl fmt::Display for Uri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}{}", self.scheme, self.host, self.path)?;
         let parts = [('?', &self.query), ('#', &self.fragment)];
-        parts.iter().filter(|(_, part)| !part.is_empty()).try_for_each(|(sign, part)| write!(f, "{sign}{part}"))
+        parts
+            .iter()
+            .filter(|(_, part)| !part.is_empty())
+            .try_for_each(|(sign, part)| write!(f, "{sign}{part}"))
     }
 }
 
 fn pairs(text: &str) -> Keys {
     let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.fold(Keys::default(), |keys, (name, value)| keys.set_text(name, decode(value)))
+    pairs.fold(Keys::default(), |keys, (name, value)| {
+        keys.set_text(name, decode(value))
+    })
 }
 
 /// Percent-encodes each byte that may have a meaning in a URI.
 pub(crate) fn encode(text: &str) -> String {
-    const SPECIAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    const SPECIAL: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
     utf8_percent_encode(text, SPECIAL).to_string()
 }
 
@@ -106,7 +143,9 @@ pub(crate) fn decode(text: &str) -> String {
 }
 
 fn with_pair(text: &str, name: &str, value: Option<&str>) -> String {
-    let others = text.split('&').filter(|pair| !pair.is_empty() && pair.split('=').next() != Some(name));
+    let others = text
+        .split('&')
+        .filter(|pair| !pair.is_empty() && pair.split('=').next() != Some(name));
     others
         .map(str::to_owned)
         .chain(value.map(|value| format!("{name}={}", encode(value))))

@@ -11,14 +11,37 @@ impl Review<'_> {
     pub(super) fn keys(&self) -> Option<Finding> {
         // One usable key is enough.
         let best = |one: &Authority| {
-            one.locations.iter().map(|key| self.key(key)).min_by_key(|found| found.as_ref().map(|found| found.level))?
+            one.locations
+                .iter()
+                .map(|key| self.key(key))
+                .min_by_key(|found| found.as_ref().map(|found| found.level))?
         };
-        let all: Vec<_> = self.contents.own().filter_map(|one| Some((one.kind.as_str(), best(one)?))).collect();
-        let worst = all.iter().rev().map(|(_, found)| found).max_by_key(|found| found.level)?;
-        let kinds: Vec<_> = all.iter().filter(|(_, found)| found.level == worst.level).map(|(kind, _)| *kind).collect();
-        let verdict = if worst.level == Level::Error { "cannot" } else { "may be unable to" };
+        let all: Vec<_> = self
+            .contents
+            .own()
+            .filter_map(|one| Some((one.kind.as_str(), best(one)?)))
+            .collect();
+        let worst = all
+            .iter()
+            .rev()
+            .map(|(_, found)| found)
+            .max_by_key(|found| found.level)?;
+        let kinds: Vec<_> = all
+            .iter()
+            .filter(|(_, found)| found.level == worst.level)
+            .map(|(kind, _)| *kind)
+            .collect();
+        let verdict = if worst.level == Level::Error {
+            "cannot"
+        } else {
+            "may be unable to"
+        };
         Some(Finding {
-            what: format!("the standby {verdict} sign with these authorities: {}; {}", kinds.join(", "), worst.what),
+            what: format!(
+                "the standby {verdict} sign with these authorities: {}; {}",
+                kinds.join(", "),
+                worst.what
+            ),
             ..worst.clone()
         })
     }
@@ -27,7 +50,9 @@ impl Review<'_> {
         let params = &self.standby.config()["auth_service"]["ca_key_params"];
         let unset = |store: &str, name: &str| {
             Finding::error(
-                format!("their keys are in {store}, and driftless knows of no `ca_key_params.{name}` of the standby"),
+                format!(
+                    "their keys are in {store}, and driftless knows of no `ca_key_params.{name}` of the standby"
+                ),
                 "name the standby's teleport.yaml or Helm values in `standby: { config: FILE }`, and set \
                  that key there",
             )
@@ -35,12 +60,19 @@ impl Review<'_> {
         Some(match key {
             KeyLocation::Backend => return None,
             KeyLocation::AwsKms(arn) => {
-                let (home, configured) =
-                    (arn.split(':').nth(3).unwrap_or_default(), params["aws_kms"]["region"].as_str());
-                let mut regions = self.replica["region"].as_str().into_iter().chain(configured);
+                let (home, configured) = (
+                    arn.split(':').nth(3).unwrap_or_default(),
+                    params["aws_kms"]["region"].as_str(),
+                );
+                let mut regions = self.replica["region"]
+                    .as_str()
+                    .into_iter()
+                    .chain(configured);
                 match (regions.find(|region| *region != home), configured) {
                     (Some(region), _) if !arn.contains(":key/mrk-") => Finding::error(
-                        format!("KMS key {arn} works only in {home}, and the standby is in {region}"),
+                        format!(
+                            "KMS key {arn} works only in {home}, and the standby is in {region}"
+                        ),
                         "turn on `multi_region` in `ca_key_params.aws_kms` of the cluster, and rotate \
                          these authorities",
                     ),
@@ -50,32 +82,41 @@ impl Review<'_> {
                         format!("set its `ca_key_params.aws_kms.region` to {region}"),
                     ),
                     (Some(region), _) => Finding::warning(
-                        format!("driftless does not ask KMS whether their keys have replicas in {region}"),
+                        format!(
+                            "driftless does not ask KMS whether their keys have replicas in {region}"
+                        ),
                         format!(
                             "look for each key, as with `aws kms describe-key --region {region} --key-id {}`",
                             arn.rsplit('/').next()?
                         ),
                     ),
-                    (None, _) => {
-                        Finding::warning(format!("their KMS keys are lost with {home}"), "use multi-Region keys")
-                    }
+                    (None, _) => Finding::warning(
+                        format!("their KMS keys are lost with {home}"),
+                        "use multi-Region keys",
+                    ),
                 }
             }
             KeyLocation::Pkcs11(host) if !self.standby.host_ids.contains(host) => Finding::error(
-                format!("their keys are in an HSM, and only the auth server with `host_uuid` {host} uses them"),
+                format!(
+                    "their keys are in an HSM, and only the auth server with `host_uuid` {host} uses them"
+                ),
                 "give the standby that file and access to the HSM, and name the id in `standby: { host_ids: [ID] }`",
             ),
             KeyLocation::Pkcs11(_) if params["pkcs11"].is_null() => unset("an HSM", "pkcs11"),
             KeyLocation::GcpKms(name)
-                if !params["gcp_kms"]["keyring"].as_str().is_some_and(|ring| name.starts_with(&format!("{ring}/"))) =>
+                if !params["gcp_kms"]["keyring"]
+                    .as_str()
+                    .is_some_and(|ring| name.starts_with(&format!("{ring}/"))) =>
             {
                 unset("a key ring of Google Cloud KMS", "gcp_kms.keyring")
             }
             KeyLocation::Unknown if params.is_null() => unset("a key management service", "*"),
-            KeyLocation::Pkcs11(_) | KeyLocation::GcpKms(_) | KeyLocation::Unknown => Finding::warning(
-                "their keys are outside the backend",
-                "make sure that the standby reaches them without the old region",
-            ),
+            KeyLocation::Pkcs11(_) | KeyLocation::GcpKms(_) | KeyLocation::Unknown => {
+                Finding::warning(
+                    "their keys are outside the backend",
+                    "make sure that the standby reaches them without the old region",
+                )
+            }
         })
     }
 }

@@ -32,7 +32,9 @@ pub struct Standby {
 /// Leaves out the file, which holds secrets.
 impl fmt::Debug for Standby {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Standby").field("version", &self.version).finish_non_exhaustive()
+        f.debug_struct("Standby")
+            .field("version", &self.version)
+            .finish_non_exhaustive()
     }
 }
 
@@ -43,15 +45,23 @@ impl Standby {
     /// Config, if the text is neither.
     pub fn read(&mut self, file: &str, text: &str) -> Result<()> {
         let cluster = Cluster::parse(file, text, None)?;
-        let chosen = cluster.chart.as_ref().and_then(|chart| chart.values["teleportVersionOverride"].as_str());
-        self.version = chosen.filter(|version| !version.is_empty()).map(str::to_owned).or(self.version.take());
+        let chosen = cluster
+            .chart
+            .as_ref()
+            .and_then(|chart| chart.values["teleportVersionOverride"].as_str());
+        self.version = chosen
+            .filter(|version| !version.is_empty())
+            .map(str::to_owned)
+            .or(self.version.take());
         self.cluster = Some(Arc::new(cluster));
         Ok(())
     }
 
     /// Returns the keys of their `teleport.yaml`; null if they are unknown.
     pub fn config(&self) -> &Value {
-        self.cluster.as_ref().map_or(&Value::Null, |cluster| &cluster.config)
+        self.cluster
+            .as_ref()
+            .map_or(&Value::Null, |cluster| &cluster.config)
     }
 
     /// Returns their Helm values, if they have some.
@@ -62,10 +72,13 @@ impl Standby {
     /// Returns the keys with which they use their state, or else their audit table in `backend`; null if they are
     /// unknown.
     pub fn storage(&self, is_audit: bool, backend: &str) -> Value {
-        let mut stores = self
-            .cluster
-            .iter()
-            .flat_map(|one| if is_audit { &one.audit[..] } else { std::slice::from_ref(&one.state) });
+        let mut stores = self.cluster.iter().flat_map(|one| {
+            if is_audit {
+                &one.audit[..]
+            } else {
+                std::slice::from_ref(&one.state)
+            }
+        });
         match stores.find(|store| store.name().eq_ignore_ascii_case(backend)) {
             Some(Store::DynamoDb(keys) | Store::Postgres(keys)) => keys.json(),
             _ => Value::Null,
@@ -75,21 +88,42 @@ impl Standby {
     /// Returns the IAM policy with which they sign, if their keys are in AWS KMS. A rotation needs more; see "AWS KMS"
     /// in Teleport's guides.
     pub fn key_policy(&self) -> Option<Value> {
-        let region = self.config()["auth_service"]["ca_key_params"]["aws_kms"]["region"].as_str()?;
-        let name = self.config()["auth_service"]["cluster_name"].as_str().unwrap_or("*");
+        let region =
+            self.config()["auth_service"]["ca_key_params"]["aws_kms"]["region"].as_str()?;
+        let name = self.config()["auth_service"]["cluster_name"]
+            .as_str()
+            .unwrap_or("*");
         let cluster = json!({"StringLike": {"aws:ResourceTag/TeleportCluster": name}});
-        let (actions, keys) =
-            (["kms:Decrypt", "kms:DescribeKey", "kms:GetPublicKey", "kms:Sign"], format!("arn:*:kms:{region}:*:key/*"));
-        Some(json!({"Statement": [{"Effect": "Allow", "Action": actions, "Resource": keys, "Condition": cluster}]}))
+        let (actions, keys) = (
+            [
+                "kms:Decrypt",
+                "kms:DescribeKey",
+                "kms:GetPublicKey",
+                "kms:Sign",
+            ],
+            format!("arn:*:kms:{region}:*:key/*"),
+        );
+        Some(
+            json!({"Statement": [{"Effect": "Allow", "Action": actions, "Resource": keys, "Condition": cluster}]}),
+        )
     }
 
     /// Returns the host and port under which users reach the cluster.
     pub fn public_address(&self, settings: &ClusterSettings) -> Option<String> {
-        let of_chart = self.chart().into_iter().flat_map(|values| [&values["publicAddr"], &values["clusterName"]]);
+        let of_chart = self
+            .chart()
+            .into_iter()
+            .flat_map(|values| [&values["publicAddr"], &values["clusterName"]]);
         // A heartbeat has the port, which a file may leave out.
-        let all = settings.each("/proxies/", "public_addrs").chain(settings.each("/proxies/", "public_addr"));
-        let all = all.chain([&self.config()["proxy_service"]["public_addr"]]).chain(of_chart);
-        all.filter_map(|one| one.as_str().or(one[0].as_str())).find(|text| !text.is_empty()).map(str::to_owned)
+        let all = settings
+            .each("/proxies/", "public_addrs")
+            .chain(settings.each("/proxies/", "public_addr"));
+        let all = all
+            .chain([&self.config()["proxy_service"]["public_addr"]])
+            .chain(of_chart);
+        all.filter_map(|one| one.as_str().or(one[0].as_str()))
+            .find(|text| !text.is_empty())
+            .map(str::to_owned)
     }
 }
 
@@ -110,9 +144,17 @@ pub struct Review<'a> {
 impl Review<'_> {
     /// Returns what would stop the standby, or harm the cluster. An error is certain, and a warning is not.
     pub fn findings(&self) -> Vec<Finding> {
-        let version = self.standby.version.as_deref().and_then(|version| version_mismatch(self.settings, version));
-        let version =
-            version.map(|what| Finding::error(format!("the standby {what}"), "give it the cluster's version"));
+        let version = self
+            .standby
+            .version
+            .as_deref()
+            .and_then(|version| version_mismatch(self.settings, version));
+        let version = version.map(|what| {
+            Finding::error(
+                format!("the standby {what}"),
+                "give it the cluster's version",
+            )
+        });
         let mut all: Vec<_> = self.keys().into_iter().chain(version).collect();
         if let Some(file) = &self.standby.cluster {
             all.extend(self.storage(file));
@@ -124,21 +166,53 @@ impl Review<'_> {
 
 /// Returns the rest of a sentence, if an auth server of this `version` refuses the cluster's backend.
 pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<String> {
-    let major = |version: &str| version.trim_start_matches('v').split('.').next()?.parse::<u32>().ok();
-    let newest = |prefix, field| settings.each(prefix, field).filter_map(|version| major(version.as_str()?)).max();
-    let (cluster, server) =
-        (newest("/backend_info/", "teleport_version").or_else(|| newest("/authservers/", "version"))?, major(version)?);
-    (cluster.abs_diff(server) > 1)
-        .then(|| format!("has Teleport {server}, which refuses the backend of a cluster of version {cluster}"))
+    let major = |version: &str| {
+        version
+            .trim_start_matches('v')
+            .split('.')
+            .next()?
+            .parse::<u32>()
+            .ok()
+    };
+    let newest = |prefix, field| {
+        settings
+            .each(prefix, field)
+            .filter_map(|version| major(version.as_str()?))
+            .max()
+    };
+    let (cluster, server) = (
+        newest("/backend_info/", "teleport_version")
+            .or_else(|| newest("/authservers/", "version"))?,
+        major(version)?,
+    );
+    (cluster.abs_diff(server) > 1).then(|| {
+        format!(
+            "has Teleport {server}, which refuses the backend of a cluster of version {cluster}"
+        )
+    })
 }
 
 /// Warns of each rotation in progress.
 pub fn rotations(contents: &Contents) -> impl Iterator<Item = Finding> {
     contents.own().filter_map(|one| {
-        let effect =
-            if one.hinders_restart() { "; a new auth server starts once, and fails at its next start" } else { "" };
-        let what = format!("the {} authority is in phase {} of a rotation{effect}", one.kind, one.rotation.as_ref()?);
-        let then = if one.hinders_restart() { "`promote` prints the steps" } else { "go on with it there" };
-        Some(Finding::warning(what, format!("finish the rotation soon; after a failover to the standby, {then}")))
+        let effect = if one.hinders_restart() {
+            "; a new auth server starts once, and fails at its next start"
+        } else {
+            ""
+        };
+        let what = format!(
+            "the {} authority is in phase {} of a rotation{effect}",
+            one.kind,
+            one.rotation.as_ref()?
+        );
+        let then = if one.hinders_restart() {
+            "`promote` prints the steps"
+        } else {
+            "go on with it there"
+        };
+        Some(Finding::warning(
+            what,
+            format!("finish the rotation soon; after a failover to the standby, {then}"),
+        ))
     })
 }

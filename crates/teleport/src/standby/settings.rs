@@ -15,25 +15,110 @@ const NETWORKING: &str = "/cluster_configuration/networking";
 /// Each setting's resource, its field in `spec`, its key in `auth_service`, and the values that no key stands for.
 const REPLACED: [(&str, &str, &str, &[&str]); 20] = [
     (AUTHENTICATION, "type", "authentication.type", &["local"]),
-    (AUTHENTICATION, "second_factor", "authentication.second_factor", &["otp"]),
-    (AUTHENTICATION, "second_factors", "authentication.second_factors", &["otp"]),
-    (AUTHENTICATION, "webauthn.rp_id", "authentication.webauthn.rp_id", &[]),
-    (AUTHENTICATION, "require_session_mfa", "authentication.require_session_mfa", &["off"]),
-    (AUTHENTICATION, "allow_local_auth", "authentication.local_auth", &["on"]),
-    (AUTHENTICATION, "connector_name", "authentication.connector_name", &[]),
-    (AUTHENTICATION, "disconnect_expired_cert", "disconnect_expired_cert", &["off"]),
-    (AUTHENTICATION, "locking_mode", "authentication.locking_mode", &["best_effort"]),
-    (AUTHENTICATION, "device_trust.mode", "authentication.device_trust.mode", &["off", "optional"]),
-    (AUTHENTICATION, "allow_passwordless", "authentication.passwordless", &["on"]),
-    (AUTHENTICATION, "allow_headless", "authentication.headless", &["on"]),
-    (AUTHENTICATION, "default_session_ttl", "authentication.default_session_ttl", &["12h0m0s", "0s"]),
-    (RECORDING, "encryption.enabled", "session_recording_config.encryption.enabled", &["off"]),
-    (RECORDING, "proxy_checks_host_keys", "proxy_checks_host_keys", &["on"]),
+    (
+        AUTHENTICATION,
+        "second_factor",
+        "authentication.second_factor",
+        &["otp"],
+    ),
+    (
+        AUTHENTICATION,
+        "second_factors",
+        "authentication.second_factors",
+        &["otp"],
+    ),
+    (
+        AUTHENTICATION,
+        "webauthn.rp_id",
+        "authentication.webauthn.rp_id",
+        &[],
+    ),
+    (
+        AUTHENTICATION,
+        "require_session_mfa",
+        "authentication.require_session_mfa",
+        &["off"],
+    ),
+    (
+        AUTHENTICATION,
+        "allow_local_auth",
+        "authentication.local_auth",
+        &["on"],
+    ),
+    (
+        AUTHENTICATION,
+        "connector_name",
+        "authentication.connector_name",
+        &[],
+    ),
+    (
+        AUTHENTICATION,
+        "disconnect_expired_cert",
+        "disconnect_expired_cert",
+        &["off"],
+    ),
+    (
+        AUTHENTICATION,
+        "locking_mode",
+        "authentication.locking_mode",
+        &["best_effort"],
+    ),
+    (
+        AUTHENTICATION,
+        "device_trust.mode",
+        "authentication.device_trust.mode",
+        &["off", "optional"],
+    ),
+    (
+        AUTHENTICATION,
+        "allow_passwordless",
+        "authentication.passwordless",
+        &["on"],
+    ),
+    (
+        AUTHENTICATION,
+        "allow_headless",
+        "authentication.headless",
+        &["on"],
+    ),
+    (
+        AUTHENTICATION,
+        "default_session_ttl",
+        "authentication.default_session_ttl",
+        &["12h0m0s", "0s"],
+    ),
+    (
+        RECORDING,
+        "encryption.enabled",
+        "session_recording_config.encryption.enabled",
+        &["off"],
+    ),
+    (
+        RECORDING,
+        "proxy_checks_host_keys",
+        "proxy_checks_host_keys",
+        &["on"],
+    ),
     (RECORDING, "mode", "session_recording", &["node"]),
-    (NETWORKING, "proxy_listener_mode", "proxy_listener_mode", &["separate"]),
+    (
+        NETWORKING,
+        "proxy_listener_mode",
+        "proxy_listener_mode",
+        &["separate"],
+    ),
     (NETWORKING, "web_idle_timeout", "web_idle_timeout", &["0s"]),
-    (NETWORKING, "tunnel_strategy.type", "tunnel_strategy.type", &["agent_mesh"]),
-    (NETWORKING, "client_idle_timeout", "client_idle_timeout", &["0s"]),
+    (
+        NETWORKING,
+        "tunnel_strategy.type",
+        "tunnel_strategy.type",
+        &["agent_mesh"],
+    ),
+    (
+        NETWORKING,
+        "client_idle_timeout",
+        "client_idle_timeout",
+        &["0s"],
+    ),
 ];
 
 impl Review<'_> {
@@ -45,9 +130,12 @@ impl Review<'_> {
         for (path, field, key, defaults) in REPLACED {
             let resource = self.settings.get(path);
             // Teleport 18 also takes the settings of recordings in one section.
-            let next = word(service, key)
-                .or_else(|| word(&service["session_recording_config"], field).filter(|_| path == RECORDING));
-            let Some(now) = word(&resource["spec"], field) else { continue };
+            let next = word(service, key).or_else(|| {
+                word(&service["session_recording_config"], field).filter(|_| path == RECORDING)
+            });
+            let Some(now) = word(&resource["spec"], field) else {
+                continue;
+            };
             let is_replaced = match resource["metadata"]["labels"]["teleport.dev/origin"].as_str() {
                 Some("config-file") => true,
                 Some("dynamic") => configures(file, path),
@@ -55,28 +143,44 @@ impl Review<'_> {
             };
             let stays = match &next {
                 Some(next) => {
-                    *next == now || Retention::parse(next).is_some_and(|time| Some(time) == Retention::parse(&now))
+                    *next == now
+                        || Retention::parse(next)
+                            .is_some_and(|time| Some(time) == Retention::parse(&now))
                 }
                 None => {
-                    !is_replaced || defaults.contains(&now.as_str()) || is_implied(file, &resource["spec"], field, &now)
+                    !is_replaced
+                        || defaults.contains(&now.as_str())
+                        || is_implied(file, &resource["spec"], field, &now)
                 }
             };
-            changed.extend(
-                (!stays).then(|| format!("`{key}` from {now} to {}", next.as_deref().unwrap_or("the default"))),
-            );
+            changed.extend((!stays).then(|| {
+                format!(
+                    "`{key}` from {now} to {}",
+                    next.as_deref().unwrap_or("the default")
+                )
+            }));
         }
         let lost = lost_tokens(
             &self.settings.get("/cluster_configuration/static_tokens")["spec"]["static_tokens"],
             &service["tokens"],
         );
         changed.extend((lost > 0).then(|| format!("`tokens`, of which it lacks {lost}")));
-        let name = service["cluster_name"].as_str().filter(|name| name != cluster && !cluster.is_empty());
+        let name = service["cluster_name"]
+            .as_str()
+            .filter(|name| name != cluster && !cluster.is_empty());
         let name = name.map(|name| {
-            Finding::error(format!("the standby is configured for cluster {name}, not {cluster}"), "correct its name")
+            Finding::error(
+                format!("the standby is configured for cluster {name}, not {cluster}"),
+                "correct its name",
+            )
         });
-        let what =
-            format!("the standby would change these settings of `auth_service` at its start: {}", changed.join(", "));
-        name.into_iter().chain((!changed.is_empty()).then(|| Finding::error(what, ADVICE))).collect()
+        let what = format!(
+            "the standby would change these settings of `auth_service` at its start: {}",
+            changed.join(", ")
+        );
+        name.into_iter()
+            .chain((!changed.is_empty()).then(|| Finding::error(what, ADVICE)))
+            .collect()
     }
 }
 
@@ -90,14 +194,21 @@ fn configures(file: &Cluster, path: &str) -> bool {
         "routing_strategy",
         "proxy_ping_interval",
     ];
-    let keys = REPLACED.iter().filter(|row| row.0 == path).filter_map(|row| row.2.split('.').next());
-    let mut values =
-        keys.chain(MORE.into_iter().filter(|_| path == NETWORKING)).map(|key| &file.config["auth_service"][key]);
-    (path == AUTHENTICATION && has_chart_defaults(file)) || values.any(|value| !value.is_null() && value != "")
+    let keys = REPLACED
+        .iter()
+        .filter(|row| row.0 == path)
+        .filter_map(|row| row.2.split('.').next());
+    let mut values = keys
+        .chain(MORE.into_iter().filter(|_| path == NETWORKING))
+        .map(|key| &file.config["auth_service"][key]);
+    (path == AUTHENTICATION && has_chart_defaults(file))
+        || values.any(|value| !value.is_null() && value != "")
 }
 
 fn has_chart_defaults(file: &Cluster) -> bool {
-    file.chart.as_ref().is_some_and(|chart| chart.values["chartMode"] != "scratch")
+    file.chart
+        .as_ref()
+        .is_some_and(|chart| chart.values["chartMode"] != "scratch")
 }
 
 /// Whether `field` of `spec` keeps its value, `now`, without a key in `file`: the chart sets it, or Teleport derives
@@ -115,7 +226,9 @@ fn is_implied(file: &Cluster, spec: &Value, field: &str, now: &str) -> bool {
         "allow_passwordless" | "allow_headless" => !FACTORS
             .iter()
             .find_map(|key| word(spec, key))
-            .is_some_and(|factors| factors.contains("webauthn") || ["on", "optional"].contains(&factors.as_str())),
+            .is_some_and(|factors| {
+                factors.contains("webauthn") || ["on", "optional"].contains(&factors.as_str())
+            }),
         _ => false,
     }
 }
@@ -123,7 +236,12 @@ fn is_implied(file: &Cluster, spec: &Value, field: &str, now: &str) -> bool {
 /// Returns the value at `path` in one spelling, whether a file or a resource has it.
 fn word(top: &Value, path: &str) -> Option<String> {
     let text = match path.split('.').fold(top, |map, key| &map[key]) {
-        Value::Array(all) => Vec::from_iter(all.iter().filter_map(Value::as_str).collect::<BTreeSet<_>>()).join("+"),
+        Value::Array(all) => Vec::from_iter(
+            all.iter()
+                .filter_map(Value::as_str)
+                .collect::<BTreeSet<_>>(),
+        )
+        .join("+"),
         Value::Number(mode) if path == "proxy_listener_mode" => {
             (*["separate", "multiplex"].get(usize::try_from(mode.as_u64()?).ok()?)?).to_owned()
         }
@@ -142,8 +260,12 @@ fn word(top: &Value, path: &str) -> Option<String> {
 
 /// Counts the cluster's static tokens that `configured` lacks. Its entries are `roles:token` or `roles:/file`.
 fn lost_tokens(stored: &Value, configured: &Value) -> usize {
-    let configured: Vec<_> =
-        configured.as_array().into_iter().flatten().filter_map(|one| Some(one.as_str()?.split_once(':')?.1)).collect();
+    let configured: Vec<_> = configured
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|one| Some(one.as_str()?.split_once(':')?.1))
+        .collect();
     if configured.iter().any(|token| token.starts_with('/')) {
         return 0;
     }

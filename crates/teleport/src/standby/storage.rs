@@ -17,12 +17,21 @@ const AUDIT: &str = "/cluster_configuration/audit";
 
 impl Review<'_> {
     pub(super) fn storage(&self, file: &Cluster) -> Vec<Finding> {
-        let [Ok(source), Ok(replica)] = [self.source, self.replica].map(Cluster::with_storage) else {
+        let [Ok(source), Ok(replica)] = [self.source, self.replica].map(Cluster::with_storage)
+        else {
             return Vec::new();
         };
-        let mut all =
-            Vec::from_iter(address(Part::State, from_ref(&file.state), &replica.state, from_ref(&source.state)));
-        for table in replica.audit.iter().filter(|store| store.retention().is_some()) {
+        let mut all = Vec::from_iter(address(
+            Part::State,
+            from_ref(&file.state),
+            &replica.state,
+            from_ref(&source.state),
+        ));
+        for table in replica
+            .audit
+            .iter()
+            .filter(|store| store.retention().is_some())
+        {
             all.extend(address(Part::Audit, &file.audit, table, &source.audit));
         }
         if !self.replica["audit_sessions_uri"].is_null() {
@@ -40,8 +49,12 @@ impl Review<'_> {
             )
         }));
         all.extend(self.left_behind(file));
-        if let Some((now, next)) =
-            self.settings.retention().or(retention(&source)).or(retention(&replica)).zip(retention(file))
+        if let Some((now, next)) = self
+            .settings
+            .retention()
+            .or(retention(&source))
+            .or(retention(&replica))
+            .zip(retention(file))
             && next < now
         {
             all.push(Finding::error(
@@ -50,33 +63,56 @@ impl Review<'_> {
                  (PostgreSQL)",
             ));
         }
-        let (now, next) = (&self.settings.get(AUDIT)["spec"], &file.config["teleport"]["storage"]);
-        let has_table = file.audit.iter().chain([&file.state]).any(|store| matches!(store, Store::DynamoDb(_)));
+        let (now, next) = (
+            &self.settings.get(AUDIT)["spec"],
+            &file.config["teleport"]["storage"],
+        );
+        let has_table = file
+            .audit
+            .iter()
+            .chain([&file.state])
+            .any(|store| matches!(store, Store::DynamoDb(_)));
         let lost = ["auto_scaling", "continuous_backups"]
             .into_iter()
             .filter(|key| has_table && now[key] == true && next[key] != true);
         all.extend(lost.map(|key| {
-            Finding::warning(format!("the cluster has `{key}`, and the standby has not"), "set it in its `storage`")
+            Finding::warning(
+                format!("the cluster has `{key}`, and the standby has not"),
+                "set it in its `storage`",
+            )
         }));
         all
     }
 
     /// Warns if the standby has the cluster's own audit table or bucket, and no pipeline gives it another.
     fn left_behind(&self, file: &Cluster) -> Vec<Finding> {
-        let Ok(cluster) = Cluster::with_storage(&self.settings.get(AUDIT)["spec"]) else { return Vec::new() };
+        let Ok(cluster) = Cluster::with_storage(&self.settings.get(AUDIT)["spec"]) else {
+            return Vec::new();
+        };
         let is_remote = |store: &&Store| {
-            store.retention().is_some() || matches!(store, Store::Objects(uri) if uri.scheme != "file")
+            store.retention().is_some()
+                || matches!(store, Store::Objects(uri) if uri.scheme != "file")
         };
         let parts = [
-            (Part::Audit, "audit_events_uri", &file.audit[..], &cluster.audit[..]),
-            (Part::Recordings, "audit_sessions_uri", from_ref(&file.recordings), from_ref(&cluster.recordings)),
+            (
+                Part::Audit,
+                "audit_events_uri",
+                &file.audit[..],
+                &cluster.audit[..],
+            ),
+            (
+                Part::Recordings,
+                "audit_sessions_uri",
+                from_ref(&file.recordings),
+                from_ref(&cluster.recordings),
+            ),
         ];
         let shared = parts.into_iter().filter(|(_, key, next, now)| {
             self.replica[key].is_null()
-                && next
-                    .iter()
-                    .filter(is_remote)
-                    .any(|one| now.iter().any(|other| likeness(one, other) == Likeness::Same))
+                && next.iter().filter(is_remote).any(|one| {
+                    now.iter()
+                        .any(|other| likeness(one, other) == Likeness::Same)
+                })
         });
         shared
             .map(|(part, key, ..)| {
@@ -102,7 +138,11 @@ fn retention(cluster: &Cluster) -> Option<Retention> {
 
 /// Completes the keys of a `storage:` that only has addresses. Adds `region`, and what the cluster's `audit_events_uri`
 /// says besides an address. The retention is the cluster's, or the `configured` one if that is longer.
-pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, configured: Option<Retention>) -> Value {
+pub fn with_audit_settings(
+    mut storage: Value,
+    settings: &ClusterSettings,
+    configured: Option<Retention>,
+) -> Value {
     let uris = |list: &Value| {
         list.as_array()
             .map_or(from_ref(list), Vec::as_slice)
@@ -110,7 +150,10 @@ pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, confi
             .filter_map(|one| Uri::parse(one.as_str()?).ok())
             .collect::<Vec<_>>()
     };
-    let (old, mut new) = (uris(&settings.get(AUDIT)["spec"]["audit_events_uri"]), uris(&storage["audit_events_uri"]));
+    let (old, mut new) = (
+        uris(&settings.get(AUDIT)["spec"]["audit_events_uri"]),
+        uris(&storage["audit_events_uri"]),
+    );
     let region = new
         .iter()
         .chain(&uris(&storage["audit_sessions_uri"]))
@@ -118,7 +161,11 @@ pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, confi
     if storage["region"].is_null() && region.is_some() {
         storage["region"] = region.into();
     }
-    if let Some(retention) = settings.retention().max(configured).filter(|retention| *retention != Retention::USUAL) {
+    if let Some(retention) = settings
+        .retention()
+        .max(configured)
+        .filter(|retention| *retention != Retention::USUAL)
+    {
         for uri in &mut new {
             match uri.scheme.as_str() {
                 "dynamodb" => storage[RETENTION] = dynamodb_retention(retention).into(),
@@ -129,7 +176,9 @@ pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, confi
     }
     if !new.is_empty() {
         let has_files = new.iter().any(|uri| uri.scheme == "file");
-        let local = old.iter().filter(|uri| uri.scheme == "stdout" || (uri.scheme == "file" && !has_files));
+        let local = old
+            .iter()
+            .filter(|uri| uri.scheme == "stdout" || (uri.scheme == "file" && !has_files));
         storage["audit_events_uri"] = new.iter().chain(local).map(Uri::to_string).collect();
     }
     storage
@@ -137,18 +186,30 @@ pub fn with_audit_settings(mut storage: Value, settings: &ClusterSettings, confi
 
 /// Returns a finding unless one of the standby's stores, `named`, is the `replica`.
 fn address(part: Part, named: &[Store], replica: &Store, sources: &[Store]) -> Option<Finding> {
-    let best = |other: &Store| named.iter().map(|store| likeness(store, other)).max().unwrap_or(Likeness::Other);
+    let best = |other: &Store| {
+        named
+            .iter()
+            .map(|store| likeness(store, other))
+            .max()
+            .unwrap_or(Likeness::Other)
+    };
     let advice = "correct its `storage`, or run `driftless init` again";
     // Another machine may mount the replica's folder where the source has its own.
-    let is_folder =
-        matches!(replica, Store::Sqlite(_)) || matches!(replica, Store::Objects(uri) if uri.scheme == "file");
+    let is_folder = matches!(replica, Store::Sqlite(_))
+        || matches!(replica, Store::Objects(uri) if uri.scheme == "file");
     match best(replica) {
         Likeness::Same => None,
         _ if !is_folder && sources.iter().any(|source| best(source) == Likeness::Same) => {
-            Some(Finding::error(format!("the standby would keep {part} in the source, not in the replica"), advice))
+            Some(Finding::error(
+                format!("the standby would keep {part} in the source, not in the replica"),
+                advice,
+            ))
         }
         Likeness::Other => Some(Finding::error(
-            format!("the standby would not find {part} in the replica in {}", replica.name()),
+            format!(
+                "the standby would not find {part} in the replica in {}",
+                replica.name()
+            ),
             advice,
         )),
         Likeness::Maybe => Some(Finding::warning(
@@ -170,7 +231,10 @@ fn likeness(one: &Store, other: &Store) -> Likeness {
     let ((name, hosts), (other_name, other_hosts)) = (place(one), place(other));
     if (one.name(), name) != (other.name(), other_name) {
         Likeness::Other
-    } else if hosts.is_empty() || other_hosts.is_empty() || hosts.iter().any(|host| other_hosts.contains(host)) {
+    } else if hosts.is_empty()
+        || other_hosts.is_empty()
+        || hosts.iter().any(|host| other_hosts.contains(host))
+    {
         Likeness::Same
     } else if matches!(one, Store::DynamoDb(_)) {
         Likeness::Other
@@ -183,14 +247,26 @@ fn likeness(one: &Store, other: &Store) -> Likeness {
 fn place(store: &Store) -> (String, Vec<String>) {
     let text = |keys: &Keys, key| keys.str(key).unwrap_or_default().to_owned();
     let host = |text: &str, port| {
-        text.trim_end_matches('/').rsplit(['/', '@']).next().unwrap_or_default().trim_end_matches(port).to_owned()
+        text.trim_end_matches('/')
+            .rsplit(['/', '@'])
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches(port)
+            .to_owned()
     };
     let folder = |path: &str| (String::new(), vec![path.trim_end_matches('/').to_owned()]);
     match store {
-        Store::DynamoDb(keys) => (text(keys, "table_name"), keys.texts("region").unwrap_or_default()),
+        Store::DynamoDb(keys) => (
+            text(keys, "table_name"),
+            keys.texts("region").unwrap_or_default(),
+        ),
         Store::Etcd(keys) => (
             text(keys, "prefix").trim_start_matches('/').to_owned(),
-            keys.texts("peers").unwrap_or_default().iter().map(|peer| host(peer, ":2379")).collect(),
+            keys.texts("peers")
+                .unwrap_or_default()
+                .iter()
+                .map(|peer| host(peer, ":2379"))
+                .collect(),
         ),
         Store::Postgres(keys) => {
             let text = text(keys, "conn_string");
@@ -202,12 +278,18 @@ fn place(store: &Store) -> (String, Vec<String>) {
                     .to_owned()
             };
             match Uri::parse(&text) {
-                Ok(uri) => (decode(uri.path.trim_start_matches('/')), vec![host(&uri.host, ":5432")]),
+                Ok(uri) => (
+                    decode(uri.path.trim_start_matches('/')),
+                    vec![host(&uri.host, ":5432")],
+                ),
                 Err(_) => (keyword("dbname="), vec![keyword("host=")]),
             }
         }
         Store::Sqlite(keys) => folder(&text(keys, "path")),
         Store::Objects(uri) if uri.scheme == "file" => folder(&decode(&uri.path)),
-        other => (other.address().1.into_iter().next().unwrap_or_default(), Vec::new()),
+        other => (
+            other.address().1.into_iter().next().unwrap_or_default(),
+            Vec::new(),
+        ),
     }
 }

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 
 use driftless_core::error::Error;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, PipelineId, PipelineRecord, Position,
-    Steps, Table,
+    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, PipelineId,
+    PipelineRecord, Position, Steps, Table,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::{Limits, Sink, Writer};
@@ -35,7 +35,10 @@ impl BenchSource {
     /// Creates a source of `total` puts over `keys` keys. Each body has `body` bytes, and each transaction
     /// `per_transaction` puts.
     pub fn new(keys: usize, body: usize, total: u64, per_transaction: usize) -> Self {
-        assert!(keys > 0 && body >= 8 && per_transaction > 0, "a bench needs keys, puts and bodies of 8 bytes or more");
+        assert!(
+            keys > 0 && body >= 8 && per_transaction > 0,
+            "a bench needs keys, puts and bodies of 8 bytes or more"
+        );
         let key = |n: usize| {
             let mut key = *b"/flood/000000000";
             // An odd multiplier gives each `n` a different value, in a scattered order. Sorted keys would make trees
@@ -46,7 +49,12 @@ impl BenchSource {
             }
             key
         };
-        Self { keys: Arc::new((0..keys).map(key).collect()), body: vec![0x5a; body].into(), total, per_transaction }
+        Self {
+            keys: Arc::new((0..keys).map(key).collect()),
+            body: vec![0x5a; body].into(),
+            total,
+            per_transaction,
+        }
     }
 
     fn partition() -> PartitionId {
@@ -56,7 +64,11 @@ impl BenchSource {
 
 impl Source for BenchSource {
     fn head(&self) -> Fut<'_, Checkpoint> {
-        Box::pin(async { Ok([(Self::partition(), position_after(self.total))].into_iter().collect()) })
+        Box::pin(async {
+            Ok([(Self::partition(), position_after(self.total))]
+                .into_iter()
+                .collect())
+        })
     }
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
@@ -66,7 +78,12 @@ impl Source for BenchSource {
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move {
             let delivered = transaction(from.get(&Self::partition()))?;
-            let tail = BenchTail { source: self.clone(), pool: pool.clone(), delivered, table: Arc::default() };
+            let tail = BenchTail {
+                source: self.clone(),
+                pool: pool.clone(),
+                delivered,
+                table: Arc::default(),
+            };
             Ok(Box::new(tail) as Box<dyn Tail>)
         })
     }
@@ -81,7 +98,11 @@ struct BenchTail {
 
 impl BenchTail {
     fn fill(&mut self, batch: &mut Batch) {
-        let base = if self.delivered == 0 { Position::Start } else { position_after(self.delivered) };
+        let base = if self.delivered == 0 {
+            Position::Start
+        } else {
+            position_after(self.delivered)
+        };
         batch.begin(&BenchSource::partition(), base, Steps::Ordinal);
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
@@ -122,14 +143,30 @@ impl Store for BenchSource {
     }
 
     fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
-        Box::pin(async { Ok(vec![Range { name: "all".into(), table: Arc::default() }]) })
+        Box::pin(async {
+            Ok(vec![Range {
+                name: "all".into(),
+                table: Arc::default(),
+            }])
+        })
     }
 
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(async { Ok(Range { name: name.to_owned(), table: Arc::default() }) })
+        Box::pin(async {
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::default(),
+            })
+        })
     }
 
-    fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, mut batch: Batch, _: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        _: &'a Range,
+        _: &'a Position,
+        mut batch: Batch,
+        _: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async {
             batch.resume_at(Position::End);
             Ok(batch)
@@ -165,7 +202,12 @@ impl BenchSink {
     /// Creates the sink, with these limits for commits.
     pub fn new(mode: SinkMode, limits: Limits) -> Self {
         let (taken, records) = (AtomicU64::new(0), Mutex::default());
-        Self(Arc::new(SinkState { mode, limits, taken, records }))
+        Self(Arc::new(SinkState {
+            mode,
+            limits,
+            taken,
+            records,
+        }))
     }
 
     /// Returns how many changes arrived, after coalescing.
@@ -177,7 +219,11 @@ impl BenchSink {
 
 impl Sink for BenchSink {
     fn forget<'a>(&'a self, _: &'a PipelineId, _: &'a PipelineRecord) -> Fut<'a, ()> {
-        Box::pin(async { Err(driftless_core::error::Error::bug("cannot forget a pipeline: a benchmark never does")) })
+        Box::pin(async {
+            Err(driftless_core::error::Error::bug(
+                "cannot forget a pipeline: a benchmark never does",
+            ))
+        })
     }
 
     fn limits(&self) -> Limits {
@@ -195,8 +241,9 @@ impl Sink for BenchSink {
                 .entry(claim.pipeline.clone())
                 .or_insert_with(|| PipelineRecord::new(claim.owner.clone(), claim.scope.clone()));
             let lane = record.lanes.get_mut(usize::from(claim.lane));
-            let lane =
-                lane.ok_or_else(|| Error::bug("the pipeline was first claimed with fewer lanes").during(claim))?;
+            let lane = lane.ok_or_else(|| {
+                Error::bug("the pipeline was first claimed with fewer lanes").during(claim)
+            })?;
             lane.epoch += 1;
             let writer = BenchWriter {
                 sink: Arc::clone(&self.0),
@@ -224,7 +271,9 @@ impl BenchWriter {
                     body.clear();
                     body.extend_from_slice(row.body);
                 }
-                None if row.op == Op::Put => drop(self.rows.insert(row.key.to_vec(), row.body.to_vec())),
+                None if row.op == Op::Put => {
+                    drop(self.rows.insert(row.key.to_vec(), row.body.to_vec()))
+                }
                 _ => drop(self.rows.remove(row.key)),
             }
         }
@@ -235,7 +284,9 @@ impl BenchWriter {
             self.keep(changes);
         }
         // ORDERING: Relaxed: the count guards no other data.
-        self.sink.taken.fetch_add(changes.len() as u64, Ordering::Relaxed);
+        self.sink
+            .taken
+            .fetch_add(changes.len() as u64, Ordering::Relaxed);
     }
 }
 
@@ -248,10 +299,13 @@ impl Writer for BenchWriter {
     fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
         self.take(&commit.changes);
         let mut records = lock(&self.sink.records);
-        let record = records.get_mut(&self.pipeline).expect("a writer's pipeline must exist");
+        let record = records
+            .get_mut(&self.pipeline)
+            .expect("a writer's pipeline must exist");
         let lane = &mut record.lanes[self.lane];
         lane.number = commit.number;
-        lane.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        lane.checkpoint
+            .retain(|partition| !commit.forget.contains(partition));
         lane.checkpoint.merge(&commit.upto);
         Box::pin(async { Ok(()) })
     }

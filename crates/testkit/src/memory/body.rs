@@ -30,7 +30,10 @@ impl<'a> Body<'a> {
         if !rest.is_empty() {
             return Err(broken());
         }
-        Ok(Self { version: u64::from_be_bytes(*version), fields: [first, second] })
+        Ok(Self {
+            version: u64::from_be_bytes(*version),
+            fields: [first, second],
+        })
     }
 
     /// Appends the encoded body to `out`.
@@ -42,7 +45,11 @@ impl<'a> Body<'a> {
                 continue;
             };
             out.push(b'v');
-            out.extend_from_slice(&u32::try_from(value.len()).expect("a field stays under 4 GiB").to_be_bytes());
+            out.extend_from_slice(
+                &u32::try_from(value.len())
+                    .expect("a field stays under 4 GiB")
+                    .to_be_bytes(),
+            );
             out.extend_from_slice(value);
         }
     }
@@ -58,7 +65,10 @@ impl<'a> Body<'a> {
     #[must_use]
     pub fn filled(self, older: Self) -> Self {
         let [first, second] = self.fields;
-        Self { version: self.version, fields: [first.or(older.fields[0]), second.or(older.fields[1])] }
+        Self {
+            version: self.version,
+            fields: [first.or(older.fields[0]), second.or(older.fields[1])],
+        }
     }
 
     /// Returns whether the body has both fields.
@@ -72,7 +82,9 @@ fn field(bytes: &[u8]) -> Result<(Option<&[u8]>, &[u8])> {
         Some((b'u', rest)) => Ok((None, rest)),
         Some((b'v', rest)) => {
             let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(broken)?;
-            let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or_else(broken)?;
+            let (value, rest) = rest
+                .split_at_checked(u32::from_be_bytes(*length) as usize)
+                .ok_or_else(broken)?;
             Ok((Some(value), rest))
         }
         _ => Err(broken()),

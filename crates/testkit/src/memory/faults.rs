@@ -75,7 +75,8 @@ pub struct Script(pub VecDeque<(Site, Outcome)>);
 impl Plan for Script {
     fn draw(&mut self, site: Site) -> Outcome {
         let next = self.0.iter().position(|(for_site, _)| *for_site == site);
-        next.and_then(|index| self.0.remove(index)).map_or(Outcome::Go, |(_, outcome)| outcome)
+        next.and_then(|index| self.0.remove(index))
+            .map_or(Outcome::Go, |(_, outcome)| outcome)
     }
 }
 
@@ -89,7 +90,11 @@ pub(super) struct Faults {
 
 impl Default for Faults {
     fn default() -> Self {
-        Self { plan: Box::new(Script::default()), releases: 0, wakers: Vec::new() }
+        Self {
+            plan: Box::new(Script::default()),
+            releases: 0,
+            wakers: Vec::new(),
+        }
     }
 }
 
@@ -114,7 +119,10 @@ impl Faults {
 
     /// Begins a call at `site`, and asks the plan for its outcome.
     pub(super) fn begin(&mut self, site: Site) -> Call {
-        Call { outcome: self.plan.draw(site), since: self.releases }
+        Call {
+            outcome: self.plan.draw(site),
+            since: self.releases,
+        }
     }
 }
 
@@ -147,16 +155,20 @@ impl Call {
     pub(super) fn refused(self, attempt: &str) -> Result<()> {
         match self.outcome {
             Outcome::Go | Outcome::Slow(_) | Outcome::Hold => Ok(()),
-            Outcome::Reject | Outcome::AnswerLost | Outcome::Late => {
-                Err(Error::transient(format!("cannot {attempt}: the connection was lost")))
-            }
+            Outcome::Reject | Outcome::AnswerLost | Outcome::Late => Err(Error::transient(
+                format!("cannot {attempt}: the connection was lost"),
+            )),
         }
     }
 }
 
 /// Asks the plan for the outcome of a call at `site`, and waits or fails as the outcome says. After that, the caller
 /// does the work.
-pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &mut Faults, site: Site) -> Result<()> {
+pub(super) async fn pass<S>(
+    state: &std::sync::Mutex<S>,
+    faults: fn(&mut S) -> &mut Faults,
+    site: Site,
+) -> Result<()> {
     let mut call = faults(&mut lock(state)).begin(site);
     poll_fn(|cx| call.poll(faults(&mut lock(state)), cx)).await;
     call.refused(match site {
@@ -177,5 +189,7 @@ pub(super) async fn pass<S>(state: &std::sync::Mutex<S>, faults: fn(&mut S) -> &
 
 /// Locks `state`, even if a test has panicked while it held the lock.
 pub(super) fn lock<S>(state: &std::sync::Mutex<S>) -> std::sync::MutexGuard<'_, S> {
-    state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    state
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }

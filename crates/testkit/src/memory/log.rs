@@ -14,28 +14,51 @@ use crate::memory::world::{Logged, State, Version, Write, position_after};
 impl State {
     /// Applies one write of transaction `number` to the rows, and adds its changes to `logs`: one list for each shard,
     /// by the shard's index.
-    pub(super) fn write(&mut self, number: u64, write: &Write, logs: &mut BTreeMap<usize, Vec<Logged>>) {
+    pub(super) fn write(
+        &mut self,
+        number: u64,
+        write: &Write,
+        logs: &mut BTreeMap<usize, Vec<Logged>>,
+    ) {
         self.versions += 1;
         let version = self.versions;
         let exists = |table, key: &[u8]| self.data.body(table, key).is_some();
         let body = |fields: [Option<&[u8]>; 2]| Body { version, fields }.bytes();
         let logged = |op, table, key: &[u8], body| {
             let key = key.to_vec();
-            Logged { op, fresh: false, table, key, body, from: None }
+            Logged {
+                op,
+                fresh: false,
+                table,
+                key,
+                body,
+                from: None,
+            }
         };
         let changes = match write {
             Write::Put(table, key, [first, second]) => {
                 let put = logged(Op::Put, *table, key, body([Some(first), Some(second)]));
-                vec![Logged { fresh: !exists(*table, key), ..put }]
+                vec![Logged {
+                    fresh: !exists(*table, key),
+                    ..put
+                }]
             }
             Write::Touch(table, key, first) if exists(*table, key) => {
                 vec![logged(Op::Patch, *table, key, body([Some(first), None]))]
             }
             Write::Move(table, from, to, first) if exists(*table, from) && !exists(*table, to) => {
                 let moved = logged(Op::Patch, *table, to, body([Some(first), None]));
-                vec![Logged { from: Some(from.clone()), ..moved }, logged(Op::Delete, *table, from, vec![])]
+                vec![
+                    Logged {
+                        from: Some(from.clone()),
+                        ..moved
+                    },
+                    logged(Op::Delete, *table, from, vec![]),
+                ]
             }
-            Write::Delete(table, key) if exists(*table, key) => vec![logged(Op::Delete, *table, key, vec![])],
+            Write::Delete(table, key) if exists(*table, key) => {
+                vec![logged(Op::Delete, *table, key, vec![])]
+            }
             Write::Clear(table) => vec![logged(Op::Clear, *table, &[], vec![])],
             Write::Touch(..) | Write::Move(..) | Write::Delete(..) => vec![],
         };
@@ -49,28 +72,52 @@ impl State {
         let shard = self.data.shard_of(&change.key);
         assert!(
             change.op != Op::Clear && change.from.is_none()
-                || self.data.shards.iter().filter(|shard| !shard.closed).count() == 1,
+                || self
+                    .data
+                    .shards
+                    .iter()
+                    .filter(|shard| !shard.closed)
+                    .count()
+                    == 1,
             "clears and moves need a world with one open shard"
         );
         let before = &self.data.shards[shard];
-        let boundary = if before.last == 0 { Position::Start } else { position_after(before.last) };
+        let boundary = if before.last == 0 {
+            Position::Start
+        } else {
+            position_after(before.last)
+        };
         let partition = before.id.clone();
         let log = logs.entry(shard).or_default();
         let position = boundary.plus(log.len() as u64 + 1);
-        let version = |body| Version { transaction: number, partition, position, body };
+        let version = |body| Version {
+            transaction: number,
+            partition,
+            position,
+            body,
+        };
         let body = match change.op {
             Op::Put => Some(Arc::from(&change.body[..])),
             Op::Patch => {
-                let older = self.data.body(change.table, change.from.as_ref().unwrap_or(&change.key));
+                let older = self
+                    .data
+                    .body(change.table, change.from.as_ref().unwrap_or(&change.key));
                 let older = older.expect("a patch must have a row to patch");
-                let read = |bytes| Body::read(bytes).expect("a world must be able to decode its own bodies");
+                let read = |bytes| {
+                    Body::read(bytes).expect("a world must be able to decode its own bodies")
+                };
                 Some(Arc::from(read(&change.body).filled(read(&older)).bytes()))
             }
             Op::Delete => None,
             Op::Clear => {
                 let gone = version(None);
-                let of_table = self.data.rows.range_mut((change.table, vec![])..(change.table + 1, vec![]));
-                for (_, versions) in of_table.filter(|(_, v)| v.last().is_some_and(|v| v.body.is_some())) {
+                let of_table = self
+                    .data
+                    .rows
+                    .range_mut((change.table, vec![])..(change.table + 1, vec![]));
+                for (_, versions) in
+                    of_table.filter(|(_, v)| v.last().is_some_and(|v| v.body.is_some()))
+                {
                     versions.push(gone.clone());
                 }
                 log.push(change);
@@ -78,7 +125,11 @@ impl State {
             }
         };
         let version = version(body);
-        self.data.rows.entry((change.table, change.key.clone())).or_default().push(version);
+        self.data
+            .rows
+            .entry((change.table, change.key.clone()))
+            .or_default()
+            .push(version);
         log.push(change);
     }
 }

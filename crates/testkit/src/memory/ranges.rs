@@ -25,15 +25,29 @@ pub(super) fn cut(table: &Arc<Table>, keys: &[&[u8]], count: usize) -> Vec<Range
     let firsts = std::iter::once(&[][..]).chain(cuts.iter().copied());
     let ends = cuts.iter().copied().chain(std::iter::once(&[][..]));
     let name = |(first, end): (&[u8], &[u8])| format!("{}/{}", table.name, between(first, end));
-    firsts.zip(ends).map(|bounds| Range { name: name(bounds), table: Arc::clone(table) }).collect()
+    firsts
+        .zip(ends)
+        .map(|bounds| Range {
+            name: name(bounds),
+            table: Arc::clone(table),
+        })
+        .collect()
 }
 
 /// Reads the table and the bounds from the name of a range.
 pub(super) fn read(name: &str) -> Result<Span> {
-    let broken = || Error::corrupt(format!("cannot read memory range {name:?}: it is not a table and two keys"));
+    let broken = || {
+        Error::corrupt(format!(
+            "cannot read memory range {name:?}: it is not a table and two keys"
+        ))
+    };
     let (table, keys) = name.rsplit_once('/').ok_or_else(broken)?;
     let (first, end) = bounds(keys).ok_or_else(broken)?;
-    Ok(Span { table: table.to_owned(), first, end: Some(end).filter(|end| !end.is_empty()) })
+    Ok(Span {
+        table: table.to_owned(),
+        first,
+        end: Some(end).filter(|end| !end.is_empty()),
+    })
 }
 
 #[cfg(test)]
@@ -42,12 +56,22 @@ mod tests {
 
     #[test]
     fn ranges_touch_and_cover_everything() {
-        let table = Arc::new(Table { name: "t".into(), shape: vec![] });
+        let table = Arc::new(Table {
+            name: "t".into(),
+            shape: vec![],
+        });
         let keys: Vec<&[u8]> = vec![b"a", b"b", b"c", b"d", b"e"];
-        let spans: Vec<_> = cut(&table, &keys, 3).iter().map(|range| read(&range.name).unwrap()).collect();
+        let spans: Vec<_> = cut(&table, &keys, 3)
+            .iter()
+            .map(|range| read(&range.name).unwrap())
+            .collect();
         assert_eq!(spans.len(), 3);
         assert_eq!(spans[0].first, b"");
-        assert!(spans.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].first)));
+        assert!(
+            spans
+                .windows(2)
+                .all(|pair| pair[0].end.as_ref() == Some(&pair[1].first))
+        );
         assert_eq!(spans[2].end, None);
         assert_eq!(cut(&table, &[], 9).len(), 1);
     }

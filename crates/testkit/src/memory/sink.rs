@@ -11,7 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::ledger::{CommitState, Takeover, refuse_if_claimed};
-use driftless_core::model::{Changes, Checkpoint, Claim, LaneRecord, Op, PipelineId, PipelineRecord, Table};
+use driftless_core::model::{
+    Changes, Checkpoint, Claim, LaneRecord, Op, PipelineId, PipelineRecord, Table,
+};
 use driftless_core::sink::{Limits, Sink, Writer};
 use driftless_core::source::Fut;
 
@@ -92,7 +94,9 @@ impl MemorySink {
             page_bytes: usize::MAX,
             faults: Faults::default(),
         };
-        Self { state: Arc::new(Mutex::new(state)) }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// Makes the sink record each commit that it applies, for [`MemorySink::landed`].
@@ -120,7 +124,11 @@ impl MemorySink {
 
     /// Returns the commits that the sink has applied since the last call. Empty without [`MemorySink::recording`].
     pub fn landed(&self) -> Vec<Landed> {
-        self.lock().landed.as_mut().map(std::mem::take).unwrap_or_default()
+        self.lock()
+            .landed
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     /// Returns the number of delayed commits that wait for [`MemorySink::land_late`].
@@ -198,32 +206,54 @@ impl MemorySink {
 impl State {
     pub(super) fn connect(&mut self) -> u64 {
         self.next_connection += 1;
-        self.connections.insert(self.next_connection, Connection::default());
+        self.connections
+            .insert(self.next_connection, Connection::default());
         self.next_connection
     }
 
     /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
     pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
         let commit = &sent.commit;
-        let attempt = || format!("apply commit {} of lane {} of pipeline {}", commit.number, sent.lane, sent.pipeline);
-        let record =
-            self.data.pipelines.get(&sent.pipeline).and_then(|pipeline| pipeline.lanes.get(usize::from(sent.lane)));
+        let attempt = || {
+            format!(
+                "apply commit {} of lane {} of pipeline {}",
+                commit.number, sent.lane, sent.pipeline
+            )
+        };
+        let record = self
+            .data
+            .pipelines
+            .get(&sent.pipeline)
+            .and_then(|pipeline| pipeline.lanes.get(usize::from(sent.lane)));
         let record = record.filter(|lane| lane.epoch == sent.epoch);
         let fenced = || Error::fenced("another process has claimed the lane").during(attempt());
         let record = record.ok_or_else(fenced)?;
         // `sent.highest_sent` is out of date for a delayed commit: its writer may have sent more commits since.
-        let highest_sent = if late { record.number } else { sent.highest_sent };
+        let highest_sent = if late {
+            record.number
+        } else {
+            sent.highest_sent
+        };
         match CommitState::of(record.number, commit.number, highest_sent) {
             Ok(CommitState::Landed) => return Ok(()),
             _ if sent.lacks_stage => {
-                return Err(Error::new(Fault::StageLost, "the staged changes are gone").during(attempt()));
+                return Err(
+                    Error::new(Fault::StageLost, "the staged changes are gone").during(attempt())
+                );
             }
             other => drop(other.map_err(|error| error.during(attempt()))?),
         }
-        let all: Vec<&Changes> = sent.staged.iter().map(|staged| &**staged).chain([&commit.changes]).collect();
+        let all: Vec<&Changes> = sent
+            .staged
+            .iter()
+            .map(|staged| &**staged)
+            .chain([&commit.changes])
+            .collect();
         // A patch fails if its row is missing, and then no part of the commit may be visible. So a commit with patches
         // works on a copy.
-        let patched = all.iter().any(|changes| changes.iter().any(|row| row.op == Op::Patch));
+        let patched = all
+            .iter()
+            .any(|changes| changes.iter().any(|row| row.op == Op::Patch));
         let mut rows = patched.then(|| self.data.rows.clone());
         let (mut cleared, mut written) = (vec![], vec![]);
         let target = rows.as_mut().unwrap_or(&mut self.data.rows);
@@ -233,10 +263,15 @@ impl State {
         if let Some(rows) = rows {
             self.data.rows = rows;
         }
-        let pipeline = self.data.pipelines.get_mut(&sent.pipeline).expect("the record was found above");
+        let pipeline = self
+            .data
+            .pipelines
+            .get_mut(&sent.pipeline)
+            .expect("the record was found above");
         let lane = &mut pipeline.lanes[usize::from(sent.lane)];
         lane.number = commit.number;
-        lane.checkpoint.retain(|partition| !commit.forget.contains(partition));
+        lane.checkpoint
+            .retain(|partition| !commit.forget.contains(partition));
         for (partition, position) in commit.upto.iter() {
             lane.checkpoint.retain(|known| known != partition);
             lane.checkpoint.advance(partition, position);
@@ -244,13 +279,23 @@ impl State {
         if let Some(landed) = &mut self.landed {
             let (pipeline, checkpoint) = (sent.pipeline.clone(), lane.checkpoint.clone());
             let (lane, epoch, number) = (sent.lane, sent.epoch, commit.number);
-            landed.push(Landed { pipeline, lane, epoch, number, checkpoint, cleared, rows: written, late });
+            landed.push(Landed {
+                pipeline,
+                lane,
+                epoch,
+                number,
+                checkpoint,
+                cleared,
+                rows: written,
+                late,
+            });
         }
         Ok(())
     }
 
     fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let Takeover { record, lane, .. } = Takeover::of(claim, "", self.data.pipelines.get(&claim.pipeline), false)?;
+        let Takeover { record, lane, .. } =
+            Takeover::of(claim, "", self.data.pipelines.get(&claim.pipeline), false)?;
         self.data.pipelines.insert(claim.pipeline.clone(), record);
         Ok(lane)
     }
@@ -266,7 +311,12 @@ impl State {
 
 /// Applies `changes` to `rows`. First clears tables, then completes each patch from its old row, then deletes rows, and
 /// last writes the puts and patches. Records the cleared tables in `cleared`, and the rows in `written`.
-fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, written: &mut Written) -> Result<()> {
+fn apply(
+    rows: &mut SinkRows,
+    changes: &Changes,
+    cleared: &mut Vec<String>,
+    written: &mut Written,
+) -> Result<()> {
     for row in changes.iter().filter(|row| row.op == Op::Clear) {
         rows.retain(|(table, _), _| *table != row.table.name);
         written.retain(|((table, _), _)| *table != row.table.name);
@@ -275,7 +325,8 @@ fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, writ
     let mut filled = vec![];
     for row in changes.iter().filter(|row| row.op == Op::Patch) {
         let older = rows.get(&(row.table.name.clone(), row.from.unwrap_or(row.key).to_vec()));
-        let older = older.ok_or_else(|| Error::corrupt("cannot commit to a memory sink: a patch has no row"))?;
+        let older = older
+            .ok_or_else(|| Error::corrupt("cannot commit to a memory sink: a patch has no row"))?;
         let body = Body::read(row.body)?.filled(Body::read(older)?).bytes();
         filled.push(((row.table.name.clone(), row.key.to_vec()), body));
     }
@@ -285,7 +336,12 @@ fn apply(rows: &mut SinkRows, changes: &Changes, cleared: &mut Vec<String>, writ
         written.push((at, None));
     }
     let whole = changes.iter().filter(|row| row.op == Op::Put);
-    let whole = whole.map(|row| ((row.table.name.clone(), row.key.to_vec()), row.body.to_vec()));
+    let whole = whole.map(|row| {
+        (
+            (row.table.name.clone(), row.key.to_vec()),
+            row.body.to_vec(),
+        )
+    });
     for (at, body) in whole.chain(filled) {
         rows.insert(at.clone(), body.clone());
         written.push((at, Some(body)));

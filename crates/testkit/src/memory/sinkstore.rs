@@ -28,13 +28,23 @@ impl Reader {
     }
 
     fn table(&self, name: &str) -> Arc<Table> {
-        let known = self.sink.with_data(|_, tables| tables.iter().find(|table| table.name == name).cloned());
-        known.unwrap_or_else(|| Arc::new(Table { name: name.to_owned(), shape: vec![] }))
+        let known = self
+            .sink
+            .with_data(|_, tables| tables.iter().find(|table| table.name == name).cloned());
+        known.unwrap_or_else(|| {
+            Arc::new(Table {
+                name: name.to_owned(),
+                shape: vec![],
+            })
+        })
     }
 
     fn all(&self) -> Vec<Arc<Table>> {
         let mut names: Vec<String> = self.sink.with_data(|rows, tables| {
-            rows.keys().map(|(name, _)| name.clone()).chain(tables.iter().map(|table| table.name.clone())).collect()
+            rows.keys()
+                .map(|(name, _)| name.clone())
+                .chain(tables.iter().map(|table| table.name.clone()))
+                .collect()
         });
         names.sort();
         names.dedup();
@@ -54,7 +64,10 @@ impl Store for Reader {
             let each = count.div_ceil(tables.len().max(1));
             let cut = |table: &Arc<Table>| {
                 self.sink.with_data(|rows, _| {
-                    let keys = rows.keys().filter(|(name, _)| *name == table.name).map(|(_, key)| &key[..]);
+                    let keys = rows
+                        .keys()
+                        .filter(|(name, _)| *name == table.name)
+                        .map(|(_, key)| &key[..]);
                     ranges::cut(table, &keys.collect::<Vec<_>>(), each)
                 })
             };
@@ -65,11 +78,20 @@ impl Store for Reader {
     fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
         Box::pin(async move {
             self.pass(Site::Scan).await?;
-            Ok(Range { name: name.to_owned(), table: self.table(&ranges::read(name)?.table) })
+            Ok(Range {
+                name: name.to_owned(),
+                table: self.table(&ranges::read(name)?.table),
+            })
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             self.pass(Site::Scan).await?;
             let span = ranges::read(&range.name)?;
@@ -79,12 +101,23 @@ impl Store for Reader {
                 let rows = rows.take_while(|((name, key), _)| {
                     *name == span.table && span.end.as_ref().is_none_or(|end| key < end)
                 });
-                page(batch, range, after, full, rows.map(|((_, key), body)| (&key[..], &body[..])))
+                page(
+                    batch,
+                    range,
+                    after,
+                    full,
+                    rows.map(|((_, key), body)| (&key[..], &body[..])),
+                )
             }))
         })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             self.pass(Site::Get).await?;
             let index = batch.table(table);

@@ -28,7 +28,12 @@ impl Source for World {
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.faults, Site::SnapshotPosition).await?;
+            pass(
+                &self.state,
+                |state| &mut state.faults,
+                Site::SnapshotPosition,
+            )
+            .await?;
             let (head, last_head) = self.lock().snapshot_position();
             self.wait_until_visible(last_head).await;
             Ok(head)
@@ -39,7 +44,12 @@ impl Source for World {
         Box::pin(async move {
             pass(&self.state, |state| &mut state.faults, Site::Tail).await?;
             let (connection, from) = self.lock().connect(from, pool)?;
-            Ok(Box::new(MemoryTail::new(self.clone(), &from, pool.clone(), connection)?) as Box<dyn Tail>)
+            Ok(Box::new(MemoryTail::new(
+                self.clone(),
+                &from,
+                pool.clone(),
+                connection,
+            )?) as Box<dyn Tail>)
         })
     }
 }
@@ -100,17 +110,28 @@ impl Data {
             self.prove_partition(partition, position)?;
             let released = slot.get(partition);
             if released > position {
-                return Err(lost(&format!("{partition} was released up to {released}, which is after {position}")));
+                return Err(lost(&format!(
+                    "{partition} was released up to {released}, which is after {position}"
+                )));
             }
         }
         let passed = self.passed(from);
-        for shard in self.shards.iter().filter(|shard| !from.names(&shard.id) && !passed.contains(&shard.id)) {
-            let known = |parent: &PartitionId| from.names(parent) || self.shards.iter().any(|s| s.id == *parent);
+        for shard in self
+            .shards
+            .iter()
+            .filter(|shard| !from.names(&shard.id) && !passed.contains(&shard.id))
+        {
+            let known = |parent: &PartitionId| {
+                from.names(parent) || self.shards.iter().any(|s| s.id == *parent)
+            };
             if shard.parents.is_empty() || !shard.parents.iter().all(known) {
                 return Err(lost(&format!("{} has an unknown parent", shard.id)));
             }
             if shard.trimmed > 0 {
-                return Err(lost(&format!("the first changes of {} were trimmed", shard.id)));
+                return Err(lost(&format!(
+                    "the first changes of {} were trimmed",
+                    shard.id
+                )));
             }
         }
         Ok(())
@@ -131,15 +152,21 @@ impl Data {
 
     fn prove_partition(&self, partition: &PartitionId, position: &Position) -> Result<()> {
         if !self.is_ours(partition) {
-            return Err(lost(&format!("{partition} belongs to another history of the source")));
+            return Err(lost(&format!(
+                "{partition} belongs to another history of the source"
+            )));
         }
         let at = transaction(position)?;
         match self.shards.iter().find(|shard| shard.id == *partition) {
             None if *position == Position::End => Ok(()),
             None => Err(lost(&format!("{partition} is no longer there"))),
             Some(shard) if shard.closed && *position == Position::End => Ok(()),
-            Some(shard) if at > shard.last => Err(lost(&format!("{partition} ends before {position}"))),
-            Some(shard) if at < shard.trimmed => Err(lost(&format!("{partition} begins after {position}"))),
+            Some(shard) if at > shard.last => {
+                Err(lost(&format!("{partition} ends before {position}")))
+            }
+            Some(shard) if at < shard.trimmed => {
+                Err(lost(&format!("{partition} begins after {position}")))
+            }
             Some(_) => Ok(()),
         }
     }

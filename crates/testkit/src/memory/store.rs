@@ -17,12 +17,17 @@ use crate::memory::{World, ranges};
 impl World {
     /// Returns a store that reads the rows of this world.
     pub fn store(&self) -> Box<dyn Store> {
-        Box::new(Reader { world: self.clone(), moment: None })
+        Box::new(Reader {
+            world: self.clone(),
+            moment: None,
+        })
     }
 
     fn table_index(&self, name: &str) -> Result<u16> {
         let index = self.tables.iter().position(|table| table.name == name);
-        let index = index.ok_or_else(|| Error::corrupt(format!("cannot read a memory store: no table {name:?}")))?;
+        let index = index.ok_or_else(|| {
+            Error::corrupt(format!("cannot read a memory store: no table {name:?}"))
+        })?;
         Ok(u16::try_from(index).expect("a table index must fit a u16"))
     }
 }
@@ -53,7 +58,9 @@ pub(super) fn page<'r>(
     rows: impl Iterator<Item = (&'r [u8], &'r [u8])>,
 ) -> Batch {
     let table = batch.table(&range.table);
-    for (key, body) in rows.filter(|(key, _)| *after == Position::Start || Position::at(key) > *after) {
+    for (key, body) in
+        rows.filter(|(key, _)| *after == Position::Start || Position::at(key) > *after)
+    {
         if batch.bytes() >= full.max(1) {
             let last = batch.row(batch.len() - 1).key.to_vec();
             batch.resume_at(Position::at(last));
@@ -78,7 +85,10 @@ impl Store for Reader {
             let mut all = vec![];
             for (index, table) in (0u16..).zip(self.world.tables.iter()) {
                 let rows = state.data.rows.range((index, vec![])..(index + 1, vec![]));
-                let keys: Vec<_> = rows.map(|((_, key), _)| &key[..]).filter(|key| !key.is_empty()).collect();
+                let keys: Vec<_> = rows
+                    .map(|((_, key), _)| &key[..])
+                    .filter(|key| !key.is_empty())
+                    .collect();
                 all.extend(ranges::cut(table, &keys, each));
             }
             Ok(all)
@@ -89,25 +99,50 @@ impl Store for Reader {
         Box::pin(async move {
             self.pass(Site::Scan).await?;
             let index = self.world.table_index(&ranges::read(name)?.table)?;
-            Ok(Range { name: name.to_owned(), table: Arc::clone(&self.world.tables[usize::from(index)]) })
+            Ok(Range {
+                name: name.to_owned(),
+                table: Arc::clone(&self.world.tables[usize::from(index)]),
+            })
         })
     }
 
-    fn scan<'a>(&'a self, range: &'a Range, after: &'a Position, batch: Batch, fill_bytes: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             self.pass(Site::Scan).await?;
             let span = ranges::read(&range.name)?;
             let index = self.world.table_index(&span.table)?;
             let state = self.world.lock();
             let moment = self.moment(&state);
-            let rows = state.data.rows.range((index, span.first)..(index + 1, vec![]));
-            let rows = rows.take_while(|((_, key), _)| span.end.as_ref().is_none_or(|end| key < end));
-            let rows = rows.filter_map(|((_, key), versions)| Some((&key[..], &at(versions, moment)?[..])));
-            Ok(page(batch, range, after, fill_bytes.min(state.batch_bytes), rows))
+            let rows = state
+                .data
+                .rows
+                .range((index, span.first)..(index + 1, vec![]));
+            let rows =
+                rows.take_while(|((_, key), _)| span.end.as_ref().is_none_or(|end| key < end));
+            let rows = rows
+                .filter_map(|((_, key), versions)| Some((&key[..], &at(versions, moment)?[..])));
+            Ok(page(
+                batch,
+                range,
+                after,
+                fill_bytes.min(state.batch_bytes),
+                rows,
+            ))
         })
     }
 
-    fn get<'a>(&'a self, table: &'a Arc<Table>, keys: &'a [&'a [u8]], mut batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        table: &'a Arc<Table>,
+        keys: &'a [&'a [u8]],
+        mut batch: Batch,
+    ) -> Fut<'a, Batch> {
         Box::pin(async move {
             self.pass(Site::Get).await?;
             let index = self.world.table_index(&table.name)?;
@@ -135,7 +170,10 @@ impl Store for Reader {
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
         Box::pin(async move {
             let state = self.world.lock();
-            let view = Self { world: self.world.clone(), moment: Some(state.data.visible) };
+            let view = Self {
+                world: self.world.clone(),
+                moment: Some(state.data.visible),
+            };
             Ok(state.freezes.then(|| Box::new(view) as Box<dyn Store>))
         })
     }

@@ -39,15 +39,33 @@ struct Delivered {
 }
 
 impl MemoryTail {
-    pub(super) fn new(world: World, from: &Checkpoint, pool: Pool, connection: u64) -> Result<Self> {
+    pub(super) fn new(
+        world: World,
+        from: &Checkpoint,
+        pool: Pool,
+        connection: u64,
+    ) -> Result<Self> {
         let mut delivered = BTreeMap::new();
         for (partition, position) in from.iter().filter(|(partition, _)| !partition.is_engine()) {
             // A tail cannot start within a transaction, so it starts at the transaction's beginning. Lanes drop the
             // changes that they have already applied.
             let ended = *position == Position::End;
-            delivered.insert(partition.clone(), Delivered { transaction: transaction(position)?, changes: 0, ended });
+            delivered.insert(
+                partition.clone(),
+                Delivered {
+                    transaction: transaction(position)?,
+                    changes: 0,
+                    ended,
+                },
+            );
         }
-        Ok(Self { world, pool, delivered, turn: 0, connection })
+        Ok(Self {
+            world,
+            pool,
+            delivered,
+            turn: 0,
+            connection,
+        })
     }
 
     fn delivered(&self, shard: &PartitionId) -> Delivered {
@@ -58,29 +76,48 @@ impl MemoryTail {
     /// broke, or if the source no longer has the next changes.
     fn ready(&self, state: &State) -> Result<Option<usize>> {
         if state.connection != self.connection {
-            return Err(Error::transient("cannot follow a memory source: the connection was lost"));
+            return Err(Error::transient(
+                "cannot follow a memory source: the connection was lost",
+            ));
         }
         let shards = &state.data.shards;
         let listed = |partition: &PartitionId| shards.iter().any(|shard| shard.id == *partition);
-        let delivered = self.delivered.iter().filter(|(_, delivered)| !delivered.ended).map(|(partition, _)| partition);
-        let parents =
-            shards.iter().filter(|shard| !self.delivered.contains_key(&shard.id)).flat_map(|shard| &shard.parents);
+        let delivered = self
+            .delivered
+            .iter()
+            .filter(|(_, delivered)| !delivered.ended)
+            .map(|(partition, _)| partition);
+        let parents = shards
+            .iter()
+            .filter(|shard| !self.delivered.contains_key(&shard.id))
+            .flat_map(|shard| &shard.parents);
         let unknown = parents.filter(|parent| !self.delivered.contains_key(parent));
-        if let Some(gone) = delivered.chain(unknown).find(|partition| !listed(partition)) {
+        if let Some(gone) = delivered
+            .chain(unknown)
+            .find(|partition| !listed(partition))
+        {
             return Err(lost(&format!("{gone} is no longer there")));
         }
         // First finish a transaction that was begun.
-        let open = shards.iter().position(|shard| self.delivered(&shard.id).changes > 0);
+        let open = shards
+            .iter()
+            .position(|shard| self.delivered(&shard.id).changes > 0);
         let first = open.unwrap_or(self.turn);
         for index in (0..shards.len()).map(|i| (first + i) % shards.len()) {
             let shard = &shards[index];
             let delivered = self.delivered(&shard.id);
-            let begun = shard.parents.iter().all(|parent| self.delivered(parent).ended);
+            let begun = shard
+                .parents
+                .iter()
+                .all(|parent| self.delivered(parent).ended);
             if delivered.ended || !begun {
                 continue;
             }
             if delivered.transaction < shard.trimmed {
-                return Err(lost(&format!("{} was trimmed before the tail had read it", shard.id)));
+                return Err(lost(&format!(
+                    "{} was trimmed before the tail had read it",
+                    shard.id
+                )));
             }
             if shard.closed || delivered.transaction < shard.last {
                 return Ok(Some(index));
@@ -92,8 +129,16 @@ impl MemoryTail {
     fn fill(&mut self, state: &State, index: usize, batch: &mut Batch) {
         let shard = &state.data.shards[index];
         let mut delivered = self.delivered(&shard.id);
-        let boundary = if delivered.transaction == 0 { Position::Start } else { position_after(delivered.transaction) };
-        let base = if delivered.changes == 0 { boundary } else { boundary.plus(delivered.changes as u64) };
+        let boundary = if delivered.transaction == 0 {
+            Position::Start
+        } else {
+            position_after(delivered.transaction)
+        };
+        let base = if delivered.changes == 0 {
+            boundary
+        } else {
+            boundary.plus(delivered.changes as u64)
+        };
         batch.begin(&shard.id, base, Steps::Ordinal);
         let full = self.pool.batch_bytes().min(state.batch_bytes);
         fill_from(shard, &mut delivered, &self.world, full, batch);
@@ -107,19 +152,40 @@ impl MemoryTail {
 }
 
 /// Appends changes after `delivered` until the batch is full, and advances `delivered`.
-fn fill_from(shard: &Shard, delivered: &mut Delivered, world: &World, full: usize, batch: &mut Batch) {
-    let first = shard.log.partition_point(|entry| entry.transaction <= delivered.transaction);
+fn fill_from(
+    shard: &Shard,
+    delivered: &mut Delivered,
+    world: &World,
+    full: usize,
+    batch: &mut Batch,
+) {
+    let first = shard
+        .log
+        .partition_point(|entry| entry.transaction <= delivered.transaction);
     for entry in shard.log.iter().skip(first) {
-        let at = i64::try_from(entry.transaction).expect("a world must have fewer than 2^63 transactions");
+        let at = i64::try_from(entry.transaction)
+            .expect("a world must have fewer than 2^63 transactions");
         for change in &entry.changes[delivered.changes..] {
             if batch.bytes() >= full {
                 return;
             }
             let table = batch.table(&world.tables[usize::from(change.table)]);
-            batch.push_moved(change.op, change.fresh, table, &change.key, &change.body, change.from.as_deref(), at);
+            batch.push_moved(
+                change.op,
+                change.fresh,
+                table,
+                &change.key,
+                &change.body,
+                change.from.as_deref(),
+                at,
+            );
             delivered.changes += 1;
         }
-        *delivered = Delivered { transaction: entry.transaction, changes: 0, ended: false };
+        *delivered = Delivered {
+            transaction: entry.transaction,
+            changes: 0,
+            ended: false,
+        };
         batch.resume_at(position_after(entry.transaction));
         // A transaction without changes ends the batch, so that the engine also gets batches without changes.
         if batch.bytes() >= full || entry.changes.is_empty() {
@@ -158,7 +224,9 @@ impl Tail for MemoryTail {
             pass(&self.world.state, |state| &mut state.faults, Site::Release).await?;
             let mut state = self.world.lock();
             let data = &mut state.data;
-            let Some(slot) = &mut data.slot else { return Ok(()) };
+            let Some(slot) = &mut data.slot else {
+                return Ok(());
+            };
             for shard in &mut data.shards {
                 let position = upto.get(&shard.id);
                 let passed = transaction(position)?;
@@ -167,7 +235,11 @@ impl Tail for MemoryTail {
                 if passed == 0 || (passed > shard.last && *position != Position::End) {
                     continue;
                 }
-                let whole = if *position == Position::End { Position::End } else { position_after(passed) };
+                let whole = if *position == Position::End {
+                    Position::End
+                } else {
+                    position_after(passed)
+                };
                 slot.advance(&shard.id, &whole);
                 shard.trim(passed);
             }

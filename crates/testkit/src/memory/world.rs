@@ -144,27 +144,57 @@ pub(super) fn transaction(position: &Position) -> Result<u64> {
         Some(text) => std::str::from_utf8(text)
             .ok()
             .and_then(|text| u64::from_str_radix(text, 16).ok())
-            .ok_or_else(|| Error::corrupt(format!("cannot read memory position {position}: it is not a number"))),
+            .ok_or_else(|| {
+                Error::corrupt(format!(
+                    "cannot read memory position {position}: it is not a number"
+                ))
+            }),
     }
 }
 
 fn hash(key: &[u8]) -> u8 {
-    let hash = key.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    let hash = key.iter().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    });
     (hash >> 24) as u8 ^ hash as u8
 }
 
 impl World {
     /// Creates an empty world with these tables and `shards` shards (1 to 64).
     pub fn new(tables: &[&str], shards: u8) -> Self {
-        assert!((1..=64).contains(&shards) && !tables.is_empty(), "a world needs tables, and 1 to 64 shards");
-        let tables = tables.iter().map(|name| Arc::new(Table { name: (*name).to_owned(), shape: vec![] })).collect();
-        let data = Data { lineage: 1, ..Data::default() };
-        let mut state = State { data, lineages: 1, batch_bytes: usize::MAX, ..State::default() };
+        assert!(
+            (1..=64).contains(&shards) && !tables.is_empty(),
+            "a world needs tables, and 1 to 64 shards"
+        );
+        let tables = tables
+            .iter()
+            .map(|name| {
+                Arc::new(Table {
+                    name: (*name).to_owned(),
+                    shape: vec![],
+                })
+            })
+            .collect();
+        let data = Data {
+            lineage: 1,
+            ..Data::default()
+        };
+        let mut state = State {
+            data,
+            lineages: 1,
+            batch_bytes: usize::MAX,
+            ..State::default()
+        };
         for i in 0..u16::from(shards) {
             let edge = |i: u16| i * 256 / u16::from(shards);
-            state.data.open(vec![], edge(i) as u8, (edge(i + 1) - 1) as u8);
+            state
+                .data
+                .open(vec![], edge(i) as u8, (edge(i + 1) - 1) as u8);
         }
-        Self { state: Arc::new(Mutex::new(state)), tables }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            tables,
+        }
     }
 
     /// Sets whether the world's stores lag behind its log. If they do, they show a transaction only after
@@ -215,7 +245,10 @@ impl World {
         for (shard, changes) in logs {
             let shard = &mut state.data.shards[shard];
             shard.last = number;
-            shard.log.push_back(Entry { transaction: number, changes: Arc::new(changes) });
+            shard.log.push_back(Entry {
+                transaction: number,
+                changes: Arc::new(changes),
+            });
         }
         if !state.lagging {
             state.data.visible = number;
@@ -235,9 +268,20 @@ impl World {
     /// Returns false if no shard can be split.
     pub fn split(&self, pick: usize) -> bool {
         let mut state = self.lock();
-        let count = state.data.shards.iter().filter(|shard| shard.can_split()).count();
-        let Some(pick) = pick.checked_rem(count) else { return false };
-        let mut wide = state.data.shards.iter_mut().filter(|shard| shard.can_split());
+        let count = state
+            .data
+            .shards
+            .iter()
+            .filter(|shard| shard.can_split())
+            .count();
+        let Some(pick) = pick.checked_rem(count) else {
+            return false;
+        };
+        let mut wide = state
+            .data
+            .shards
+            .iter_mut()
+            .filter(|shard| shard.can_split());
         let shard = wide.nth(pick).expect("the picked shard must exist");
         shard.closed = true;
         let (parent, low, high) = (shard.id.clone(), shard.low, shard.high);
@@ -252,11 +296,22 @@ impl World {
     /// are open.
     pub fn merge(&self) -> bool {
         let mut state = self.lock();
-        let mut open: Vec<_> = state.data.shards.iter_mut().filter(|shard| !shard.closed).collect();
+        let mut open: Vec<_> = state
+            .data
+            .shards
+            .iter_mut()
+            .filter(|shard| !shard.closed)
+            .collect();
         open.sort_by_key(|shard| shard.low);
-        let [left, right, ..] = &mut open[..] else { return false };
+        let [left, right, ..] = &mut open[..] else {
+            return false;
+        };
         (left.closed, right.closed) = (true, true);
-        let (parents, low, high) = (vec![left.id.clone(), right.id.clone()], left.low, right.high);
+        let (parents, low, high) = (
+            vec![left.id.clone(), right.id.clone()],
+            left.low,
+            right.high,
+        );
         state.data.open(parents, low, high);
         state.faults.changed();
         true
@@ -279,7 +334,8 @@ impl World {
     pub fn prune(&self) {
         let data = &mut self.lock().data;
         let released = data.slot.clone().unwrap_or_default();
-        data.shards.retain(|shard| *released.get(&shard.id) != Position::End);
+        data.shards
+            .retain(|shard| *released.get(&shard.id) != Position::End);
     }
 
     /// Breaks all connections. Open tails fail, and must be opened again.
@@ -312,8 +368,13 @@ impl World {
             state.lineages += 1;
             state.data.lineage = state.lineages;
             state.data.slot = None;
-            let mut edges: Vec<_> =
-                state.data.shards.iter().filter(|shard| !shard.closed).map(|shard| (shard.low, shard.high)).collect();
+            let mut edges: Vec<_> = state
+                .data
+                .shards
+                .iter()
+                .filter(|shard| !shard.closed)
+                .map(|shard| (shard.low, shard.high))
+                .collect();
             edges.sort_unstable();
             state.data.shards.clear();
             for (low, high) in edges {
@@ -329,7 +390,10 @@ impl World {
         let newest = state.data.transactions;
         let row = |((table, key), versions): (&(u16, Vec<u8>), &Vec<Version>)| {
             let body = at(versions, newest)?;
-            Some(((self.tables[usize::from(*table)].name.clone(), key.clone()), body.to_vec()))
+            Some((
+                (self.tables[usize::from(*table)].name.clone(), key.clone()),
+                body.to_vec(),
+            ))
         };
         state.data.rows.iter().filter_map(row).collect()
     }
@@ -361,7 +425,12 @@ impl World {
 
     /// Returns the number of open shards. Only these take writes.
     pub fn open_shards(&self) -> usize {
-        self.lock().data.shards.iter().filter(|shard| !shard.closed).count()
+        self.lock()
+            .data
+            .shards
+            .iter()
+            .filter(|shard| !shard.closed)
+            .count()
     }
 }
 
@@ -388,12 +457,23 @@ impl Data {
         let id = PartitionId::new(format!("memory/{}/{:04}", self.lineage, self.next_shard));
         self.next_shard += 1;
         let (log, last, trimmed, closed) = (VecDeque::new(), 0, 0, false);
-        self.shards.push(Shard { id, parents, log, last, trimmed, closed, low, high });
+        self.shards.push(Shard {
+            id,
+            parents,
+            log,
+            last,
+            trimmed,
+            closed,
+            low,
+            high,
+        });
     }
 
     /// Returns whether `partition` belongs to the world's current lineage (history).
     pub(super) fn is_ours(&self, partition: &PartitionId) -> bool {
-        partition.as_str().starts_with(&format!("memory/{}/", self.lineage))
+        partition
+            .as_str()
+            .starts_with(&format!("memory/{}/", self.lineage))
     }
 
     pub(super) fn head(&self) -> Checkpoint {
@@ -402,13 +482,19 @@ impl Data {
             0 => Position::Start,
             last => position_after(last),
         };
-        self.shards.iter().map(|shard| (shard.id.clone(), end(shard))).collect()
+        self.shards
+            .iter()
+            .map(|shard| (shard.id.clone(), end(shard)))
+            .collect()
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> usize {
         let hash = hash(key);
         let takes = |shard: &Shard| !shard.closed && (shard.low..=shard.high).contains(&hash);
-        self.shards.iter().position(takes).expect("every key has an open shard")
+        self.shards
+            .iter()
+            .position(takes)
+            .expect("every key has an open shard")
     }
 
     pub(super) fn body(&self, table: u16, key: &[u8]) -> Option<Arc<[u8]>> {

@@ -41,7 +41,15 @@ impl Sent {
     fn owned(self) -> Self {
         let (number, changes) = (self.commit.number, owned(&self.commit.changes));
         let (forget, upto) = (self.commit.forget.clone(), self.commit.upto.clone());
-        Self { commit: Arc::new(Commit { number, changes, forget, upto }), ..self }
+        Self {
+            commit: Arc::new(Commit {
+                number,
+                changes,
+                forget,
+                upto,
+            }),
+            ..self
+        }
     }
 }
 
@@ -63,7 +71,9 @@ pub(super) struct Connection {
 
 impl State {
     pub(super) fn lose(&mut self, id: u64) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         connection.lost = true;
         connection.staged.clear();
         for sent in connection.sent.drain(..) {
@@ -75,7 +85,11 @@ impl State {
 
     /// Processes the commits of connection `id` in order, until one must wait.
     fn pump(&mut self, id: u64, cx: &Context<'_>) {
-        while let Some(sent) = self.connections.get_mut(&id).and_then(|c| c.sent.front_mut()) {
+        while let Some(sent) = self
+            .connections
+            .get_mut(&id)
+            .and_then(|c| c.sent.front_mut())
+        {
             if sent.call.poll(&mut self.faults, cx).is_pending() {
                 return;
             }
@@ -87,17 +101,28 @@ impl State {
                     self.lose(id);
                 }
                 Outcome::AnswerLost => {
-                    let unanswered = self.connections.get(&id).map(|c| c.sent.clone()).unwrap_or_default();
-                    let fine = |sent: &Sent| !matches!(sent.call.outcome, Outcome::Reject | Outcome::Late);
+                    let unanswered = self
+                        .connections
+                        .get(&id)
+                        .map(|c| c.sent.clone())
+                        .unwrap_or_default();
+                    let fine =
+                        |sent: &Sent| !matches!(sent.call.outcome, Outcome::Reject | Outcome::Late);
                     // After the first commit that fails, the later ones cannot be applied either: each needs its
                     // predecessor.
-                    unanswered.iter().take_while(|sent| fine(sent)).all(|sent| self.land(sent, false).is_ok());
+                    unanswered
+                        .iter()
+                        .take_while(|sent| fine(sent))
+                        .all(|sent| self.land(sent, false).is_ok());
                     self.lose(id);
                 }
                 Outcome::Go | Outcome::Slow(_) | Outcome::Hold => {
                     let answer = self.land(&sent, false);
                     let failed = answer.is_err();
-                    let connection = self.connections.get_mut(&id).expect("the connection was found above");
+                    let connection = self
+                        .connections
+                        .get_mut(&id)
+                        .expect("the connection was found above");
                     connection.sent.pop_front();
                     connection.answers.push((sent.ticket, answer));
                     if failed {
@@ -129,13 +154,26 @@ impl MemoryWriter {
         let connection = sink.lock().connect();
         let (pipeline, lane) = (claim.pipeline.clone(), claim.lane);
         let (epoch, highest_sent) = (taken.epoch, taken.number);
-        Self { sink, pipeline, lane, epoch, connection, staged: false, with_stage: None, highest_sent }
+        Self {
+            sink,
+            pipeline,
+            lane,
+            epoch,
+            connection,
+            staged: false,
+            with_stage: None,
+            highest_sent,
+        }
     }
 
     /// Opens a new connection if the last one broke. Fails if the broken connection had staged changes, which are lost.
     fn reconnect(&mut self) -> Result<()> {
         let mut state = self.sink.lock();
-        if state.connections.get(&self.connection).is_some_and(|connection| !connection.lost) {
+        if state
+            .connections
+            .get(&self.connection)
+            .is_some_and(|connection| !connection.lost)
+        {
             return Ok(());
         }
         self.connection = state.connect();
@@ -153,8 +191,14 @@ impl Drop for MemoryWriter {
     fn drop(&mut self) {
         // Unanswered commits stay in flight. The sink may apply them at any later time, or never.
         let mut state = self.sink.lock();
-        let sent = state.connections.remove(&self.connection).map(|connection| connection.sent);
-        let landing = sent.into_iter().flatten().filter(|sent| sent.call.outcome != Outcome::Reject);
+        let sent = state
+            .connections
+            .remove(&self.connection)
+            .map(|connection| connection.sent);
+        let landing = sent
+            .into_iter()
+            .flatten()
+            .filter(|sent| sent.call.outcome != Outcome::Reject);
         state.delayed.extend(landing.map(Sent::owned));
     }
 }
@@ -171,7 +215,10 @@ impl Writer for MemoryWriter {
             call.refused("stage changes in a memory sink")?;
             self.staged = true;
             let mut state = self.sink.lock();
-            let connection = state.connections.get_mut(&self.connection).expect("`reconnect` has opened it");
+            let connection = state
+                .connections
+                .get_mut(&self.connection)
+                .expect("`reconnect` has opened it");
             connection.staged.push(Arc::new(owned(changes)));
             Ok(())
         })
@@ -184,7 +231,10 @@ impl Writer for MemoryWriter {
         let (sink, id, number) = (self.sink.clone(), self.connection, commit.number);
         let mut state = sink.lock();
         let call = state.faults.begin(Site::Commit);
-        let connection = state.connections.get_mut(&id).expect("`reconnect` has opened it");
+        let connection = state
+            .connections
+            .get_mut(&id)
+            .expect("`reconnect` has opened it");
         connection.tickets += 1;
         let ticket = connection.tickets;
         let staged = std::mem::take(&mut connection.staged);
@@ -193,15 +243,32 @@ impl Writer for MemoryWriter {
             self.with_stage = Some(number);
         }
         self.highest_sent = self.highest_sent.max(number);
-        let (pipeline, lane, epoch, highest_sent) = (self.pipeline.clone(), self.lane, self.epoch, self.highest_sent);
-        let sent = Sent { pipeline, lane, epoch, commit, staged, lacks_stage, highest_sent, ticket, call };
+        let (pipeline, lane, epoch, highest_sent) = (
+            self.pipeline.clone(),
+            self.lane,
+            self.epoch,
+            self.highest_sent,
+        );
+        let sent = Sent {
+            pipeline,
+            lane,
+            epoch,
+            commit,
+            staged,
+            lacks_stage,
+            highest_sent,
+            ticket,
+            call,
+        };
         connection.sent.push_back(sent);
         drop(state);
         Box::pin(poll_fn(move |cx| {
             let mut state = sink.lock();
             state.pump(id, cx);
             let Some(connection) = state.connections.get_mut(&id) else {
-                return Poll::Ready(Err(Error::transient("cannot commit to a memory sink: the writer was dropped")));
+                return Poll::Ready(Err(Error::transient(
+                    "cannot commit to a memory sink: the writer was dropped",
+                )));
             };
             let answers = &mut connection.answers;
             if let Some(index) = answers.iter().position(|(answered, _)| *answered == ticket) {

@@ -19,7 +19,9 @@ const PATIENCE: Duration = Duration::from_secs(300);
 /// advance by a day without this wait: the program would rightly report a gap.
 fn until_stream_is_read(site: &Site) -> Value {
     let fresh = site.fresh_head();
-    site.until("the program has read the stream", PATIENCE, |status| status["heads"].as_u64() >= Some(fresh))
+    site.until("the program has read the stream", PATIENCE, |status| {
+        status["heads"].as_u64() >= Some(fresh)
+    })
 }
 
 #[test]
@@ -30,14 +32,23 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     let source = Simulated::start(&options, 1);
     let items = pick(1_200, 4_000);
     for n in 0..items {
-        source.put(&format!("/nodes/{n:06}"), format!("0-{}", "x".repeat(1_500)).as_bytes(), None);
+        source.put(
+            &format!("/nodes/{n:06}"),
+            format!("0-{}", "x".repeat(1_500)).as_bytes(),
+            None,
+        );
     }
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new("thirty-hours", "");
     let start = |read_limit: u32| {
-        let src = source.source("50ms").replace(" }", &format!(", read_limit: {read_limit} }}"));
-        site.configure(&format!("src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n", sink.yaml()));
+        let src = source
+            .source("50ms")
+            .replace(" }", &format!(", read_limit: {read_limit} }}"));
+        site.configure(&format!(
+            "src: {src}\ndst: {}\nparallel: 1\nmemory: 16MiB\n",
+            sink.yaml()
+        ));
         site.start("run", &[])
     };
     let running = start(40);
@@ -60,25 +71,53 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
         }
         source.service.advance(8 * 3600);
         let status = until_stream_is_read(&site);
-        assert!(status["state"] == "snapshot" && status["gaps"] == 0, "{status}\n{}", site.log());
+        assert!(
+            status["state"] == "snapshot" && status["gaps"] == 0,
+            "{status}\n{}",
+            site.log()
+        );
     }
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
     let running = start(100_000);
     site.until_caught_up(PATIENCE);
-    assert_eq!(site.log().matches("recorded the source's position").count(), 1, "the replica began again");
+    assert_eq!(
+        site.log().matches("recorded the source's position").count(),
+        1,
+        "the replica began again"
+    );
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    let from: BTreeMap<String, String> = source.items().into_iter().map(|(key, value)| (key, text(value))).collect();
+    let from: BTreeMap<String, String> = source
+        .items()
+        .into_iter()
+        .map(|(key, value)| (key, text(value)))
+        .collect();
     let all = sink.query("select key || ' ' || cast(value as text) from kv");
-    let to: BTreeMap<String, String> =
-        all.lines().filter_map(|line| line.split_once(' ')).map(|(key, value)| (key.into(), value.into())).collect();
-    let differ: Vec<_> = from.keys().chain(to.keys()).filter(|key| from.get(*key) != to.get(*key)).take(5).collect();
-    assert!(differ.is_empty(), "{} and {} items: {differ:?}", from.len(), to.len());
+    let to: BTreeMap<String, String> = all
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    let differ: Vec<_> = from
+        .keys()
+        .chain(to.keys())
+        .filter(|key| from.get(*key) != to.get(*key))
+        .take(5)
+        .collect();
+    assert!(
+        differ.is_empty(),
+        "{} and {} items: {differ:?}",
+        from.len(),
+        to.len()
+    );
     assert_eq!(site.status()["gaps"], 0);
     running.stop(PATIENCE);
     figure(
         "6.3",
         "dynamodb-long",
-        format!("a replica of {hours} virtual hours, {count} changes meanwhile, {} items", from.len()),
+        format!(
+            "a replica of {hours} virtual hours, {count} changes meanwhile, {} items",
+            from.len()
+        ),
     );
 }
 
@@ -91,8 +130,13 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
     source.put("/nodes/1", b"0", None);
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let src = source.source("20ms").replace("reader_budget: 20", "reader_budget: 1000");
-    let yaml = format!("src: {src}\ndst: {}\njournal: {{ enabled: false }}\n", sink.yaml());
+    let src = source
+        .source("20ms")
+        .replace("reader_budget: 20", "reader_budget: 1000");
+    let yaml = format!(
+        "src: {src}\ndst: {}\njournal: {{ enabled: false }}\n",
+        sink.yaml()
+    );
     let site = Site::new("weeks", &yaml);
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -101,10 +145,24 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
     for day in 1..=days {
         for hour in [4, 8, 12, 16, 20, 24] {
             source.service.advance(4 * 3600);
-            source.put(&format!("/nodes/{day}"), format!("{day}-{hour}").as_bytes(), None);
+            source.put(
+                &format!("/nodes/{day}"),
+                format!("{day}-{hour}").as_bytes(),
+                None,
+            );
             let told = source.open_shards();
-            let follows = || ledger(&sink).iter().filter(|shard| told.contains(shard)).count() == told.len();
-            site.wait(&format!("day {day}: the checkpoint has all open shards"), PATIENCE, follows);
+            let follows = || {
+                ledger(&sink)
+                    .iter()
+                    .filter(|shard| told.contains(shard))
+                    .count()
+                    == told.len()
+            };
+            site.wait(
+                &format!("day {day}: the checkpoint has all open shards"),
+                PATIENCE,
+                follows,
+            );
             if hour % 12 == 0 {
                 until_stream_is_read(&site);
             }
@@ -115,16 +173,25 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
         }
         if at.contains(&day) {
             site.until_caught_up(PATIENCE);
-            sizes.push((ledger(&sink).len(), sink.query("select count(*) from driftless_checkpoint")));
+            sizes.push((
+                ledger(&sink).len(),
+                sink.query("select count(*) from driftless_checkpoint"),
+            ));
         }
     }
     assert_eq!(site.status()["gaps"], 0, "{}", site.log());
     running.stop(PATIENCE);
     assert!(sizes[1].0 <= sizes[0].0 * 3 / 2, "{sizes:?}");
-    let ended = source.world()["streams"][0]["shards"].as_array().unwrap().len();
+    let ended = source.world()["streams"][0]["shards"]
+        .as_array()
+        .unwrap()
+        .len();
     figure(
         "6.1",
         "dynamodb-weeks",
-        format!("{} and {} days: {sizes:?} shards and entries remembered, {ended} listed", at[0], at[1]),
+        format!(
+            "{} and {} days: {sizes:?} shards and entries remembered, {ended} listed",
+            at[0], at[1]
+        ),
     );
 }

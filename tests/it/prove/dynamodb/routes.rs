@@ -29,13 +29,17 @@ fn dynamodb_to_dynamodb_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_sqlite_and_back() {
     let folder = tempfile::tempdir().unwrap();
-    route("sqlite", |_| Side::sqlite(&folder.path().join("middle"), None));
+    route("sqlite", |_| {
+        Side::sqlite(&folder.path().join("middle"), None)
+    });
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back() {
-    route("postgresql", |_| Side::pg(pg::primary(), "ddb_middle", None));
+    route("postgresql", |_| {
+        Side::pg(pg::primary(), "ddb_middle", None)
+    });
 }
 
 #[test]
@@ -56,17 +60,42 @@ fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
     let server = own();
     let source = Side::dynamo(server, "first", Some(&items(pick(600, 100_000))));
     let (middle, last) = (middle(server), Side::dynamo(server, "last", None));
-    let often = Histogram { snapshot: pick(1, 3), tail: pick(1, 4), commit_in_flight: pick(1, 4), healing: pick(1, 2) };
-    let again = Histogram { tail: pick(0, 4), healing: pick(0, 2), ..often };
-    let there = killed(&format!("dynamodb→{name}"), &source, &middle, often, |site| {
-        checked(site);
-        repaired(site, &source, &middle);
-    });
+    let often = Histogram {
+        snapshot: pick(1, 3),
+        tail: pick(1, 4),
+        commit_in_flight: pick(1, 4),
+        healing: pick(1, 2),
+    };
+    let again = Histogram {
+        tail: pick(0, 4),
+        healing: pick(0, 2),
+        ..often
+    };
+    let there = killed(
+        &format!("dynamodb→{name}"),
+        &source,
+        &middle,
+        often,
+        |site| {
+            checked(site);
+            repaired(site, &source, &middle);
+        },
+    );
     middle.turns_source();
-    let back = killed(&format!("{name}→dynamodb back"), &middle, &last, again, checked);
+    let back = killed(
+        &format!("{name}→dynamodb back"),
+        &middle,
+        &last,
+        again,
+        checked,
+    );
     server.service.end();
     let seconds = begun.elapsed().as_secs();
-    figure("6.2", "dynamodb-routes", format!("dynamodb→{name}: {there}; back: {back}; {seconds} s"));
+    figure(
+        "6.2",
+        "dynamodb-routes",
+        format!("dynamodb→{name}: {there}; back: {back}; {seconds} s"),
+    );
 }
 
 fn checked(site: &Site) {
@@ -81,7 +110,13 @@ fn repaired(site: &Site, source: &Side, sink: &Side) {
     sink.unset("/apps/fop");
     let said = |options: &[&str], code: i32| -> Value {
         let finished = site.run("verify", options);
-        assert_eq!(finished.code, Some(code), "{}{}", finished.stdout, finished.stderr);
+        assert_eq!(
+            finished.code,
+            Some(code),
+            "{}{}",
+            finished.stdout,
+            finished.stderr
+        );
         finished.json()
     };
     let found = said(&["--json"], 4);

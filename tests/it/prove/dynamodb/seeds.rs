@@ -61,7 +61,10 @@ struct Total {
 #[test]
 fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
     let (count, threads) = (pick(if long() { 12 } else { 1 }, 500), pick(4, 20));
-    let first: u64 = std::env::var("DRIFTLESS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
+    let first: u64 = std::env::var("DRIFTLESS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(0);
     let begun = Instant::now();
     let (next, total) = (AtomicUsize::new(0), Mutex::new(Total::default()));
     std::thread::scope(|scope| {
@@ -79,8 +82,15 @@ fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
     });
     let total = total.into_inner().unwrap();
     assert_eq!(total.seeds, count);
-    assert!(first > 0 || (total.gaps > 0 && total.kills > 0 && total.versions > 0), "{total:?}");
-    figure("6.1", "dynamodb-seeds", format!("{total:?} in {} s", begun.elapsed().as_secs()));
+    assert!(
+        first > 0 || (total.gaps > 0 && total.kills > 0 && total.versions > 0),
+        "{total:?}"
+    );
+    figure(
+        "6.1",
+        "dynamodb-seeds",
+        format!("{total:?} in {} s", begun.elapsed().as_secs()),
+    );
 }
 
 struct Case {
@@ -121,7 +131,11 @@ impl Case {
         let source = Simulated::start(&options, 1);
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
-        let journal = if seed.is_multiple_of(2) { "" } else { "journal: { enabled: false }\n" };
+        let journal = if seed.is_multiple_of(2) {
+            ""
+        } else {
+            "journal: { enabled: false }\n"
+        };
         let yaml = format!(
             "src: {}\ndst: {}\nparallel: 2\nmemory: 32MiB\nlanes: {}\n{journal}",
             source.source("300ms"),
@@ -130,7 +144,18 @@ impl Case {
         );
         let site = Site::new(&format!("seed-{seed}"), &yaml);
         let (written, count, deletes) = (BTreeMap::new(), 0, 0);
-        Self { seed, dice, source, has_empty_pages, sink, site, written, count, deletes, _folder: folder }
+        Self {
+            seed,
+            dice,
+            source,
+            has_empty_pages,
+            sink,
+            site,
+            written,
+            count,
+            deletes,
+            _folder: folder,
+        }
     }
 
     fn write(&mut self, times: u64) {
@@ -145,7 +170,8 @@ impl Case {
                 self.source.delete(&key);
                 self.written.insert(key, None);
             } else {
-                self.source.put(&key, self.count.to_string().as_bytes(), None);
+                self.source
+                    .put(&key, self.count.to_string().as_bytes(), None);
                 self.written.insert(key, Some(self.count));
             }
         }
@@ -170,9 +196,12 @@ impl Case {
     /// Does not wait until the reader has confirmed its estimate, which takes minutes after a jump of hours.
     fn catch_up(&self) {
         let fresh = self.site.fresh_head();
-        self.site.until("the replica has caught up", PATIENCE, |status| {
-            status["state"] == "following" && status["lag_seconds"] == 0.0 && status["heads"].as_u64() >= Some(fresh)
-        });
+        self.site
+            .until("the replica has caught up", PATIENCE, |status| {
+                status["state"] == "following"
+                    && status["lag_seconds"] == 0.0
+                    && status["heads"].as_u64() >= Some(fresh)
+            });
     }
 
     fn run(mut self, total: &Mutex<Total>) {
@@ -205,7 +234,11 @@ impl Case {
         self.equal("after kills");
         let versions = self.assert_no_key_went_back(&consistent.0, consistent.1);
         let mut gaps = self.site.status()["gaps"].as_u64().unwrap();
-        assert_eq!(gaps, 0, "seed {}: no record was trimmed, so there must be no gap", self.seed);
+        assert_eq!(
+            gaps, 0,
+            "seed {}: no record was trimmed, so there must be no gap",
+            self.seed
+        );
         if self.seed.is_multiple_of(3) {
             running.kill();
             kills += 1;
@@ -217,7 +250,11 @@ impl Case {
             self.catch_up();
             self.equal("after a gap");
             gaps = self.site.status()["gaps"].as_u64().unwrap();
-            assert!(gaps > 0, "seed {}: trimmed records must be reported as a gap", self.seed);
+            assert!(
+                gaps > 0,
+                "seed {}: trimmed records must be reported as a gap",
+                self.seed
+            );
         }
         if !self.seed.is_multiple_of(2) {
             self.forgets(running);
@@ -233,8 +270,12 @@ impl Case {
         total.writes += self.count;
         total.deletes += self.deletes;
         total.shards += world["streams"][0]["shards"].as_array().map_or(0, Vec::len) as u64;
-        total.refused += world["calls"]["GetRecords"]["refused"].as_u64().unwrap_or(0);
-        total.iterators += world["calls"]["GetShardIterator"]["all"].as_u64().unwrap_or(0);
+        total.refused += world["calls"]["GetRecords"]["refused"]
+            .as_u64()
+            .unwrap_or(0);
+        total.iterators += world["calls"]["GetShardIterator"]["all"]
+            .as_u64()
+            .unwrap_or(0);
         total.versions += versions;
     }
 
@@ -259,15 +300,28 @@ impl Case {
             }
             self.catch_up();
             let listed = self.source.listed();
-            let left: Vec<String> = ledger(&self.sink).into_iter().filter(|shard| !listed.contains(shard)).collect();
+            let left: Vec<String> = ledger(&self.sink)
+                .into_iter()
+                .filter(|shard| !listed.contains(shard))
+                .collect();
             if left.is_empty() && round >= kill {
                 break;
             }
             over = over.max(left.len());
-            let why = || format!("seed {}: {left:?} are not forgotten\n{}", self.seed, self.site.log());
+            let why = || {
+                format!(
+                    "seed {}: {left:?} are not forgotten\n{}",
+                    self.seed,
+                    self.site.log()
+                )
+            };
             assert!(begun.elapsed() < PATIENCE, "{}", why());
         }
-        assert!(over > 0, "seed {}: no shard was closed, so the test proves nothing", self.seed);
+        assert!(
+            over > 0,
+            "seed {}: no shard was closed, so the test proves nothing",
+            self.seed
+        );
         self.write(20);
         self.catch_up();
         self.equal("after shards were forgotten");
@@ -277,29 +331,50 @@ impl Case {
     /// Reads every version that the copy got after its event `event`, when it was consistent and `count` writes were
     /// done. Fails if a value of a key was followed by an older one. Returns the number of versions.
     fn assert_no_key_went_back(&self, event: &str, count: u64) -> u64 {
-        let puts =
-            format!("select kv_key, cast(kv_value as text) from events where type = 1 and id > {event} order by id");
+        let puts = format!(
+            "select kv_key, cast(kv_value as text) from events where type = 1 and id > {event} order by id"
+        );
         let mut history: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for line in self.sink.query(&puts).lines() {
             let (key, value) = line.split_once('|').unwrap();
-            history.entry(key.to_owned()).or_default().push(value.parse().unwrap());
+            history
+                .entry(key.to_owned())
+                .or_default()
+                .push(value.parse().unwrap());
         }
         for (key, values) in &history {
             // After empty pages, the copy may have been called consistent before the earlier writes were replayed.
-            let later = values.iter().skip_while(|value| self.has_empty_pages && **value <= count);
-            assert!(later.is_sorted(), "seed {}: {key} went back: {values:?}", self.seed);
+            let later = values
+                .iter()
+                .skip_while(|value| self.has_empty_pages && **value <= count);
+            assert!(
+                later.is_sorted(),
+                "seed {}: {key} went back: {values:?}",
+                self.seed
+            );
         }
         history.values().map(|values| values.len() as u64).sum()
     }
 
     /// What was written, what the simulator holds, and what `sqlite3` reads must be equal.
     fn equal(&self, when: &str) {
-        let ours: BTreeMap<String, String> =
-            self.written.iter().filter_map(|(key, value)| Some((key.clone(), value.as_ref()?.to_string()))).collect();
+        let ours: BTreeMap<String, String> = self
+            .written
+            .iter()
+            .filter_map(|(key, value)| Some((key.clone(), value.as_ref()?.to_string())))
+            .collect();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        let source: BTreeMap<String, String> =
-            self.source.items().into_iter().map(|(key, value)| (key, text(value))).collect();
-        assert_eq!(ours, source, "seed {}: the simulator must hold what was written", self.seed);
+        let source: BTreeMap<String, String> = self
+            .source
+            .items()
+            .into_iter()
+            .map(|(key, value)| (key, text(value)))
+            .collect();
+        assert_eq!(
+            ours, source,
+            "seed {}: the simulator must hold what was written",
+            self.seed
+        );
         if self.has_empty_pages {
             within(PATIENCE, || held(&self.sink) == source);
         }
@@ -327,12 +402,17 @@ pub fn ledger(db: &SqliteDb) -> Vec<String> {
     let all = db.query(
         "select distinct partition from driftless_checkpoint where partition like 'dynamodb/%' or partition like '!over/%'",
     );
-    all.lines().map(|name| name.rsplit('/').next().unwrap().to_owned()).collect()
+    all.lines()
+        .map(|name| name.rsplit('/').next().unwrap().to_owned())
+        .collect()
 }
 
 /// Key to value, read by `sqlite3` alone.
 fn held(db: &SqliteDb) -> BTreeMap<String, String> {
     let all = db.query("select key || ' ' || cast(value as text) from kv");
-    let pair = |line: &str| line.split_once(' ').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let pair = |line: &str| {
+        line.split_once(' ')
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+    };
     all.lines().filter_map(pair).collect()
 }

@@ -37,8 +37,12 @@ fn whole(server: &Dynamo, table: &str) -> Vec<String> {
 /// The epochs of all lanes in our own table.
 fn epochs(sink: &DynamoDb) -> Vec<u64> {
     let ours = sink.server.items(&format!("{}_driftless", sink.table));
-    let lanes = ours.iter().filter(|item| item["Record"]["S"].as_str().unwrap().starts_with("lane/"));
-    lanes.map(|item| item["Epoch"]["N"].as_str().unwrap().parse().unwrap()).collect()
+    let lanes = ours
+        .iter()
+        .filter(|item| item["Record"]["S"].as_str().unwrap().starts_with("lane/"));
+    lanes
+        .map(|item| item["Epoch"]["N"].as_str().unwrap().parse().unwrap())
+        .collect()
 }
 
 /// Fails unless the destination has what the source has.
@@ -60,9 +64,16 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     let name = sink.table.clone();
     // This proxy can hold back requests of the first replicator.
     let way = Proxy::to(server.service.port);
-    let yaml =
-        |dst: String| format!("name: {name}\nsrc: {}\ndst: {dst}\nmemory: 16MiB\nlanes: {lanes}\n", source.yaml());
-    let first = Site::new("two-first", &yaml(sink.yaml().replace(&server.url(), &way.url())));
+    let yaml = |dst: String| {
+        format!(
+            "name: {name}\nsrc: {}\ndst: {dst}\nmemory: 16MiB\nlanes: {lanes}\n",
+            source.yaml()
+        )
+    };
+    let first = Site::new(
+        "two-first",
+        &yaml(sink.yaml().replace(&server.url(), &way.url())),
+    );
     let second = Site::new("two-second", &yaml(sink.yaml()));
     if moment == Moment::Copying {
         way.silent_after(COPIED);
@@ -72,7 +83,10 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
         first.wait("the replica is blocked", PATIENCE, || way.is_silent());
         assert_eq!(first.status()["state"], "snapshot", "{}", first.log());
         let copied = server.items(&sink.table).len();
-        assert!(copied > 0 && copied < source.dump(now_us()).len(), "{copied} are copied");
+        assert!(
+            copied > 0 && copied < source.dump(now_us()).len(),
+            "{copied} are copied"
+        );
     } else {
         first.until_caught_up(PATIENCE);
     }
@@ -81,7 +95,9 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     assert_eq!(owned.len(), lanes);
     let waiting = second.start("run", &[]);
     // Checks the log, because the state may already have changed when it is queried.
-    second.wait("the second replicator is standing by", PATIENCE, || second.log().contains("standing by"));
+    second.wait("the second replicator is standing by", PATIENCE, || {
+        second.log().contains("standing by")
+    });
     way.set(Weather::Silent);
     // Long enough for a transaction to be sent and held back.
     let versions = || writer.versions.load(std::sync::atomic::Ordering::Relaxed);
@@ -91,13 +107,18 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     }
     owner.freeze_between_transactions();
     let begun = Instant::now();
-    second.until("the second replicator has taken over", PATIENCE, |status| status["consistent"] == true);
+    second.until("the second replicator has taken over", PATIENCE, |status| {
+        status["consistent"] == true
+    });
     let took = begun.elapsed().as_secs_f64();
     writer.finish();
     second.until_caught_up(PATIENCE);
     // The takeover may need several attempts if it has to wait for the slot of the frozen process.
     let taken = epochs(&sink);
-    assert!(taken.len() == lanes && taken.iter().min() > owned.iter().max(), "{owned:?} {taken:?}");
+    assert!(
+        taken.len() == lanes && taken.iter().min() > owned.iter().max(),
+        "{owned:?} {taken:?}"
+    );
     assert_same(source, &sink);
     let waiting = match ends {
         true => {
@@ -108,13 +129,26 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     };
     let ours = format!("{}_driftless", sink.table);
     // A replicator that works keeps sending heartbeats. In that case, only the data table must stay the same.
-    let look = || (whole(server, &sink.table), if ends { whole(server, &ours) } else { Vec::new() });
+    let look = || {
+        (
+            whole(server, &sink.table),
+            if ends {
+                whole(server, &ours)
+            } else {
+                Vec::new()
+            },
+        )
+    };
     let before = look();
     way.set(Weather::Fair);
     owner.thaw();
     let ended = owner.ended(PATIENCE);
     assert_eq!(ended.code(), Some(3), "{}", first.log());
-    assert!(before == look(), "the frozen replicator changed something after it resumed; {}", first.log());
+    assert!(
+        before == look(),
+        "the frozen replicator changed something after it resumed; {}",
+        first.log()
+    );
     if let Some(waiting) = waiting {
         source.change();
         second.until_caught_up(PATIENCE);
@@ -134,7 +168,9 @@ fn proved(name: &str, server: &'static Dynamo, times: usize, sources: &[&str]) {
             for moment in [Moment::Copying, Moment::Following] {
                 let all = items(pick(1_200, 10_000));
                 let source = match *kind {
-                    "sqlite" => Side::sqlite(&folder.path().join(format!("src-{rounds}")), Some(&all)),
+                    "sqlite" => {
+                        Side::sqlite(&folder.path().join(format!("src-{rounds}")), Some(&all))
+                    }
                     _ => Side::pg(pg::primary(), "two", Some(&all)),
                 };
                 let lanes = match (*kind, moment) {
@@ -161,7 +197,12 @@ fn proved(name: &str, server: &'static Dynamo, times: usize, sources: &[&str]) {
 #[test]
 #[ignore = "make test-long"]
 fn a_replaced_replicator_changes_nothing_in_the_simulator() {
-    proved("simulator", simulated(&json!({})), pick(1, 5), pick(&["sqlite"], &["sqlite", "postgresql"]));
+    proved(
+        "simulator",
+        simulated(&json!({})),
+        pick(1, 5),
+        pick(&["sqlite"], &["sqlite", "postgresql"]),
+    );
 }
 
 mod local {
@@ -170,6 +211,11 @@ mod local {
     #[test]
     #[ignore = "make test-long"]
     fn a_replaced_replicator_changes_nothing_in_dynamodb_local() {
-        proved("DynamoDB Local", server(), pick(1, 2), pick(&["postgresql"], &["sqlite", "postgresql"]));
+        proved(
+            "DynamoDB Local",
+            server(),
+            pick(1, 2),
+            pick(&["postgresql"], &["sqlite", "postgresql"]),
+        );
     }
 }

@@ -69,7 +69,11 @@ fn hot_keys_and_leases_survive_chaos_into_etcd() {
 #[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    Case::new("sqlite", Sink::Sqlite(SqliteDb::at(folder.path().join("dst")))).run();
+    Case::new(
+        "sqlite",
+        Sink::Sqlite(SqliteDb::at(folder.path().join("dst"))),
+    )
+    .run();
 }
 
 impl Case {
@@ -84,7 +88,13 @@ impl Case {
             sink.yaml()
         );
         let site = Site::watched(&format!("etcd-chaos-{name}"), &yaml);
-        Self { members, source, sink, site, done: Done::default() }
+        Self {
+            members,
+            source,
+            sink,
+            site,
+            done: Done::default(),
+        }
     }
 
     fn run(mut self) {
@@ -93,13 +103,20 @@ impl Case {
         let prefix = self.source.prefix.clone();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-                let db = EtcdDb { server: &self.members[0], prefix };
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .unwrap();
+                let db = EtcdDb {
+                    server: &self.members[0],
+                    prefix,
+                };
                 runtime.block_on(write(&db, &peers, pick(300, 5_000), &told, &count));
             });
             // If a check in here fails, the writer must end, too. Otherwise the test would not end.
             let over = Told(&told);
-            let (members, source, sink, site) = (self.members, &self.source, &self.sink, &self.site);
+            let (members, source, sink, site) =
+                (self.members, &self.source, &self.sink, &self.site);
             for round in 0..pick(6, 100) {
                 trial(members, source, sink, site, round, &mut self.done);
             }
@@ -120,7 +137,10 @@ impl Case {
                     println!("{}", self.site.log());
                 }
                 assert_near(&ours, &theirs, revisions);
-                assert!(ours.values().any(|line| line.1.is_some()), "some keys must have leases");
+                assert!(
+                    ours.values().any(|line| line.1.is_some()),
+                    "some keys must have leases"
+                );
                 let leased = ours.values().filter(|line| line.1.is_some()).count();
                 let (keys, done) = (ours.len(), &self.done);
                 figure(
@@ -143,16 +163,29 @@ impl Case {
 }
 
 /// Runs driftless once, with faults around it, and kills it at the end.
-fn trial(members: &'static [Etcd], source: &EtcdDb, sink: &Sink, site: &Site, round: u64, done: &mut Done) {
+fn trial(
+    members: &'static [Etcd],
+    source: &EtcdDb,
+    sink: &Sink,
+    site: &Site,
+    round: u64,
+    done: &mut Done,
+) {
     let program = site.start("run", &[]);
     site.until("the stream is consistent", PATIENCE, |status| {
         status["consistent"] == true && status["state"] != "stopped"
     });
-    std::thread::sleep(Duration::from_millis(pick(100, 500) + pick(37, 137) * (round % 7)));
+    std::thread::sleep(Duration::from_millis(
+        pick(100, 500) + pick(37, 137) * (round % 7),
+    ));
     if round % pick(6, 20) == pick(1, 9) {
         let leader = leader(members);
         members[leader].kill();
-        until("the other members accept writes", || members[(leader + 1) % 3].try_ctl(&["put", "/x", "1"]).is_ok());
+        until("the other members accept writes", || {
+            members[(leader + 1) % 3]
+                .try_ctl(&["put", "/x", "1"])
+                .is_ok()
+        });
         members[leader].spawn();
         members[leader].wait_ready();
         done.elections += 1;
@@ -208,23 +241,38 @@ async fn write(db: &EtcdDb, peers: &[String], keys: u64, told: &AtomicBool, coun
     let granted_every = pick(60, 100);
     while !told.load(Ordering::Relaxed) {
         n += 1;
-        dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        dice = dice
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         if n % granted_every == 1 {
             let seconds = [10, 15, 30, 60, 120, 600][(n / granted_every) as usize % 6];
-            let granted = tokio::time::timeout(Duration::from_secs(2), client.lease_grant(seconds, None)).await;
+            let granted =
+                tokio::time::timeout(Duration::from_secs(2), client.lease_grant(seconds, None))
+                    .await;
             if let Ok(Ok(lease)) = granted {
-                leases.push((lease.id(), Instant::now() + Duration::from_secs(seconds as u64 - 5)));
+                leases.push((
+                    lease.id(),
+                    Instant::now() + Duration::from_secs(seconds as u64 - 5),
+                ));
             }
             leases.retain(|(_, until)| *until > Instant::now());
         }
-        let lease = leases.get((dice >> 40) as usize % leases.len().max(1)).map(|lease| lease.0);
+        let lease = leases
+            .get((dice >> 40) as usize % leases.len().max(1))
+            .map(|lease| lease.0);
         let mut turn = Vec::new();
         for step in 0..4 {
             let key = db.stored(&format!("/hot/{:05}", ((dice >> 33) + step * 7) % keys));
-            let options = lease.filter(|_| step % 2 == 0).map(|lease| PutOptions::new().with_lease(lease));
+            let options = lease
+                .filter(|_| step % 2 == 0)
+                .map(|lease| PutOptions::new().with_lease(lease));
             match (dice >> (20 + step)) % 5 {
                 0 => turn.push(TxnOp::delete(key, None)),
-                _ => turn.push(TxnOp::put(key, STANDARD.encode(format!("planted-{n}-{step}")), options)),
+                _ => turn.push(TxnOp::put(
+                    key,
+                    STANDARD.encode(format!("planted-{n}-{step}")),
+                    options,
+                )),
             }
         }
         // A transaction may fail, because there is no leader or its lease has just ended. The next one makes up for it.

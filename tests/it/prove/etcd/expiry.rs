@@ -109,21 +109,38 @@ impl Sink {
                 // key has a lease.
                 for row in db.server.dump(&db.prefix) {
                     let key = String::from_utf8_lossy(&row.key[db.prefix.len()..]).into_owned();
-                    add(&key, &STANDARD.decode(&row.value).unwrap(), row.lease != 0, None);
+                    add(
+                        &key,
+                        &STANDARD.decode(&row.value).unwrap(),
+                        row.lease != 0,
+                        None,
+                    );
                 }
             }
             _ => {
                 for (key, (value, at, _)) in self.lines() {
-                    add(&String::from_utf8_lossy(&bytes(&key)), &bytes(&value), at.is_some(), at);
+                    add(
+                        &String::from_utf8_lossy(&bytes(&key)),
+                        &bytes(&value),
+                        at.is_some(),
+                        at,
+                    );
                 }
             }
         }
-        Look { begun, ended: now_us(), found }
+        Look {
+            begun,
+            ended: now_us(),
+            found,
+        }
     }
 }
 
 fn bytes(hex: &str) -> Vec<u8> {
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 /// The source, and everything that was written there.
@@ -152,22 +169,39 @@ impl Ground {
             if let Some(last) = lives.last_mut() {
                 last.least = last.least.min(begun);
             }
-            writes.push((stored, Some(STANDARD.encode(lives.len().to_string()).into_bytes()), words));
-            lives.push(Life { leased: lease.is_some(), least, most, kept: false });
+            writes.push((
+                stored,
+                Some(STANDARD.encode(lives.len().to_string()).into_bytes()),
+                words,
+            ));
+            lives.push(Life {
+                leased: lease.is_some(),
+                least,
+                most,
+                kept: false,
+            });
         }
         self.source.server.write_leased(&writes);
     }
 
     fn last(&mut self, name: &str) -> impl Iterator<Item = &mut Life> {
-        let keys = (0..KEYS).map(|n| format!("/leased/{name}/{n}")).collect::<Vec<_>>();
-        self.lives.iter_mut().filter(move |(key, _)| keys.contains(key)).map(|(_, lives)| lives.last_mut().unwrap())
+        let keys = (0..KEYS)
+            .map(|n| format!("/leased/{name}/{n}"))
+            .collect::<Vec<_>>();
+        self.lives
+            .iter_mut()
+            .filter(move |(key, _)| keys.contains(key))
+            .map(|(_, lives)| lives.last_mut().unwrap())
     }
 }
 
 #[test]
 fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
     let server = etcd::own("expiry", Release::New, &[]);
-    let mut ground = Ground { source: EtcdDb::create(server, "expiry", &items(100)), lives: Lives::new() };
+    let mut ground = Ground {
+        source: EtcdDb::create(server, "expiry", &items(100)),
+        lives: Lives::new(),
+    };
     let folder = tempfile::tempdir().unwrap();
     let sinks = [
         Sink::Sqlite(SqliteDb::at(folder.path().join("dst"))),
@@ -191,13 +225,22 @@ fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
     let told = AtomicBool::new(false);
     let (pause, looks) = std::thread::scope(|scope| {
         let programs = start(&sites);
-        let watchers: Vec<_> = sinks.iter().map(|sink| scope.spawn(|| watch(sink, &told))).collect();
+        let watchers: Vec<_> = sinks
+            .iter()
+            .map(|sink| scope.spawn(|| watch(sink, &told)))
+            .collect();
         let over = Told(&told);
         let pause = happen(&mut ground, &sites, programs);
         settle(&ground.source, &sinks);
         std::thread::sleep(Duration::from_secs(1));
         drop(over);
-        (pause, watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect::<Vec<_>>())
+        (
+            pause,
+            watchers
+                .into_iter()
+                .map(|watcher| watcher.join().unwrap())
+                .collect::<Vec<_>>(),
+        )
     });
     for ((sink, looks), site) in sinks.iter().zip(&looks).zip(&sites) {
         assert_eq!(site.done("verify", &[])["equal"], true);
@@ -217,12 +260,17 @@ fn start(sites: &[Site]) -> Vec<Running> {
 /// Changes keys and disturbs driftless. Returns the period in which driftless was down.
 fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128, i128) {
     let begun = Instant::now();
-    let at = |times: f64| std::thread::sleep((begun + unit(times)).saturating_duration_since(Instant::now()));
+    let at = |times: f64| {
+        std::thread::sleep((begun + unit(times)).saturating_duration_since(Instant::now()))
+    };
     for times in [4.0, 6.0, 8.5, 12.0] {
         let lease = ground.lease(unit(times).as_secs() as u32);
         ground.put(&format!("while-{times}"), Some(&lease));
     }
-    let (short, back) = (ground.lease(unit(4.0).as_secs() as u32), ground.lease(unit(3.0).as_secs() as u32));
+    let (short, back) = (
+        ground.lease(unit(4.0).as_secs() as u32),
+        ground.lease(unit(3.0).as_secs() as u32),
+    );
     for name in ["moved", "freed"] {
         ground.put(name, Some(&short));
     }
@@ -230,9 +278,15 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
     // The lease is kept alive for twice its duration.
     let kept = ground.lease(unit(5.0).as_secs() as u32);
     ground.put("kept", Some(&kept));
-    ground.last("kept").for_each(|life| (life.least, life.most, life.kept) = (i128::MAX, i128::MAX, true));
+    ground
+        .last("kept")
+        .for_each(|life| (life.least, life.most, life.kept) = (i128::MAX, i128::MAX, true));
     let server = ground.source.server;
-    let mut keeper = server.ctl_command(&["lease", "keep-alive", &kept.0]).stdout(Stdio::null()).spawn().unwrap();
+    let mut keeper = server
+        .ctl_command(&["lease", "keep-alive", &kept.0])
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
     at(2.0);
     let longer = ground.lease(unit(10.0).as_secs() as u32);
     ground.put("moved", Some(&longer));
@@ -251,14 +305,21 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
     for site in sites {
         // Runs beside the running program. Changes during the comparison may be reported as differences.
         let repaired = site.run("verify", &["--repair"]);
-        assert!(matches!(repaired.code, Some(0 | 4)), "{}{}", repaired.stdout, repaired.stderr);
+        assert!(
+            matches!(repaired.code, Some(0 | 4)),
+            "{}{}",
+            repaired.stdout,
+            repaired.stderr
+        );
     }
     at(11.0);
     let least = now_us();
     keeper.kill().unwrap();
     keeper.wait().unwrap();
     let most = now_us() + i128::try_from(unit(5.0).as_micros()).unwrap();
-    ground.last("kept").for_each(|life| (life.least, life.most) = (least, most));
+    ground
+        .last("kept")
+        .for_each(|life| (life.least, life.most) = (least, most));
     let all = format!("{}/leased/", ground.source.prefix);
     let leased = || server.dump(&all).iter().any(|row| row.lease != 0);
     until("every lease has ended at the source", || !leased());
@@ -271,8 +332,14 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
 
 fn settle(source: &EtcdDb, sinks: &[Sink]) {
     for sink in sinks {
-        until("the replica equals the source", || are_near(&source.dump(), &sink.lines()));
-        assert_near(&source.dump(), &sink.lines(), matches!(sink, Sink::Sqlite(_)));
+        until("the replica equals the source", || {
+            are_near(&source.dump(), &sink.lines())
+        });
+        assert_near(
+            &source.dump(),
+            &sink.lines(),
+            matches!(sink, Sink::Sqlite(_)),
+        );
     }
 }
 
@@ -280,7 +347,9 @@ fn watch(sink: &Sink, told: &AtomicBool) -> Vec<Look> {
     let mut looks = Vec::new();
     // A copy cannot be read before it exists.
     let is_there = || match sink {
-        Sink::Sqlite(db) => db.file().exists() && db.query("select 1 from sqlite_master where name = 'kv'") == "1",
+        Sink::Sqlite(db) => {
+            db.file().exists() && db.query("select 1 from sqlite_master where name = 'kv'") == "1"
+        }
         Sink::Pg(db) => db.run("select to_regclass('kv') is not null") == "t",
         Sink::Etcd(_) => true,
     };
@@ -310,11 +379,20 @@ fn judge(name: &str, lives: &Lives, pause: (i128, i128), looks: &[Look]) {
         for look in looks {
             let away = look.ended > pause.0 && look.begun < pause.1;
             let found = look.found.get(key).copied();
-            let says =
-                || format!("{name} {key}: {found:?} of {lives:?} at {}..{}, away {pause:?}", look.begun, look.ended);
+            let says = || {
+                format!(
+                    "{name} {key}: {found:?} of {lives:?} at {}..{}, away {pause:?}",
+                    look.begun, look.ended
+                )
+            };
             if let Some(found) = found {
                 let life = &lives[found.life];
-                assert_eq!(found.leased, life.leased, "an expiry is missing or invented: {}", says());
+                assert_eq!(
+                    found.leased,
+                    life.leased,
+                    "an expiry is missing or invented: {}",
+                    says()
+                );
                 assert!(
                     past.life.is_none_or(|last| last <= found.life),
                     "the key returned to an older value: {}",
@@ -322,31 +400,61 @@ fn judge(name: &str, lives: &Lives, pause: (i128, i128), looks: &[Look]) {
                 );
                 // While driftless was down, it could not renew the copy of a key that was kept alive at the source.
                 let again = past.gone && past.life == Some(found.life);
-                assert!(!again || (life.kept && away), "an expired value returned: {}", says());
+                assert!(
+                    !again || (life.kept && away),
+                    "an expired value returned: {}",
+                    says()
+                );
                 if let Some(at) = found.at.filter(|_| !life.kept) {
                     // An overwritten value does not show when its lease would have ended.
-                    let least = if found.life + 1 == lives.len() { life.least } else { 0 };
+                    let least = if found.life + 1 == lives.len() {
+                        life.least
+                    } else {
+                        0
+                    };
                     assert!(at >= least, "the expiry is too early: {}", says());
-                    assert!(at <= life.most.saturating_add(NEAR_US), "the expiry is too late: {}", says());
+                    assert!(
+                        at <= life.most.saturating_add(NEAR_US),
+                        "the expiry is too late: {}",
+                        says()
+                    );
                 }
                 let late = look.begun - life.most.min(look.begun);
-                assert!(late <= NEAR_US + SLOW_US, "an expired value still exists: {}", says());
+                assert!(
+                    late <= NEAR_US + SLOW_US,
+                    "an expired value still exists: {}",
+                    says()
+                );
                 latest = latest.max(late);
                 seen += u64::from(past.life != Some(found.life));
-                past = Past { life: Some(found.life), gone: false };
+                past = Past {
+                    life: Some(found.life),
+                    gone: false,
+                };
             } else if let Some(last) = past.life {
                 let life = &lives[last];
                 let alive = look.ended < life.least;
                 // An overwritten value has a successor, which must exist.
-                assert!(!alive || (life.kept && away), "the value expired too early: {}", says());
+                assert!(
+                    !alive || (life.kept && away),
+                    "the value expired too early: {}",
+                    says()
+                );
                 past.gone = !(life.kept && away);
             }
             held += u64::from(past.life.is_some_and(|last| look.ended < lives[last].least));
         }
-        assert!(past.life.is_some(), "{name} never had {key}, in {} looks", looks.len());
+        assert!(
+            past.life.is_some(),
+            "{name} never had {key}, in {} looks",
+            looks.len()
+        );
     }
     let all: usize = lives.values().map(Vec::len).sum();
-    assert!(held > 20 * lives.len() as u64, "{name}: the test looked too rarely to prove anything: {held}");
+    assert!(
+        held > 20 * lives.len() as u64,
+        "{name}: the test looked too rarely to prove anything: {held}"
+    );
     figure(
         "5.3",
         "etcd-expiry",

@@ -25,10 +25,17 @@ const ALIVE: usize = 5;
 #[ignore = "make test-long"]
 fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
     let folder = tempfile::tempdir().unwrap();
-    let (sqlite, etcd) = (SqliteDb::at(folder.path().join("dst")), EtcdDb::empty(etcd::sink(), "quiet"));
+    let (sqlite, etcd) = (
+        SqliteDb::at(folder.path().join("dst")),
+        EtcdDb::empty(etcd::sink(), "quiet"),
+    );
     std::thread::scope(|scope| {
         scope.spawn(|| quiet("new-to-etcd", Release::New, &etcd.yaml(), || etcd.dump()));
-        scope.spawn(|| quiet("old-to-sqlite", Release::Old, &sqlite.yaml(), || lines(&sqlite.dump(now_us()))));
+        scope.spawn(|| {
+            quiet("old-to-sqlite", Release::Old, &sqlite.yaml(), || {
+                lines(&sqlite.dump(now_us()))
+            })
+        });
     });
 }
 
@@ -39,11 +46,24 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
     let lease = server.grant(seconds);
     let alive = |n: usize| format!("/alive/{n}");
     let puts: Vec<_> = (0..ALIVE)
-        .map(|n| (source.stored(&alive(n)), Some(STANDARD.encode("v").into_bytes()), Some(lease.as_str())))
+        .map(|n| {
+            (
+                source.stored(&alive(n)),
+                Some(STANDARD.encode("v").into_bytes()),
+                Some(lease.as_str()),
+            )
+        })
         .collect();
     server.write_leased(&puts);
-    let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]).stdout(Stdio::null()).spawn().unwrap();
-    let site = Site::watched(&format!("etcd-{name}"), &format!("name: {name}\nsrc: {}\ndst: {dst}\n", source.yaml()));
+    let mut keeper = server
+        .ctl_command(&["lease", "keep-alive", &lease])
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    let site = Site::watched(
+        &format!("etcd-{name}"),
+        &format!("name: {name}\nsrc: {}\ndst: {dst}\n", source.yaml()),
+    );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let before = (server.dump(&source.prefix), leases(server));
@@ -65,17 +85,29 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
             for n in 0..ALIVE {
                 let line = held.get(&hex(alive(n).as_bytes()));
                 let at = line.and_then(|line| line.1);
-                assert!(at.is_some_and(|at| at > now), "the key expired in the replica: {line:?}\n{}", site.log());
+                assert!(
+                    at.is_some_and(|at| at > now),
+                    "the key expired in the replica: {line:?}\n{}",
+                    site.log()
+                );
             }
             let status = site.status();
-            assert!(status["consistent"] == true && status["gaps"] == 0, "{status}\n{}", site.log());
+            assert!(
+                status["consistent"] == true && status["gaps"] == 0,
+                "{status}\n{}",
+                site.log()
+            );
             looks += 1;
             std::thread::sleep(Duration::from_millis(pick(100, 1_000)));
         }
         drop(over);
     });
     let length = begun.elapsed();
-    assert_eq!((server.dump(&source.prefix), leases(server)), before, "driftless must change nothing at the source");
+    assert_eq!(
+        (server.dump(&source.prefix), leases(server)),
+        before,
+        "driftless must change nothing at the source"
+    );
     let put = Instant::now();
     source.put("/at/last", b"1");
     until("the put arrives", || sink().contains_key(&hex(b"/at/last")));

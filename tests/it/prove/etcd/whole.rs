@@ -42,20 +42,29 @@ fn removes(n: u64) -> bool {
 
 /// The version of each set after transaction `n`, or `None` for an empty set. The first transaction is number 1.
 fn state(n: u64) -> Vec<Option<u64>> {
-    let last = |set: u64| (n.saturating_sub(SETS - 1)..=n).find(|n| n % SETS == set).filter(|n| *n > 0 && !removes(*n));
+    let last = |set: u64| {
+        (n.saturating_sub(SETS - 1)..=n)
+            .find(|n| n % SETS == set)
+            .filter(|n| *n > 0 && !removes(*n))
+    };
     (0..SETS).map(last).collect()
 }
 
 fn watched(name: &str, release: Release) {
     // On a shared server, another test could compact the revisions before they are read.
-    let [from, to] = ["src", "dst"].map(|side| etcd::own(&format!("whole-{name}-{side}"), release, &[]));
+    let [from, to] =
+        ["src", "dst"].map(|side| etcd::own(&format!("whole-{name}-{side}"), release, &[]));
     let source = EtcdDb::empty(from, "whole");
     source.put("/other", b"0");
     let sink = EtcdDb::empty(to, "whole");
     let listen = port::address();
     let site = Site::new(
         &format!("etcd-whole-{name}"),
-        &format!("name: whole-{name}\nsrc: {}\ndst: {}\nlisten: {listen}\n", source.yaml(), sink.yaml()),
+        &format!(
+            "name: whole-{name}\nsrc: {}\ndst: {}\nlisten: {listen}\n",
+            source.yaml(),
+            sink.yaml()
+        ),
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -64,17 +73,29 @@ fn watched(name: &str, release: Release) {
     let program = std::thread::scope(|scope| {
         scope.spawn(|| on_runtime(write(&source, &told, &written)));
         let _over = Told(&told);
-        for failpoint in ["commit-built", "commit-landed"].into_iter().cycle().take(kills) {
+        for failpoint in ["commit-built", "commit-landed"]
+            .into_iter()
+            .cycle()
+            .take(kills)
+        {
             site.start_until(failpoint, pick(10, 120)).kill();
         }
         site.start("run", &[])
     });
-    site.wait("the program answers", PATIENCE, || get(listen, "/livez").is_some());
+    site.wait("the program answers", PATIENCE, || {
+        get(listen, "/livez").is_some()
+    });
     site.until_caught_up(PATIENCE);
     assert_near(&source.dump(), &sink.dump(), false);
     let page = get(listen, "/metrics").unwrap();
-    let split = page.lines().find(|line| line.starts_with("driftless_split_transactions_total")).map(str::to_owned);
-    assert!(split.as_ref().is_none_or(|line| line.ends_with(" 0")), "{split:?}");
+    let split = page
+        .lines()
+        .find(|line| line.starts_with("driftless_split_transactions_total"))
+        .map(str::to_owned);
+    assert!(
+        split.as_ref().is_none_or(|line| line.ends_with(" 0")),
+        "{split:?}"
+    );
     assert_eq!(site.log().matches("a gap").count(), 0, "{}", site.log());
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let written = written.into_inner();
@@ -91,7 +112,11 @@ fn watched(name: &str, release: Release) {
 }
 
 fn on_runtime<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(work)
 }
 
 /// Writes one transaction after the other, with single puts between them, so that commits can begin and end anywhere.
@@ -103,12 +128,22 @@ async fn write(db: &EtcdDb, told: &AtomicBool, written: &AtomicU64) {
         let value = STANDARD.encode(format!("{n:09}"));
         let one = |key: usize| {
             let key = db.stored(&format!("/whole/{}/{key:03}", n % SETS));
-            if removes(n) { TxnOp::delete(key, None) } else { TxnOp::put(key, value.clone(), None) }
+            if removes(n) {
+                TxnOp::delete(key, None)
+            } else {
+                TxnOp::put(key, value.clone(), None)
+            }
         };
-        client.txn(Txn::new().and_then((0..PUTS).map(one).collect::<Vec<_>>())).await.unwrap();
+        client
+            .txn(Txn::new().and_then((0..PUTS).map(one).collect::<Vec<_>>()))
+            .await
+            .unwrap();
         written.store(n, Ordering::Relaxed);
         for _ in 0..n % 4 {
-            client.put(db.stored("/other"), value.clone(), None).await.unwrap();
+            client
+                .put(db.stored("/other"), value.clone(), None)
+                .await
+                .unwrap();
         }
         tokio::time::sleep(Duration::from_millis(pick(30, 20))).await;
     }
@@ -125,10 +160,16 @@ fn assert_whole(revisions: Vec<Vec<(String, Option<String>)>>, written: u64) -> 
         // The newest transaction may have been a delete.
         let known = (newest..=newest + 1).find(|n| state(*n) == found);
         let known = known.unwrap_or_else(|| panic!("the source never had {found:?}"));
-        assert!(known >= last, "the replica went back from {last} to {known}");
+        assert!(
+            known >= last,
+            "the replica went back from {last} to {known}"
+        );
         last = known;
     }
-    assert!(count > 1 && state(last) == state(written), "{count} revisions lead to transaction {last} of {written}");
+    assert!(
+        count > 1 && state(last) == state(written),
+        "{count} revisions lead to transaction {last} of {written}"
+    );
     count
 }
 
@@ -142,7 +183,10 @@ fn sets(rows: &BTreeMap<String, Option<String>>) -> Vec<Option<u64>> {
     let whole = |versions: Vec<u64>| {
         let first = versions.first().copied();
         let same = versions.iter().all(|version| Some(*version) == first);
-        assert!(same && [0, PUTS].contains(&versions.len()), "a reader saw a part of a transaction: {versions:?}");
+        assert!(
+            same && [0, PUTS].contains(&versions.len()),
+            "a reader saw a part of a transaction: {versions:?}"
+        );
         first
     };
     found.into_iter().map(whole).collect()

@@ -60,17 +60,30 @@ impl Group {
     }
 
     fn start_all(&mut self) {
-        self.0.iter_mut().for_each(|(site, running)| _ = running.get_or_insert_with(|| site.start("run", &[])));
+        self.0
+            .iter_mut()
+            .for_each(|(site, running)| _ = running.get_or_insert_with(|| site.start("run", &[])));
     }
 
     /// Returns how many partitions each running process has claimed.
     fn shares(&self) -> Vec<usize> {
-        let share = |site: &Site| streams(site).iter().filter(|stream| stream["heads"] != 0).count();
-        self.0.iter().map(|(site, running)| if running.is_some() { share(site) } else { 0 }).collect()
+        let share = |site: &Site| {
+            streams(site)
+                .iter()
+                .filter(|stream| stream["heads"] != 0)
+                .count()
+        };
+        self.0
+            .iter()
+            .map(|(site, running)| if running.is_some() { share(site) } else { 0 })
+            .collect()
     }
 
     fn count(&self, text: &str) -> usize {
-        self.0.iter().map(|(site, _)| site.log().matches(text).count()).sum()
+        self.0
+            .iter()
+            .map(|(site, _)| site.log().matches(text).count())
+            .sum()
     }
 }
 
@@ -79,7 +92,10 @@ fn assert_growing(writes: impl Iterator<Item = (String, u64)>) -> usize {
     let mut last = HashMap::new();
     let check = |(key, number): (String, u64)| {
         let before = last.insert(key.clone(), number);
-        assert!(before < Some(number), "{key} went from {before:?} to {number}");
+        assert!(
+            before < Some(number),
+            "{key} went from {before:?} to {number}"
+        );
     };
     writes.map(check).count()
 }
@@ -87,22 +103,37 @@ fn assert_growing(writes: impl Iterator<Item = (String, u64)>) -> usize {
 /// Reads all puts from the stream of a table with boto3.
 fn puts(table: &DynamoDb) -> Vec<(String, u64)> {
     let client = Boto::of("dynamodbstreams", &table.server.url());
-    let stream = &client.call("list_streams", &json!({"TableName": table.table}))["Streams"][0]["StreamArn"];
+    let stream =
+        &client.call("list_streams", &json!({"TableName": table.table}))["Streams"][0]["StreamArn"];
     let mut puts = Vec::new();
-    for shard in
-        client.call("describe_stream", &json!({"StreamArn": stream}))["StreamDescription"]["Shards"].as_array().unwrap()
+    for shard in client.call("describe_stream", &json!({"StreamArn": stream}))["StreamDescription"]
+        ["Shards"]
+        .as_array()
+        .unwrap()
     {
         let from = json!({"StreamArn": stream, "ShardId": shard["ShardId"], "ShardIteratorType": "TRIM_HORIZON"});
         let mut next = client.call("get_shard_iterator", &from)["ShardIterator"].clone();
         while next.is_string() {
             let page = client.call("get_records", &json!({"ShardIterator": next}));
             let records = page["Records"].as_array().unwrap();
-            for image in records.iter().map(|record| &record["dynamodb"]["NewImage"]).filter(|image| image.is_object())
+            for image in records
+                .iter()
+                .map(|record| &record["dynamodb"]["NewImage"])
+                .filter(|image| image.is_object())
             {
-                let value = BASE64_STANDARD.decode(image["Value"]["B"]["bytes"].as_str().unwrap()).unwrap();
-                puts.push((image["FullPath"]["S"].to_string(), String::from_utf8(value).unwrap().parse().unwrap()));
+                let value = BASE64_STANDARD
+                    .decode(image["Value"]["B"]["bytes"].as_str().unwrap())
+                    .unwrap();
+                puts.push((
+                    image["FullPath"]["S"].to_string(),
+                    String::from_utf8(value).unwrap().parse().unwrap(),
+                ));
             }
-            next = if records.is_empty() { json!(null) } else { page["NextShardIterator"].clone() };
+            next = if records.is_empty() {
+                json!(null)
+            } else {
+                page["NextShardIterator"].clone()
+            };
         }
     }
     puts
@@ -111,8 +142,14 @@ fn puts(table: &DynamoDb) -> Vec<(String, u64)> {
 /// Kills a process of `group` that has partitions, and returns how long it takes until others have claimed them all.
 fn follow_a_dead_process(group: &mut Group) -> Duration {
     let site = |group: &Group| group.0[0].0.log();
-    let is_shared = |shares: Vec<usize>| shares.iter().sum::<usize>() == 8 && shares.iter().all(|share| *share > 0);
-    group.0[0].0.wait("every process has partitions", PATIENCE, || is_shared(group.shares()));
+    let is_shared = |shares: Vec<usize>| {
+        shares.iter().sum::<usize>() == 8 && shares.iter().all(|share| *share > 0)
+    };
+    group.0[0]
+        .0
+        .wait("every process has partitions", PATIENCE, || {
+            is_shared(group.shares())
+        });
     group.toggle(1);
     let killed = Instant::now();
     while group.shares().iter().sum::<usize>() < 8 {
@@ -130,7 +167,9 @@ fn disturb(
 ) -> usize {
     let (mut seed, mut kills) = (0x2545_f491_4f6c_dd1d_u64, 0);
     let mut random = || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        seed = seed
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) as usize
     };
     for round in 1..=rounds {
@@ -151,8 +190,14 @@ fn disturb(
             broker.restart();
         }
         // These pauses wait for nothing: they choose the moment of the next fault. The group needs six seconds.
-        let frozen = groups[0].0[0].1.as_ref().filter(|_| round % 10 == 2).inspect(|frozen| frozen.freeze());
-        std::thread::sleep(Duration::from_millis(if round % 2 == 0 { 7_000 } else { 0 } + random() as u64 % 2_500));
+        let frozen = groups[0].0[0]
+            .1
+            .as_ref()
+            .filter(|_| round % 10 == 2)
+            .inspect(|frozen| frozen.freeze());
+        std::thread::sleep(Duration::from_millis(
+            if round % 2 == 0 { 7_000 } else { 0 } + random() as u64 % 2_500,
+        ));
         frozen.inspect(|frozen| frozen.thaw());
     }
     kills
@@ -167,20 +212,38 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         "create sequence number; insert into kv (key, value, revision)
          select convert_to('/apps/' || n, 'UTF8'), '0', gen_random_uuid() from generate_series(0, {KEYS} - 1) n"
     ));
-    let table = DynamoDb::create_at(boto::simulated(&json!({"get_records_per_second": 0})), "chaos", &[]);
+    let table = DynamoDb::create_at(
+        boto::simulated(&json!({"get_records_per_second": 0})),
+        "chaos",
+        &[],
+    );
     table.stream(true);
-    let (file, topic) = (SqliteDb::create(folder.path(), &[]), broker.yaml("chaos", ""));
+    let (file, topic) = (
+        SqliteDb::create(folder.path(), &[]),
+        broker.yaml("chaos", ""),
+    );
     file.run(HISTORY);
     let capture = site("chaos", &source.yaml_by(pg::primary().port), &topic, "");
     let mut capturing = capture.start("run", &[]);
-    let mut groups = [Group::start("table", &topic, &table.yaml(), 3), Group::start("file", &topic, &file.yaml(), 2)];
+    let mut groups = [
+        Group::start("table", &topic, &table.yaml(), 3),
+        Group::start("file", &topic, &file.yaml(), 2),
+    ];
     groups.iter().for_each(|group| until_applied(&group.0[0].0));
 
     let (kills, followed) = std::thread::scope(|scope| {
         let faults = scope.spawn(|| {
             groups[0].start_all();
             let followed = follow_a_dead_process(&mut groups[0]);
-            (disturb(&mut groups, (&capture, &mut capturing), &broker, pick(6, 100)), followed)
+            (
+                disturb(
+                    &mut groups,
+                    (&capture, &mut capturing),
+                    &broker,
+                    pick(6, 100),
+                ),
+                followed,
+            )
         });
         while !faults.is_finished() {
             source.run(WRITE);
@@ -191,20 +254,34 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
     capture.until_caught_up(PATIENCE);
     groups.iter().for_each(|group| until_applied(&group.0[0].0));
 
-    let (now, history) = (now_us(), file.query("select key || ' ' || value from history order by id"));
+    let (now, history) = (
+        now_us(),
+        file.query("select key || ' ' || value from history order by id"),
+    );
     assert_same(&source.dump(now), &file.dump(now));
     boto::assert_exact(&boto::lines(&source.dump(now)), &table.dump(now));
     let in_file = history.lines().map(|line| line.split_once(' ').unwrap());
-    let in_file = assert_growing(in_file.map(|(key, number)| (key.to_owned(), number.parse().unwrap())));
+    let in_file =
+        assert_growing(in_file.map(|(key, number)| (key.to_owned(), number.parse().unwrap())));
     let in_table = assert_growing(puts(&table).into_iter());
     assert!(in_file.min(in_table) > 2 * KEYS, "{in_file} {in_table}");
-    assert!(!full() || followed < Duration::from_secs(15), "{followed:?}");
+    assert!(
+        !full() || followed < Duration::from_secs(15),
+        "{followed:?}"
+    );
     let count = |text| groups.iter().map(|group| group.count(text)).sum::<usize>();
-    let (claims, fenced, gaps) =
-        (count("claimed the pipeline"), count("has taken over this partition"), count("starting a resync"));
+    let (claims, fenced, gaps) = (
+        count("claimed the pipeline"),
+        count("has taken over this partition"),
+        count("starting a resync"),
+    );
     assert_eq!(gaps, 0);
-    let memory =
-        groups.iter().flat_map(|group| &group.0).flat_map(|(_, running)| running).map(Running::peak_memory).max();
+    let memory = groups
+        .iter()
+        .flat_map(|group| &group.0)
+        .flat_map(|(_, running)| running)
+        .map(Running::peak_memory)
+        .max();
     figure(
         "10.1",
         "chaos",

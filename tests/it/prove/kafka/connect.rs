@@ -27,14 +27,23 @@ fn connector(topic: &str, sink: &PgDb, table: &str, key: &str) -> String {
 #[test]
 fn debeziums_jdbc_sink_gets_the_same_rows() {
     let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
-    let (cluster, tables) = (PgDb::create(pg::primary(), "items", &items(5_000)), PgDb::empty(pg::primary(), "rows"));
+    let (cluster, tables) = (
+        PgDb::create(pg::primary(), "items", &items(5_000)),
+        PgDb::empty(pg::primary(), "rows"),
+    );
     let rows = "select n, n % 2 = 0, n * 10000000000, n / 7.0, date '1960-01-01' + n, now() + n * interval '1.5 s',
         timestamp '2026-01-01' + n * interval '1 ms', jsonb_build_object('n', n), nullif('näme \"' || n, 'näme \"3'),
         sha256(n::text::bytea), gen_random_uuid() from generate_series";
     tables.run(&format!("{TABLE}; insert into t {rows}(1, 5000) n"));
-    let (sink, topics) = (PgDb::empty(pg::secondary(), "connect"), [name("items"), name("rows")]);
+    let (sink, topics) = (
+        PgDb::empty(pg::secondary(), "connect"),
+        [name("items"), name("rows")],
+    );
     sink.run(TABLE);
-    let raw = format!("{{ type: postgresql, conn_string: '{}', layout: raw, tables: [public.t] }}", tables.url());
+    let raw = format!(
+        "{{ type: postgresql, conn_string: '{}', layout: raw, tables: [public.t] }}",
+        tables.url()
+    );
     let captures = [
         site(
             &topics[0],
@@ -42,10 +51,17 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
             &broker.yaml(&topics[0], ", format: json_with_schema"),
             "",
         ),
-        site(&topics[1], &raw, &broker.yaml(&topics[1], ", format: json_with_schema, layout: raw"), ""),
+        site(
+            &topics[1],
+            &raw,
+            &broker.yaml(&topics[1], ", format: json_with_schema, layout: raw"),
+            "",
+        ),
     ];
     let _running = captures.each_ref().map(|capture| capture.start("run", &[]));
-    captures.iter().for_each(|capture| drop(capture.until_caught_up(PATIENCE)));
+    captures
+        .iter()
+        .for_each(|capture| drop(capture.until_caught_up(PATIENCE)));
     cluster.run(
         "update kv set value = 'new' where key > '/tokens'; delete from kv where key between '/apps/p' and '/apps/q'",
     );
@@ -59,9 +75,17 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
         folder.path().display(),
         port::free()
     );
-    let files = [worker, connector(&topics[0], &sink, "items", "key"), connector(&topics[1], &sink, "t", "id")];
+    let files = [
+        worker,
+        connector(&topics[0], &sink, "items", "key"),
+        connector(&topics[1], &sink, "t", "id"),
+    ];
     let pom = include_str!("../../../../crates/testkit/fixtures/connect/pom.xml");
-    let mut connect = kafka::java("connect", pom, "org.apache.kafka.connect.cli.ConnectStandalone");
+    let mut connect = kafka::java(
+        "connect",
+        pom,
+        "org.apache.kafka.connect.cli.ConnectStandalone",
+    );
     for (number, text) in files.iter().enumerate() {
         let file = folder.path().join(format!("{number}.properties"));
         std::fs::write(&file, text).unwrap();
@@ -78,17 +102,24 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
     };
     let live = "kv where key not like '.locks/%' and (expires is null or expires > now())";
     let wanted = [
-        (of_items("key", "items"), cluster.run(&of_items("convert_from(key, 'UTF8')", live))),
+        (
+            of_items("key", "items"),
+            cluster.run(&of_items("convert_from(key, 'UTF8')", live)),
+        ),
         (of_rows.to_owned(), tables.run(of_rows)),
     ];
     for (query, answer) in &wanted {
-        captures[0].wait(query, PATIENCE, || pg::secondary().try_psql(&sink.name, query).as_ref() == Ok(answer));
+        captures[0].wait(query, PATIENCE, || {
+            pg::secondary().try_psql(&sink.name, query).as_ref() == Ok(answer)
+        });
     }
     drop((connect.kill(), connect.wait()));
     let [items, rows] = wanted.map(|(_, answer)| answer.split('|').next().unwrap().to_owned());
     figure(
         "10.2",
         "connect",
-        format!("Debezium's JDBC sink has the same {items} items and the same {rows} rows of 11 types, by psql"),
+        format!(
+            "Debezium's JDBC sink has the same {items} items and the same {rows} rows of 11 types, by psql"
+        ),
     );
 }

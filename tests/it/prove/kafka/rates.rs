@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use driftless::config::{self, Config};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, CheckpointEntry, Claim, Commit, Op, Owner, PipelineId, Position, Scope,
+    Batch, Changes, Checkpoint, CheckpointEntry, Claim, Commit, Op, Owner, PipelineId, Position,
+    Scope,
 };
 use driftless_core::pool::Pool;
 use driftless_core::sink::Writer;
@@ -30,31 +31,82 @@ fn commit(round: usize) -> Arc<Commit> {
     let mut batch = Batch::unpooled();
     let table = batch.table(&Arc::default());
     for n in (round * COMMIT..).take(COMMIT).map(|n| n as u64) {
-        let labels: Vec<_> = (0..8).map(|label| format!("\"label-{label}\":\"{}\"", uuid(n * 8 + label))).collect();
-        let body =
-            format!("\0\x24{}{{\"kind\":\"node\",\"metadata\":{{\"labels\":{{{}}}}}}}", uuid(n), labels.join(","));
-        batch.push(Op::Put, true, table, format!("/nodes/default/{}", uuid(n)).as_bytes(), body.as_bytes(), 1);
+        let labels: Vec<_> = (0..8)
+            .map(|label| format!("\"label-{label}\":\"{}\"", uuid(n * 8 + label)))
+            .collect();
+        let body = format!(
+            "\0\x24{}{{\"kind\":\"node\",\"metadata\":{{\"labels\":{{{}}}}}}}",
+            uuid(n),
+            labels.join(",")
+        );
+        batch.push(
+            Op::Put,
+            true,
+            table,
+            format!("/nodes/default/{}", uuid(n)).as_bytes(),
+            body.as_bytes(),
+            1,
+        );
     }
     let mut changes = Changes::default();
     let held = changes.hold(&Arc::new(batch));
     (0..COMMIT as u32).for_each(|index| _ = changes.pick(held, index));
-    Arc::new(Commit { number: round as u64 + 2, changes, forget: Vec::new(), upto: Checkpoint::default() })
+    Arc::new(Commit {
+        number: round as u64 + 2,
+        changes,
+        forget: Vec::new(),
+        upto: Checkpoint::default(),
+    })
 }
 
 fn configured(src: &str, dst: &str) -> Config {
-    config::parse("rates", &format!("src: {src}\ndst: {dst}\n"), &driftless_core::yaml::Process).unwrap()
+    config::parse(
+        "rates",
+        &format!("src: {src}\ndst: {dst}\n"),
+        &driftless_core::yaml::Process,
+    )
+    .unwrap()
 }
 
 /// Claims a new topic, and marks it as complete, so that it can be pinned.
 async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
-    let capture = configured(UNUSED, &kafka::shared().yaml(topic, &format!(", format: {format}")));
+    let capture = configured(
+        UNUSED,
+        &kafka::shared().yaml(topic, &format!(", format: {format}")),
+    );
     let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
-    let (sink, stream) = (capture.open_sink(pipeline).unwrap().sink, PipelineId::new(pipeline.name.as_str()));
-    let scope = Scope { layout: "cluster sqlite kafka".into(), extent: String::new(), lanes: 1, history: None };
-    let claim = Claim { pipeline: stream, lane: 0, owner, scope, seen_epoch: None, seen_commit: None, foreign: false };
+    let (sink, stream) = (
+        capture.open_sink(pipeline).unwrap().sink,
+        PipelineId::new(pipeline.name.as_str()),
+    );
+    let scope = Scope {
+        layout: "cluster sqlite kafka".into(),
+        extent: String::new(),
+        lanes: 1,
+        history: None,
+    };
+    let claim = Claim {
+        pipeline: stream,
+        lane: 0,
+        owner,
+        scope,
+        seen_epoch: None,
+        seen_commit: None,
+        foreign: false,
+    };
     let (_, mut writer) = sink.claim(&claim).await.unwrap();
-    let upto = [(CheckpointEntry::Settled(1).id(), Position::End)].into_iter().collect();
-    writer.commit(Arc::new(Commit { number: 1, changes: Changes::default(), forget: Vec::new(), upto })).await.unwrap();
+    let upto = [(CheckpointEntry::Settled(1).id(), Position::End)]
+        .into_iter()
+        .collect();
+    writer
+        .commit(Arc::new(Commit {
+            number: 1,
+            changes: Changes::default(),
+            forget: Vec::new(),
+            upto,
+        }))
+        .await
+        .unwrap();
     writer
 }
 
@@ -86,8 +138,20 @@ impl Filled {
         write(writer.as_mut(), commits).await;
         // Readers see a commit a moment after its answer, but always before the next one ends.
         let (changes, forget, upto) = Default::default();
-        writer.commit(Arc::new(Commit { number: commits.len() as u64 + 2, changes, forget, upto })).await.unwrap();
-        Self { topic, memory: applier.memory_of_one(), pinned }
+        writer
+            .commit(Arc::new(Commit {
+                number: commits.len() as u64 + 2,
+                changes,
+                forget,
+                upto,
+            }))
+            .await
+            .unwrap();
+        Self {
+            topic,
+            memory: applier.memory_of_one(),
+            pinned,
+        }
     }
 
     /// Reads all `count` changes with one tail for each partition, and returns the duration.
@@ -104,18 +168,37 @@ impl Filled {
                 }
             }
         });
-        assert_eq!(futures_util::future::join_all(read).await.iter().sum::<usize>(), count);
+        assert_eq!(
+            futures_util::future::join_all(read)
+                .await
+                .iter()
+                .sum::<usize>(),
+            count
+        );
         begun.elapsed()
     }
 }
 
 /// Reads `count` records with a bare consumer, and returns the duration.
 fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)) -> Duration {
-    let (mut config, mut list, begun) = (ClientConfig::new(), TopicPartitionList::new(), Instant::now());
-    config.set("bootstrap.servers", kafka::shared().address()).set("group.id", "bare").set("check.crcs", "true");
-    let consumer: BaseConsumer =
-        config.set("fetch.queue.backoff.ms", "2").set("enable.auto.commit", "false").create().unwrap();
-    (0..PARTITIONS).for_each(|partition| list.add_partition_offset(topic, partition, Offset::Beginning).unwrap());
+    let (mut config, mut list, begun) = (
+        ClientConfig::new(),
+        TopicPartitionList::new(),
+        Instant::now(),
+    );
+    config
+        .set("bootstrap.servers", kafka::shared().address())
+        .set("group.id", "bare")
+        .set("check.crcs", "true");
+    let consumer: BaseConsumer = config
+        .set("fetch.queue.backoff.ms", "2")
+        .set("enable.auto.commit", "false")
+        .create()
+        .unwrap();
+    (0..PARTITIONS).for_each(|partition| {
+        list.add_partition_offset(topic, partition, Offset::Beginning)
+            .unwrap()
+    });
     consumer.assign(&list).unwrap();
     (0..count).for_each(|_| each(&consumer.poll(PATIENCE).unwrap().unwrap()));
     begun.elapsed()
@@ -124,10 +207,22 @@ fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)
 /// Writes the records with a bare idempotent producer, without transactions, and returns the duration.
 fn produce(records: &[OwnedMessage]) -> Duration {
     let (broker, topic, mut config) = (kafka::shared(), name("bare"), ClientConfig::new());
-    broker.create(&topic, PARTITIONS, &[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "86400000")]);
-    config.set("bootstrap.servers", broker.address()).set("enable.idempotence", "true").set("compression.type", "lz4");
+    broker.create(
+        &topic,
+        PARTITIONS,
+        &[
+            ("cleanup.policy", "compact"),
+            ("min.compaction.lag.ms", "86400000"),
+        ],
+    );
+    config
+        .set("bootstrap.servers", broker.address())
+        .set("enable.idempotence", "true")
+        .set("compression.type", "lz4");
     let producer: BaseProducer = config.create().unwrap();
-    producer.send(BaseRecord::to(&topic).key("first").payload("connects")).unwrap();
+    producer
+        .send(BaseRecord::to(&topic).key("first").payload("connects"))
+        .unwrap();
     producer.flush(PATIENCE).unwrap();
     // A `poll` with a short timeout would spin, and slow the bare producer down.
     let take_answers = || {
@@ -139,8 +234,12 @@ fn produce(records: &[OwnedMessage]) -> Duration {
     };
     let begun = Instant::now();
     for record in records {
-        let new = BaseRecord::to(&topic).partition(record.partition()).headers(record.headers().unwrap().clone());
-        let mut new = new.key(record.key().unwrap()).payload(record.payload().unwrap());
+        let new = BaseRecord::to(&topic)
+            .partition(record.partition())
+            .headers(record.headers().unwrap().clone());
+        let mut new = new
+            .key(record.key().unwrap())
+            .payload(record.payload().unwrap());
         while let Err((_, again)) = producer.send(new) {
             take_answers();
             new = again;
@@ -153,8 +252,15 @@ fn produce(records: &[OwnedMessage]) -> Duration {
 }
 
 /// Runs `round`, which measures each contestant once, `warm_up` times and then eleven times. Returns the median rates.
-fn rates<const N: usize>(count: usize, warm_up: usize, round: impl FnMut() -> [Duration; N]) -> [f64; N] {
-    let mut rounds: Vec<_> = std::iter::repeat_with(round).take(warm_up + 11).collect::<Vec<_>>().split_off(warm_up);
+fn rates<const N: usize>(
+    count: usize,
+    warm_up: usize,
+    round: impl FnMut() -> [Duration; N],
+) -> [f64; N] {
+    let mut rounds: Vec<_> = std::iter::repeat_with(round)
+        .take(warm_up + 11)
+        .collect::<Vec<_>>()
+        .split_off(warm_up);
     std::array::from_fn(|at| {
         rounds.sort_by_key(|round| round[at]);
         count as f64 / rounds[5][at].as_secs_f64()
@@ -163,30 +269,51 @@ fn rates<const N: usize>(count: usize, warm_up: usize, round: impl FnMut() -> [D
 
 #[test]
 fn both_halves_keep_up_with_bare_clients() {
-    let (runtime, commits) =
-        (tokio::runtime::Runtime::new().unwrap(), (0..pick(1, 10)).map(commit).collect::<Vec<_>>());
+    let (runtime, commits) = (
+        tokio::runtime::Runtime::new().unwrap(),
+        (0..pick(1, 10)).map(commit).collect::<Vec<_>>(),
+    );
     let (count, mut least) = (commits.len() * COMMIT, f64::MAX);
     // The broker's compiler takes a part of a core for some hundred transactions.
     for (format, warm_up) in [("binary", 15), ("json", 1)] {
         let (filled, mut presorted) = (runtime.block_on(Filled::new(format, &commits)), Vec::new());
-        consume(&filled.topic, count, |record| presorted.push(record.detach()));
+        consume(&filled.topic, count, |record| {
+            presorted.push(record.detach())
+        });
         // A consumer returns long runs of one partition. A source mixes the partitions, also in memory.
         let mut mixed: Vec<_> = presorted.iter().collect();
         mixed.sort_by_key(|record| record.offset());
         let mixed: Vec<_> = mixed.into_iter().cloned().collect();
         let [written, produced, sorted] = rates(count, warm_up, || {
-            let ours = runtime.block_on(async { write(claim(&name("rates"), format).await.as_mut(), &commits).await });
+            let ours = runtime.block_on(async {
+                write(claim(&name("rates"), format).await.as_mut(), &commits).await
+            });
             [ours, produce(&mixed), produce(&presorted)]
         });
         let [read, consumed] = rates(count, 1, || {
             let ours = runtime.block_on(filled.read(count));
-            [ours, consume(&filled.topic, count, |record| _ = std::hint::black_box(record.payload()))]
+            [
+                ours,
+                consume(&filled.topic, count, |record| {
+                    _ = std::hint::black_box(record.payload())
+                }),
+            ]
         });
         let beside = |ours: f64, bare: f64| {
-            format!("{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)", ours / bare)
+            format!(
+                "{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)",
+                ours / bare
+            )
         };
-        let sorted = format!("{:.2} × one whose input is sorted by partition", written / sorted);
-        figure("10.3", "capture", format!("{}, {sorted}", beside(written, produced)));
+        let sorted = format!(
+            "{:.2} × one whose input is sorted by partition",
+            written / sorted
+        );
+        figure(
+            "10.3",
+            "capture",
+            format!("{}, {sorted}", beside(written, produced)),
+        );
         figure("10.3", "apply", beside(read, consumed));
         least = least.min(written / produced).min(read / consumed);
     }
@@ -204,7 +331,10 @@ fn narrow_link(target: u16) -> u16 {
 
 #[test]
 fn three_processes_apply_faster_than_one() {
-    let (source, rows) = (PgDb::create(pg::primary(), "scale", &items(100)), pick(5_000, 100_000));
+    let (source, rows) = (
+        PgDb::create(pg::primary(), "scale", &items(100)),
+        pick(5_000, 100_000),
+    );
     let (topic, port) = (name("scale"), pg::secondary().port);
     let side = kafka::shared().yaml(&topic, ", partitions: 6");
     let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
@@ -240,7 +370,9 @@ fn three_processes_apply_faster_than_one() {
     figure(
         "10.3",
         "processes",
-        format!("each behind a link of 2 MiB/s: one applies {one:.0} rows/s, three {three:.0}, {ratio:.2} ×"),
+        format!(
+            "each behind a link of 2 MiB/s: one applies {one:.0} rows/s, three {three:.0}, {ratio:.2} ×"
+        ),
     );
     assert!(ratio >= 2.0);
 }

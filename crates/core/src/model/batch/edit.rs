@@ -70,7 +70,10 @@ impl Batch {
     ///
     /// # Errors
     /// The first error that `each` returns. The batch is then unusable.
-    pub fn edit(&mut self, mut each: impl FnMut(Row<'_>, &mut Draft) -> Result<Edit>) -> Result<()> {
+    pub fn edit(
+        &mut self,
+        mut each: impl FnMut(Row<'_>, &mut Draft) -> Result<Edit>,
+    ) -> Result<()> {
         let mut draft = Draft::default();
         let mut edited = false;
         for index in 0..self.len() {
@@ -94,7 +97,10 @@ impl Batch {
     /// last remaining change. Only for rows of a scan or of a lookup, where no position counts changes.
     pub fn forget_left_out(&mut self) -> u64 {
         let points = &mut self.buffers.points;
-        assert!(self.steps != Steps::Ordinal || points.is_empty(), "cannot remove changes: positions count them");
+        assert!(
+            self.steps != Steps::Ordinal || points.is_empty(),
+            "cannot remove changes: positions count them"
+        );
         let before = self.buffers.changes.len();
         let (mut kept, mut trailing) = (0, 0);
         let mut of_point = points.iter_mut().peekable();
@@ -105,7 +111,11 @@ impl Batch {
             }
             index += 1;
             let keep = change.op != Op::Delete || !change.fresh || !change.key.is_empty();
-            (kept, trailing) = if keep { (kept + 1, 0) } else { (kept, trailing + 1) };
+            (kept, trailing) = if keep {
+                (kept + 1, 0)
+            } else {
+                (kept, trailing + 1)
+            };
             keep
         });
         of_point.for_each(|point| point.changes = kept);
@@ -124,14 +134,22 @@ impl Batch {
     pub fn end_with_last_change(&mut self, trailing: u64) {
         self.forgotten -= trailing;
         let last = self.position(self.len() - 1);
-        if let Some(point) = self.buffers.points.last_mut().filter(|point| point.upto > last) {
+        if let Some(point) = self
+            .buffers
+            .points
+            .last_mut()
+            .filter(|point| point.upto > last)
+        {
             point.upto = last;
         }
     }
 
     /// Removes the source transaction that has the change at `index`, and all later ones.
     pub fn truncate_before(&mut self, index: usize) {
-        let points = self.buffers.points.partition_point(|point| point.changes <= index);
+        let points = self
+            .buffers
+            .points
+            .partition_point(|point| point.changes <= index);
         self.buffers.points.truncate(points);
         self.buffers.ends.retain(|(point, _)| *point < points);
         self.buffers.changes.truncate(self.closed());
@@ -139,7 +157,10 @@ impl Batch {
 
     /// Clears the resume points, so that a scan by key can reuse this batch for its next page. The batch must be empty.
     pub fn clear_resume_points(&mut self) {
-        assert!(self.is_empty(), "a batch must have no changes when `clear_resume_points` is called");
+        assert!(
+            self.is_empty(),
+            "a batch must have no changes when `clear_resume_points` is called"
+        );
         self.buffers.points.clear();
         self.buffers.ends.clear();
         self.steps = Steps::Key;
@@ -159,7 +180,8 @@ impl Batch {
     fn apply(&mut self, index: usize, edit: Edit, draft: &Draft) {
         let arena = &mut self.buffers.arena;
         let change = &mut self.buffers.changes[index];
-        let mut take = |span: Option<Span>| span.map(|span| Span::append(arena, span.of(&draft.arena)));
+        let mut take =
+            |span: Option<Span>| span.map(|span| Span::append(arena, span.of(&draft.arena)));
         match edit {
             Edit::Keep => {}
             Edit::Draft => {
@@ -190,7 +212,11 @@ impl Batch {
             change.key = Span::append(&mut arena, key.of(old));
             change.body = Span::append(&mut arena, change.body.of(old));
             // If a row keeps its key, its cursor is that key.
-            change.from = if cursor == key { change.key } else { Span::append(&mut arena, cursor.of(old)) };
+            change.from = if cursor == key {
+                change.key
+            } else {
+                Span::append(&mut arena, cursor.of(old))
+            };
         }
         self.buffers.arena = arena;
     }
@@ -237,7 +263,10 @@ mod tests {
     fn edited_changes_keep_their_positions() {
         for steps in [Steps::Ordinal, Steps::Key] {
             let (before, after) = (batch(steps), edited(steps));
-            let rows: Vec<_> = after.rows().map(|row| (row.op, row.fresh, row.key, row.body, row.from)).collect();
+            let rows: Vec<_> = after
+                .rows()
+                .map(|row| (row.op, row.fresh, row.key, row.body, row.from))
+                .collect();
             let nothing = &b""[..];
             assert_eq!(rows[0], (Op::Put, true, &b"keep"[..], &b"SECRET"[..], None));
             assert_eq!(rows[1], (Op::Put, true, &b"other"[..], &b"mask"[..], None));
@@ -248,7 +277,10 @@ mod tests {
             for index in 0..4 {
                 assert_eq!(after.position(index), before.position(index));
             }
-            assert_eq!((after.resume_points(), after.upto()), (before.resume_points(), before.upto()));
+            assert_eq!(
+                (after.resume_points(), after.upto()),
+                (before.resume_points(), before.upto())
+            );
         }
     }
 
@@ -267,7 +299,12 @@ mod tests {
     #[test]
     fn left_out_and_replaced_bytes_are_erased_from_memory() {
         let after = edited(Steps::Key);
-        let found = after.buffers.arena.windows(6).filter(|bytes| bytes == b"SECRET").count();
+        let found = after
+            .buffers
+            .arena
+            .windows(6)
+            .filter(|bytes| bytes == b"SECRET")
+            .count();
         assert_eq!(found, 1, "only the unchanged row still contains it");
     }
 
@@ -294,7 +331,11 @@ mod tests {
             (&[], &["a", "b", "c", "d"], "d"),
         ] {
             let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!snapshot/1/r"), Position::Start, Steps::Key);
+            page.begin(
+                &PartitionId::new("!snapshot/1/r"),
+                Position::Start,
+                Steps::Key,
+            );
             let table = page.table(&Arc::default());
             for key in ["a", "b", "c", "d"] {
                 page.push(Op::Put, false, table, key.as_bytes(), b"", 0);
@@ -303,17 +344,27 @@ mod tests {
                 }
             }
             let out = |row: Row<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
-            page.edit(|row, _| Ok(if out(row) { Edit::LeaveOut } else { Edit::Keep })).unwrap();
+            page.edit(|row, _| Ok(if out(row) { Edit::LeaveOut } else { Edit::Keep }))
+                .unwrap();
             let trailing = page.forget_left_out();
             assert_eq!(page.forgotten(), left_out.len() as u64);
             page.end_with_last_change(trailing);
-            let keys: Vec<_> = page.rows().map(|row| std::str::from_utf8(row.key).unwrap()).collect();
+            let keys: Vec<_> = page
+                .rows()
+                .map(|row| std::str::from_utf8(row.key).unwrap())
+                .collect();
             let passed = left_out.iter().filter(|key| **key < upto).count() as u64;
             assert_eq!((keys.as_slice(), page.forgotten()), (kept, passed));
-            assert_eq!((page.upto(), page.closed()), (&Position::at(upto), kept.len()));
+            assert_eq!(
+                (page.upto(), page.closed()),
+                (&Position::at(upto), kept.len())
+            );
             let before_b = kept.iter().filter(|key| **key <= "b").count();
             assert_eq!(page.resume_points()[0].changes, before_b);
-            assert_eq!(page.position(kept.len() - 1), Position::at(*kept.last().unwrap()));
+            assert_eq!(
+                page.position(kept.len() - 1),
+                Position::at(*kept.last().unwrap())
+            );
         }
     }
 
@@ -323,7 +374,10 @@ mod tests {
         page.edit(|_, _| Ok(Edit::LeaveOut)).unwrap();
         page.forget_left_out();
         page.clear_resume_points();
-        assert_eq!((page.len(), page.upto(), page.forgotten()), (0, &Position::Start, 4));
+        assert_eq!(
+            (page.len(), page.upto(), page.forgotten()),
+            (0, &Position::Start, 4)
+        );
         let table = page.table(&Arc::default());
         page.push(Op::Put, false, table, b"z", b"", 0);
         page.resume_at(Position::at("z"));

@@ -48,7 +48,10 @@ fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
                     table.check(&item)?;
                     (table.schema.key_of(&item)?, Some(item))
                 }
-                (None, Some(delete)) => (table.schema.named(&wire::item(delete.required("Key")?)?)?, None),
+                (None, Some(delete)) => (
+                    table.schema.named(&wire::item(delete.required("Key")?)?)?,
+                    None,
+                ),
                 _ => {
                     return Err(Error::invalid(
                         "Supplied AttributeValue has more than one datatypes set, must contain exactly one of the supported \
@@ -56,11 +59,20 @@ fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
                     ));
                 }
             };
-            writes.push(Write { table: table.name.clone(), named, request, key, item });
+            writes.push(Write {
+                table: table.name.clone(),
+                named,
+                request,
+                key,
+                item,
+            });
         }
     }
     sized("requestItems", writes.len(), WRITES)?;
-    let places: BTreeSet<_> = writes.iter().map(|write| (&write.table, &write.key)).collect();
+    let places: BTreeSet<_> = writes
+        .iter()
+        .map(|write| (&write.table, &write.key))
+        .collect();
     if places.len() < writes.len() {
         return Err(duplicates());
     }
@@ -70,7 +82,11 @@ fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
 /// Answers a BatchWriteItem request.
 pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let writes = writes(world, input)?;
-    let bytes: usize = writes.iter().filter_map(|write| write.item.as_ref()).map(item_size).sum();
+    let bytes: usize = writes
+        .iter()
+        .filter_map(|write| write.item.as_ref())
+        .map(item_size)
+        .sum();
     if bytes > BYTES {
         return Err(Error::invalid("The batch is larger than 16 MB"));
     }
@@ -81,15 +97,23 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
     for (at, write) in writes.into_iter().enumerate() {
         // A call with the fault `Unprocessed` leaves at least one write undone.
         let skip = some_left && (world.rng.below(2) == 0 || at + 1 == count && left.is_empty());
-        let there = world.item(&write.table, &write.key).map_or(0, |item| item_size(item));
+        let there = world
+            .item(&write.table, &write.key)
+            .map_or(0, |item| item_size(item));
         let cost = units(there.max(write.item.as_ref().map_or(0, item_size)), 1024);
-        let admitted = if skip { Ok(false) } else { world.charge(&write.table, cost, true).map(|()| true) };
+        let admitted = if skip {
+            Ok(false)
+        } else {
+            world.charge(&write.table, cost, true).map(|()| true)
+        };
         match admitted {
             Ok(true) => world.write(&write.table, &write.key.place(), write.item, false),
             other => {
                 refused = refused.or(other.err());
                 let list = left.entry(write.named).or_insert_with(|| json!([]));
-                list.as_array_mut().expect("it was made as a list").push(write.request.clone());
+                list.as_array_mut()
+                    .expect("it was made as a list")
+                    .push(write.request.clone());
             }
         }
     }
@@ -104,7 +128,8 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
 /// Answers a BatchGetItem request.
 pub fn get(world: &mut World, input: &Input<'_>) -> Result<Json> {
     input.required("RequestItems")?;
-    let (mut responses, mut left): (Map<String, Json>, Map<String, Json>) = (Map::new(), Map::new());
+    let (mut responses, mut left): (Map<String, Json>, Map<String, Json>) =
+        (Map::new(), Map::new());
     let (mut count, mut bytes) = (0, 0);
     let some_left = world.fault == Some(Fault::Unprocessed);
     for (named, part) in input.map("RequestItems")?.into_iter().flatten() {
@@ -122,12 +147,19 @@ pub fn get(world: &mut World, input: &Input<'_>) -> Result<Json> {
             let item = world.item(&table, &key).cloned();
             let size = item.as_deref().map_or(0, item_size);
             let skip = some_left && world.rng.below(2) == 0;
-            if skip || bytes + size > BYTES || world.charge(&table, units(size, 4096), false).is_err() {
+            if skip
+                || bytes + size > BYTES
+                || world.charge(&table, units(size, 4096), false).is_err()
+            {
                 later.push(json.clone());
                 continue;
             }
             bytes += size;
-            let shown = item.map(|item| paths.as_ref().map_or_else(|| (*item).clone(), |paths| project(&item, paths)));
+            let shown = item.map(|item| {
+                paths
+                    .as_ref()
+                    .map_or_else(|| (*item).clone(), |paths| project(&item, paths))
+            });
             found.extend(shown.map(|item| wire::item_json(&item)));
         }
         responses.insert(named.clone(), found.into());

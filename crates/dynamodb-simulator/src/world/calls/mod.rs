@@ -23,20 +23,26 @@ const TABLES: &[(&str, Call)] = &[
     ("BatchGetItem", batch::get),
     ("BatchWriteItem", batch::write),
     ("CreateTable", tables::create),
-    ("DeleteItem", |world, input| write::one(world, Action::Delete, input)),
+    ("DeleteItem", |world, input| {
+        write::one(world, Action::Delete, input)
+    }),
     ("DeleteTable", tables::delete),
     ("DescribeContinuousBackups", settings::describe_backups),
     ("DescribeTable", tables::describe),
     ("DescribeTimeToLive", settings::describe_ttl),
     ("GetItem", read::get_item),
     ("ListTables", tables::list),
-    ("PutItem", |world, input| write::one(world, Action::Put, input)),
+    ("PutItem", |world, input| {
+        write::one(world, Action::Put, input)
+    }),
     ("Query", query::query),
     ("Scan", query::scan),
     ("TransactGetItems", transact::get),
     ("TransactWriteItems", transact::write),
     ("UpdateContinuousBackups", settings::update_backups),
-    ("UpdateItem", |world, input| write::one(world, Action::Update, input)),
+    ("UpdateItem", |world, input| {
+        write::one(world, Action::Update, input)
+    }),
     ("UpdateTable", tables::update),
     ("UpdateTimeToLive", settings::update_ttl),
 ];
@@ -56,5 +62,8 @@ pub fn find(target: &str) -> Option<Call> {
         "DynamoDBStreams_20120810" => STREAMS,
         _ => return None,
     };
-    calls.iter().find(|(known, _)| *known == name).map(|(_, call)| *call)
+    calls
+        .iter()
+        .find(|(known, _)| *known == name)
+        .map(|(_, call)| *call)
 }

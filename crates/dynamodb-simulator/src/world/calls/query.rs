@@ -9,7 +9,8 @@ use super::read::read_units;
 use super::write::units;
 use crate::error::{Error, Result};
 use crate::expression::{
-    Comparator, Condition, KeyCondition, Names, Path, SortCondition, condition, key_condition, project, projection,
+    Comparator, Condition, KeyCondition, Names, Path, SortCondition, condition, key_condition,
+    project, projection,
 };
 use crate::faults::Fault;
 use crate::input::Input;
@@ -41,27 +42,55 @@ struct Read {
 
 fn read(world: &World, input: &Input<'_>, names: &mut Names) -> Result<Read> {
     let table = world.table(input.required_text("TableName")?)?;
-    let index = input.text("IndexName")?.map(|name| table.index(name).cloned()).transpose()?;
+    let index = input
+        .text("IndexName")?
+        .map(|name| table.index(name).cloned())
+        .transpose()?;
     if input.flag("ConsistentRead")? && index.as_ref().is_some_and(|index| !index.local) {
-        return Err(Error::invalid("Consistent reads are not supported on global secondary indexes"));
+        return Err(Error::invalid(
+            "Consistent reads are not supported on global secondary indexes",
+        ));
     }
-    let filter = input.text("FilterExpression")?.map(|text| condition(text, "FilterExpression", names)).transpose()?;
-    let mut projection = input.text("ProjectionExpression")?.map(|text| projection(text, names)).transpose()?;
+    let filter = input
+        .text("FilterExpression")?
+        .map(|text| condition(text, "FilterExpression", names))
+        .transpose()?;
+    let mut projection = input
+        .text("ProjectionExpression")?
+        .map(|text| projection(text, names))
+        .transpose()?;
     let select = input.text("Select")?;
     match (select, &projection) {
-        (None | Some("SPECIFIC_ATTRIBUTES"), Some(_)) | (None | Some("ALL_ATTRIBUTES" | "COUNT"), None) => {}
+        (None | Some("SPECIFIC_ATTRIBUTES"), Some(_))
+        | (None | Some("ALL_ATTRIBUTES" | "COUNT"), None) => {}
         (Some("ALL_PROJECTED_ATTRIBUTES"), None) if index.is_some() => {}
         (Some(select), _) => {
-            return Err(Error::invalid(format!("Cannot specify {select} with this combination of parameters")));
+            return Err(Error::invalid(format!(
+                "Cannot specify {select} with this combination of parameters"
+            )));
         }
     }
     // By default, an index returns the attributes that it holds.
-    let held = index.as_ref().and_then(|index| index.attributes(&table.schema));
+    let held = index
+        .as_ref()
+        .and_then(|index| index.attributes(&table.schema));
     if let Some(held) = held.filter(|_| projection.is_none() && select != Some("ALL_ATTRIBUTES")) {
-        projection = Some(held.into_iter().map(|attribute| Path { attribute, steps: Vec::new() }).collect());
+        projection = Some(
+            held.into_iter()
+                .map(|attribute| Path {
+                    attribute,
+                    steps: Vec::new(),
+                })
+                .collect(),
+        );
     }
-    let start = input.json("ExclusiveStartKey").map(|json| start(table, index.as_ref(), json)).transpose()?;
-    let limit = input.number("Limit", 1, u64::from(u32::MAX))?.and_then(|n| usize::try_from(n).ok());
+    let start = input
+        .json("ExclusiveStartKey")
+        .map(|json| start(table, index.as_ref(), json))
+        .transpose()?;
+    let limit = input
+        .number("Limit", 1, u64::from(u32::MAX))?
+        .and_then(|n| usize::try_from(n).ok());
     Ok(Read {
         table: table.name.clone(),
         index,
@@ -77,14 +106,28 @@ fn start(table: &Table, index: Option<&Index>, json: &Json) -> Result<Start> {
     let wrong = || Error::invalid("The provided starting key is invalid");
     let item = wire::item(json)?;
     let only = |schema: &Schema| -> Item {
-        item.iter().filter(|(name, _)| schema.has(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
+        item.iter()
+            .filter(|(name, _)| schema.has(name))
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect()
     };
-    let expected = |name: &String| table.schema.has(name) || index.is_some_and(|index| index.schema.has(name));
+    let expected =
+        |name: &String| table.schema.has(name) || index.is_some_and(|index| index.schema.has(name));
     if !item.keys().all(expected) {
         return Err(wrong());
     }
-    let key = table.schema.named(&only(&table.schema)).map_err(|_| wrong())?;
-    let of_index = index.map(|index| index.schema.named(&only(&index.schema)).map_err(|_| wrong())).transpose()?;
+    let key = table
+        .schema
+        .named(&only(&table.schema))
+        .map_err(|_| wrong())?;
+    let of_index = index
+        .map(|index| {
+            index
+                .schema
+                .named(&only(&index.schema))
+                .map_err(|_| wrong())
+        })
+        .transpose()?;
     Ok((of_index.map(Key::place), key.place()))
 }
 
@@ -92,7 +135,8 @@ fn start(table: &Table, index: Option<&Index>, json: &Json) -> Result<Start> {
 fn index_rows<'a>(table: &'a Table, index: &Index, hash: Option<&Value>) -> Vec<Row<'a>> {
     let row = |(place, item): (&'a Place, &'a Arc<Item>)| {
         let key = index.schema.index_key(item)?;
-        hash.is_none_or(|hash| key.hash == *hash).then(|| (Some(key.place()), place, item))
+        hash.is_none_or(|hash| key.hash == *hash)
+            .then(|| (Some(key.place()), place, item))
     };
     let mut rows: Vec<Row<'a>> = table.items().filter_map(row).collect();
     rows.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
@@ -109,9 +153,15 @@ fn bounds(sort: Option<&SortCondition>) -> (Option<Value>, Value) {
     // This sort key comes after every other.
     let last = Value::B(vec![0xff; 2048]);
     match sort {
-        Some(SortCondition::Compare(Comparator::Equal, value)) => (Some(value.clone()), value.clone()),
-        Some(SortCondition::Compare(Comparator::Less | Comparator::AtMost, value)) => (None, value.clone()),
-        Some(SortCondition::Compare(_, value) | SortCondition::BeginsWith(value)) => (Some(value.clone()), last),
+        Some(SortCondition::Compare(Comparator::Equal, value)) => {
+            (Some(value.clone()), value.clone())
+        }
+        Some(SortCondition::Compare(Comparator::Less | Comparator::AtMost, value)) => {
+            (None, value.clone())
+        }
+        Some(SortCondition::Compare(_, value) | SortCondition::BeginsWith(value)) => {
+            (Some(value.clone()), last)
+        }
         Some(SortCondition::Between(low, high)) => (Some(low.clone()), high.clone()),
         None => (None, last),
     }
@@ -122,7 +172,9 @@ fn typed(schema: &Schema, keys: &KeyCondition) -> Result<()> {
     if keys.hash.kind() != schema.hash.kind {
         return Err(wrong());
     }
-    let (Some(sort), Some(range)) = (&keys.sort, &schema.range) else { return Ok(()) };
+    let (Some(sort), Some(range)) = (&keys.sort, &schema.range) else {
+        return Ok(());
+    };
     let values = match sort {
         SortCondition::Compare(_, value) => vec![value],
         SortCondition::BeginsWith(value) if range.kind == "N" => {
@@ -135,7 +187,11 @@ fn typed(schema: &Schema, keys: &KeyCondition) -> Result<()> {
         SortCondition::BeginsWith(value) => vec![value],
         SortCondition::Between(low, high) => vec![low, high],
     };
-    if values.iter().all(|value| value.kind() == range.kind) { Ok(()) } else { Err(wrong()) }
+    if values.iter().all(|value| value.kind() == range.kind) {
+        Ok(())
+    } else {
+        Err(wrong())
+    }
 }
 
 /// Answers a Query request.
@@ -143,7 +199,10 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let mut names = input.names()?;
     let read = read(world, input, &mut names)?;
     let table = world.table(&read.table)?;
-    let schema = read.index.as_ref().map_or(&table.schema, |index| &index.schema);
+    let schema = read
+        .index
+        .as_ref()
+        .map_or(&table.schema, |index| &index.schema);
     let text = input.text("KeyConditionExpression")?.ok_or_else(|| {
         Error::invalid("Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.")
     })?;
@@ -151,29 +210,52 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let keys = key_condition(text, &schema.hash.name, range, &mut names)?;
     names.all_used()?;
     typed(schema, &keys)?;
-    if read.filter.as_ref().is_some_and(|filter| filter.mentions(&|name| schema.has(name))) {
+    if read
+        .filter
+        .as_ref()
+        .is_some_and(|filter| filter.mentions(&|name| schema.has(name)))
+    {
         return Err(Error::invalid(
             "Filter Expression can only contain non-primary key attributes: a key attribute is in the filter",
         ));
     }
-    let forward = input.json("ScanIndexForward").and_then(Json::as_bool).unwrap_or(true);
+    let forward = input
+        .json("ScanIndexForward")
+        .and_then(Json::as_bool)
+        .unwrap_or(true);
     let sort = keys.sort.as_ref();
     if let Some(index) = &read.index {
         let mut rows = index_rows(table, index, Some(&keys.hash));
-        rows.retain(|(place, _, _)| place.as_ref().is_some_and(|place| in_range(sort, &place.key)));
+        rows.retain(|(place, _, _)| {
+            place
+                .as_ref()
+                .is_some_and(|place| in_range(sort, &place.key))
+        });
         if !forward {
             rows.reverse();
         }
         let behind = |row: &Row<'_>, start: &Start| {
             let order = (&row.0, row.1).cmp(&(&start.0, &start.1));
-            if forward { order.is_gt() } else { order.is_lt() }
+            if forward {
+                order.is_gt()
+            } else {
+                order.is_lt()
+            }
         };
-        let rows = rows.into_iter().filter(|row| read.start.as_ref().is_none_or(|start| behind(row, start)));
+        let rows = rows
+            .into_iter()
+            .filter(|row| read.start.as_ref().is_none_or(|start| behind(row, start)));
         let page = page(world, &read, rows)?;
         return answer(world, &read, input, page);
     }
     let (low, high) = bounds(sort);
-    let place = |range: Option<Value>| Key { hash: keys.hash.clone(), range }.place();
+    let place = |range: Option<Value>| {
+        Key {
+            hash: keys.hash.clone(),
+            range,
+        }
+        .place()
+    };
     let (low, high) = (place(low), place(Some(high)));
     let start = read.start.as_ref().map(|(_, place)| place);
     let (mut from, mut to) = (Bound::Included(&low), Bound::Included(&high));
@@ -182,9 +264,15 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
         Some(start) if !forward && *start <= high => to = Bound::Excluded(start),
         _ => {}
     }
-    let found = table.between(from, to).filter(|(place, _)| in_range(sort, &place.key));
+    let found = table
+        .between(from, to)
+        .filter(|(place, _)| in_range(sort, &place.key));
     let found = found.map(|(place, item)| (None, place, item));
-    let page = if forward { page(world, &read, found)? } else { page(world, &read, found.rev())? };
+    let page = if forward {
+        page(world, &read, found)?
+    } else {
+        page(world, &read, found.rev())?
+    };
     answer(world, &read, input, page)
 }
 
@@ -199,7 +287,14 @@ pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
         (None, None) => (0, u64::MAX),
         (Some(segment), Some(total)) if segment < total => {
             let step = u64::MAX / total;
-            (segment * step, if segment + 1 == total { u64::MAX } else { (segment + 1) * step - 1 })
+            (
+                segment * step,
+                if segment + 1 == total {
+                    u64::MAX
+                } else {
+                    (segment + 1) * step - 1
+                },
+            )
         }
         (Some(segment), Some(total)) => {
             return Err(Error::invalid(format!(
@@ -220,15 +315,27 @@ pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
     };
     let table = world.table(&read.table)?;
     if let Some(index) = &read.index {
-        let rows = index_rows(table, index, None).into_iter().filter(|(place, primary, _)| {
-            let place = place.as_ref().expect("each row of an index has a place in the index");
-            (low..=high).contains(&place.token)
-                && read.start.as_ref().is_none_or(|(index, start)| (Some(place), *primary) > (index.as_ref(), start))
-        });
+        let rows = index_rows(table, index, None)
+            .into_iter()
+            .filter(|(place, primary, _)| {
+                let place = place
+                    .as_ref()
+                    .expect("each row of an index has a place in the index");
+                (low..=high).contains(&place.token)
+                    && read.start.as_ref().is_none_or(|(index, start)| {
+                        (Some(place), *primary) > (index.as_ref(), start)
+                    })
+            });
         let page = page(world, &read, rows)?;
         return answer(world, &read, input, page);
     }
-    let first = Place { token: low, key: Key { hash: Value::S(String::new()), range: None } };
+    let first = Place {
+        token: low,
+        key: Key {
+            hash: Value::S(String::new()),
+            range: None,
+        },
+    };
     let from = match &read.start {
         Some((_, start)) if *start >= first => {
             if start.token > high {
@@ -241,7 +348,9 @@ pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
         }
         _ => Bound::Included(&first),
     };
-    let rows = table.between(from, Bound::Unbounded).take_while(|(place, _)| place.token <= high);
+    let rows = table
+        .between(from, Bound::Unbounded)
+        .take_while(|(place, _)| place.token <= high);
     let page = page(world, &read, rows.map(|(place, item)| (None, place, item)))?;
     answer(world, &read, input, page)
 }
@@ -256,16 +365,29 @@ struct Page {
 
 fn page<'a>(world: &World, read: &Read, rows: impl Iterator<Item = Row<'a>>) -> Result<Page> {
     let table = world.table(&read.table)?;
-    let mut page = Page { items: Vec::new(), scanned: 0, matched: 0, bytes: 0, last: None };
-    let limit = if world.fault == Some(Fault::ShortPage) { read.limit.min(7) } else { read.limit };
+    let mut page = Page {
+        items: Vec::new(),
+        scanned: 0,
+        matched: 0,
+        bytes: 0,
+        last: None,
+    };
+    let limit = if world.fault == Some(Fault::ShortPage) {
+        read.limit.min(7)
+    } else {
+        read.limit
+    };
     for (of_index, place, item) in rows {
         page.scanned += 1;
         page.bytes += item_size(item);
         if read.filter.as_ref().is_none_or(|filter| filter.holds(item)) {
             page.matched += 1;
             if !read.count {
-                page.items
-                    .push(read.projection.as_ref().map_or_else(|| (**item).clone(), |paths| project(item, paths)));
+                page.items.push(
+                    read.projection
+                        .as_ref()
+                        .map_or_else(|| (**item).clone(), |paths| project(item, paths)),
+                );
             }
         }
         if page.scanned >= limit || page.bytes >= PAGE {
@@ -284,7 +406,10 @@ fn answer(world: &mut World, read: &Read, input: &Input<'_>, page: Page) -> Resu
     world.charge(&read.table, units(page.bytes, 4096), false)?;
     let consumed = read_units(page.bytes, input.flag("ConsistentRead")?);
     Ok(wire::present([
-        ("Items", (!read.count).then(|| page.items.iter().map(wire::item_json).collect())),
+        (
+            "Items",
+            (!read.count).then(|| page.items.iter().map(wire::item_json).collect()),
+        ),
         ("Count", Some(page.matched.into())),
         ("ScannedCount", Some(page.scanned.into())),
         ("LastEvaluatedKey", page.last.as_ref().map(wire::item_json)),

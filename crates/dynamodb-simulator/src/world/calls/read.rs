@@ -23,7 +23,10 @@ pub struct Prepared {
 /// Parses the projection of a request; `None` if the request has none.
 pub fn selected(input: &Input<'_>) -> Result<Option<Vec<Path>>> {
     let mut names = input.names()?;
-    let paths = input.text("ProjectionExpression")?.map(|text| projection(text, &mut names)).transpose()?;
+    let paths = input
+        .text("ProjectionExpression")?
+        .map(|text| projection(text, &mut names))
+        .transpose()?;
     names.all_used()?;
     Ok(paths)
 }
@@ -33,14 +36,23 @@ pub fn prepare(world: &World, input: &Input<'_>) -> Result<Prepared> {
     let table = world.table(input.required_text("TableName")?)?;
     let projection = selected(input)?;
     let key = table.schema.named(&wire::item(input.required("Key")?)?)?;
-    Ok(Prepared { table: table.name.clone(), key, projection })
+    Ok(Prepared {
+        table: table.name.clone(),
+        key,
+        projection,
+    })
 }
 
 impl Prepared {
     /// Returns the selected part of the item, and the size of the whole item in bytes.
     pub fn read(&self, world: &World) -> (Option<Item>, usize) {
-        let Some(item) = world.item(&self.table, &self.key) else { return (None, 0) };
-        let seen = self.projection.as_ref().map_or_else(|| (**item).clone(), |paths| project(item, paths));
+        let Some(item) = world.item(&self.table, &self.key) else {
+            return (None, 0);
+        };
+        let seen = self
+            .projection
+            .as_ref()
+            .map_or_else(|| (**item).clone(), |paths| project(item, paths));
         (Some(seen), item_size(item))
     }
 }
@@ -59,6 +71,9 @@ pub fn get_item(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let consumed = read_units(size, input.flag("ConsistentRead")?);
     Ok(wire::present([
         ("Item", item.as_ref().map(wire::item_json)),
-        ("ConsumedCapacity", capacity(input, &prepared.table, consumed)?),
+        (
+            "ConsumedCapacity",
+            capacity(input, &prepared.table, consumed)?,
+        ),
     ]))
 }

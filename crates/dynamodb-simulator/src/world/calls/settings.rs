@@ -10,7 +10,10 @@ use crate::world::World;
 fn table<'a>(world: &'a mut World, input: &Input<'_>) -> Result<&'a mut Table> {
     world.admit("control", 0)?;
     let name = world.table(input.required_text("TableName")?)?.name.clone();
-    Ok(world.tables.get_mut(&name).expect("the table was looked up"))
+    Ok(world
+        .tables
+        .get_mut(&name)
+        .expect("the table was looked up"))
 }
 
 /// Answers an UpdateTimeToLive request.
@@ -29,7 +32,9 @@ pub fn update_ttl(world: &mut World, input: &Input<'_>) -> Result<Json> {
         (true, None) => table.expire_by(Some(attribute.to_owned())),
         (false, Some(_)) => table.expire_by(None),
     }
-    Ok(json!({ "TimeToLiveSpecification": { "AttributeName": attribute, "Enabled": table.ttl.is_some() } }))
+    Ok(
+        json!({ "TimeToLiveSpecification": { "AttributeName": attribute, "Enabled": table.ttl.is_some() } }),
+    )
 }
 
 /// Answers a DescribeTimeToLive request.
@@ -69,6 +74,10 @@ pub fn update_backups(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let table = table(world, input)?;
     let asked = Input::new(input.required("PointInTimeRecoverySpecification")?)?;
     let is_on = asked.flag("PointInTimeRecoveryEnabled")?;
-    table.recovery = if is_on { table.recovery.or(Some(now)) } else { None };
+    table.recovery = if is_on {
+        table.recovery.or(Some(now))
+    } else {
+        None
+    };
     Ok(backups(table, now))
 }

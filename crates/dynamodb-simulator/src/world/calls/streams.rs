@@ -19,7 +19,10 @@ const BYTES: usize = 1 << 20;
 
 fn stream<'a>(world: &'a World, arn: &str) -> Result<&'a Stream> {
     world.streams.get(arn).ok_or_else(|| {
-        Error::new(ErrorKind::ResourceNotFound, format!("Requested resource not found: Stream: {arn} not found"))
+        Error::new(
+            ErrorKind::ResourceNotFound,
+            format!("Requested resource not found: Stream: {arn} not found"),
+        )
     })
 }
 
@@ -33,13 +36,20 @@ pub fn list(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let limit = input.number("Limit", 1, PAGE)?.unwrap_or(PAGE);
     let table = input.text("TableName")?;
     let after = input.text("ExclusiveStartStreamArn")?.unwrap_or_default();
-    let wanted = |stream: &&Stream| table.is_none_or(|table| stream.table == table) && stream.arn.as_str() > after;
+    let wanted = |stream: &&Stream| {
+        table.is_none_or(|table| stream.table == table) && stream.arn.as_str() > after
+    };
     let mut found = world.streams.values().filter(wanted);
     let page: Vec<&Stream> = found.by_ref().take(size(limit)).collect();
-    let last = found.next().and(page.last()).map(|last| last.arn.as_str().into());
-    let one =
-        |stream: &&Stream| json!({ "StreamArn": stream.arn, "TableName": stream.table, "StreamLabel": stream.label });
-    Ok(wire::present([("Streams", Some(page.iter().map(one).collect())), ("LastEvaluatedStreamArn", last)]))
+    let last = found
+        .next()
+        .and(page.last())
+        .map(|last| last.arn.as_str().into());
+    let one = |stream: &&Stream| json!({ "StreamArn": stream.arn, "TableName": stream.table, "StreamLabel": stream.label });
+    Ok(wire::present([
+        ("Streams", Some(page.iter().map(one).collect())),
+        ("LastEvaluatedStreamArn", last),
+    ]))
 }
 
 fn shard(view: &View) -> Json {
@@ -66,7 +76,11 @@ pub fn describe(world: &mut World, input: &Input<'_>) -> Result<Json> {
             Some("CHILD_SHARDS") => Some(filter.required_text("ShardId")?),
             other => {
                 let value = format!("'{}'", other.unwrap_or("null"));
-                return Err(Error::constraint("shardFilter.type", &value, "satisfy enum value set: [CHILD_SHARDS]"));
+                return Err(Error::constraint(
+                    "shardFilter.type",
+                    &value,
+                    "satisfy enum value set: [CHILD_SHARDS]",
+                ));
             }
         },
     };
@@ -108,15 +122,30 @@ fn begin(world: &World, shard: &Shard, input: &Input<'_>) -> Result<From> {
         "AT_SEQUENCE_NUMBER" | "AFTER_SEQUENCE_NUMBER" => {}
         other => {
             let must = "satisfy enum value set: [AFTER_SEQUENCE_NUMBER, LATEST, AT_SEQUENCE_NUMBER, TRIM_HORIZON]";
-            return Err(Error::constraint("shardIteratorType", &format!("'{other}'"), must));
+            return Err(Error::constraint(
+                "shardIteratorType",
+                &format!("'{other}'"),
+                must,
+            ));
         }
     }
-    let text = input
-        .text("SequenceNumber")?
-        .ok_or_else(|| Error::invalid(format!("ShardIteratorType {kind} requires a SequenceNumber")))?;
-    let wrong = || Error::invalid(format!("Invalid SequenceNumber: {text} does not belong to shard {}", shard.id));
+    let text = input.text("SequenceNumber")?.ok_or_else(|| {
+        Error::invalid(format!(
+            "ShardIteratorType {kind} requires a SequenceNumber"
+        ))
+    })?;
+    let wrong = || {
+        Error::invalid(format!(
+            "Invalid SequenceNumber: {text} does not belong to shard {}",
+            shard.id
+        ))
+    };
     if !(21..=40).contains(&text.len()) {
-        return Err(Error::constraint("sequenceNumber", &format!("'{text}'"), "have length between 21 and 40"));
+        return Err(Error::constraint(
+            "sequenceNumber",
+            &format!("'{text}'"),
+            "have length between 21 and 40",
+        ));
     }
     let sequence: u128 = text.parse().map_err(|_| wrong())?;
     if !shard.covers(sequence) {
@@ -125,7 +154,11 @@ fn begin(world: &World, shard: &Shard, input: &Input<'_>) -> Result<From> {
     if shard.trimmed.is_some_and(|trimmed| sequence <= trimmed) {
         return Err(trimmed());
     }
-    Ok(if kind == "AT_SEQUENCE_NUMBER" { From::At(sequence) } else { From::After(sequence) })
+    Ok(if kind == "AT_SEQUENCE_NUMBER" {
+        From::At(sequence)
+    } else {
+        From::After(sequence)
+    })
 }
 
 /// Answers a GetShardIterator request.
@@ -134,20 +167,32 @@ pub fn iterator(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let arn = input.required_text("StreamArn")?;
     let id = input.required_text("ShardId")?;
     let stream = stream(world, arn)?;
-    let shard = stream
-        .shard(id)
-        .ok_or_else(|| Error::new(ErrorKind::ResourceNotFound, "Requested resource not found: Shard does not exist"))?;
+    let shard = stream.shard(id).ok_or_else(|| {
+        Error::new(
+            ErrorKind::ResourceNotFound,
+            "Requested resource not found: Shard does not exist",
+        )
+    })?;
     let from = begin(world, shard, input)?;
     if world.fault == Some(Fault::TrimmedData) {
         return Err(trimmed());
     }
-    let oldest = world.now.saturating_sub(world.options.retention_seconds * 1000);
+    let oldest = world
+        .now
+        .saturating_sub(world.options.retention_seconds * 1000);
     let looked = match input.text("ShardIteratorType")? {
         Some("LATEST") => world.now,
         _ => shard.before(from.next()).max(oldest),
     };
     let (stream, shard) = (arn.to_owned(), id.to_owned());
-    let token = Token { stream, shard, from, looked, issued: world.now, reader: world.rng.next() };
+    let token = Token {
+        stream,
+        shard,
+        from,
+        looked,
+        issued: world.now,
+        reader: world.rng.next(),
+    };
     Ok(json!({ "ShardIterator": token.text() }))
 }
 
@@ -175,7 +220,8 @@ fn record(stream: &Stream, record: &Record, region: &str) -> Json {
         "dynamodb": dynamodb,
     });
     if record.by_service {
-        json["userIdentity"] = json!({ "PrincipalId": "dynamodb.amazonaws.com", "Type": "Service" });
+        json["userIdentity"] =
+            json!({ "PrincipalId": "dynamodb.amazonaws.com", "Type": "Service" });
     }
     json
 }
@@ -198,13 +244,27 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let limit = input.number("Limit", 1, RECORDS)?.unwrap_or(RECORDS);
     let token = usable(world, input.required_text("ShardIterator")?)?;
     let (now, fault) = (world.now, world.fault);
-    let (readers, calls) = (world.options.readers_per_shard, world.options.get_records_per_second);
-    let gone = || Error::new(ErrorKind::ResourceNotFound, "Invalid ShardId in ShardIterator");
+    let (readers, calls) = (
+        world.options.readers_per_shard,
+        world.options.get_records_per_second,
+    );
+    let gone = || {
+        Error::new(
+            ErrorKind::ResourceNotFound,
+            "Invalid ShardId in ShardIterator",
+        )
+    };
     stream(world, &token.stream)?;
-    let shard =
-        world.streams.get_mut(&token.stream).and_then(|stream| stream.shard_mut(&token.shard)).ok_or_else(gone)?;
+    let shard = world
+        .streams
+        .get_mut(&token.stream)
+        .and_then(|stream| stream.shard_mut(&token.shard))
+        .ok_or_else(gone)?;
     if fault == Some(Fault::Throttle) {
-        return Err(Error::new(ErrorKind::LimitExceeded, "Rate exceeded for shard"));
+        return Err(Error::new(
+            ErrorKind::LimitExceeded,
+            "Rate exceeded for shard",
+        ));
     }
     let admitted = shard.readers.call(token.reader, now, readers, calls);
     admitted.map_err(|why| Error::new(ErrorKind::LimitExceeded, why))?;
@@ -219,7 +279,9 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
     };
     let stream = stream(world, &token.stream)?;
     let shard = stream.shard(&token.shard).ok_or_else(gone)?;
-    let from = shard.records.partition_point(|record| record.sequence < next);
+    let from = shard
+        .records
+        .partition_point(|record| record.sequence < next);
     let until = match world.options.page_seconds {
         0 => now,
         seconds => now.min(token.looked + seconds * 1000),
@@ -227,7 +289,12 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let can_be_read = |record: &&Record| record.visible <= now && record.at <= until;
     let mut bytes = 0;
     let mut page: Vec<&Record> = Vec::new();
-    for one in shard.records.range(from..).take_while(can_be_read).take(limit) {
+    for one in shard
+        .records
+        .range(from..)
+        .take_while(can_be_read)
+        .take(limit)
+    {
         // A record that is larger than a page gets a page of its own.
         if bytes + one.size > BYTES && !page.is_empty() {
             break;
@@ -235,7 +302,8 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
         bytes += one.size;
         page.push(one);
     }
-    let ended = shard.closed.is_some_and(|closed| closed.at <= until) && from + page.len() == shard.records.len();
+    let ended = shard.closed.is_some_and(|closed| closed.at <= until)
+        && from + page.len() == shard.records.len();
     let region = &world.options.region;
     let records = page.iter().map(|one| record(stream, one, region)).collect();
     // The last page of a closed shard may have records. Only the missing next iterator marks it as the last one.
@@ -247,7 +315,17 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
             None if fault == Some(Fault::EmptyPage) => (token.from, token.looked),
             None => (token.from, until),
         };
-        Token { from, looked, issued: now, ..token }.text().into()
+        Token {
+            from,
+            looked,
+            issued: now,
+            ..token
+        }
+        .text()
+        .into()
     });
-    Ok(wire::present([("Records", Some(records)), ("NextShardIterator", next)]))
+    Ok(wire::present([
+        ("Records", Some(records)),
+        ("NextShardIterator", next),
+    ]))
 }

@@ -19,13 +19,20 @@ fn label(now: u64) -> String {
 }
 
 fn arn(world: &World, table: &str) -> String {
-    format!("arn:aws:dynamodb:{}:{}:table/{table}", world.options.region, world.options.account)
+    format!(
+        "arn:aws:dynamodb:{}:{}:table/{table}",
+        world.options.region, world.options.account
+    )
 }
 
 /// Returns the present description of a table.
 fn shown(world: &World, name: &str) -> Json {
     let table = &world.tables[name];
-    let view = table.stream.as_ref().and_then(|arn| world.streams.get(arn)).map(|stream| stream.view.as_str());
+    let view = table
+        .stream
+        .as_ref()
+        .and_then(|arn| world.streams.get(arn))
+        .map(|stream| stream.view.as_str());
     let mut json = description(table, view, world.now);
     let replica = |region: &String| json!({ "RegionName": region, "ReplicaStatus": "ACTIVE" });
     if !world.options.replicas.is_empty() {
@@ -36,13 +43,20 @@ fn shown(world: &World, name: &str) -> Json {
 }
 
 fn missing(name: &str) -> Error {
-    Error::new(ErrorKind::ResourceNotFound, format!("Requested resource not found: Table: {name} not found"))
+    Error::new(
+        ErrorKind::ResourceNotFound,
+        format!("Requested resource not found: Table: {name} not found"),
+    )
 }
 
 fn name<'a>(world: &World, input: &Input<'a>) -> Result<&'a str> {
     let name = input.required_text("TableName")?;
     let short = name.rsplit_once(":table/").map_or(name, |(_, short)| short);
-    if world.tables.contains_key(short) { Ok(short) } else { Err(missing(short)) }
+    if world.tables.contains_key(short) {
+        Ok(short)
+    } else {
+        Err(missing(short))
+    }
 }
 
 fn stream_on(world: &mut World, name: &str, view: &str) {
@@ -50,9 +64,19 @@ fn stream_on(world: &mut World, name: &str, view: &str) {
     // A stream's name contains the time at which it was switched on. If another stream has that name, take a later
     // time.
     let mut names = (now..).map(|at| format!("{}/stream/{}", arn(world, name), label(at)));
-    let full = names.find(|name| !world.streams.contains_key(name)).expect("there is always a later time");
+    let full = names
+        .find(|name| !world.streams.contains_key(name))
+        .expect("there is always a later time");
     let schema = world.tables[name].schema.clone();
-    let stream = Stream::new(full.clone(), name, schema, view, now, &world.options, &mut world.rng);
+    let stream = Stream::new(
+        full.clone(),
+        name,
+        schema,
+        view,
+        now,
+        &world.options,
+        &mut world.rng,
+    );
     world.streams.insert(full.clone(), stream);
     let table = world.tables.get_mut(name).expect("the table was looked up");
     table.stream = Some(full.clone());
@@ -61,7 +85,9 @@ fn stream_on(world: &mut World, name: &str, view: &str) {
 
 fn stream_off(world: &mut World, name: &str) {
     let table = world.tables.get_mut(name).expect("the table was looked up");
-    let Some(arn) = table.stream.take() else { return };
+    let Some(arn) = table.stream.take() else {
+        return;
+    };
     if let Some(stream) = world.streams.get_mut(&arn) {
         stream.end(world.now, &mut world.rng);
     }
@@ -74,7 +100,10 @@ pub fn create(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let view = view_type(input)?.flatten();
     let name = table.name.clone();
     if world.tables.contains_key(&name) {
-        return Err(Error::new(ErrorKind::ResourceInUse, format!("Table already exists: {name}")));
+        return Err(Error::new(
+            ErrorKind::ResourceInUse,
+            format!("Table already exists: {name}"),
+        ));
     }
     table.arn = arn(world, &name);
     table.id = {
@@ -89,7 +118,10 @@ pub fn create(world: &mut World, input: &Input<'_>) -> Result<Json> {
         )
     };
     table.created = world.now;
-    table.busy = (world.now + world.options.table_delay_milliseconds, "CREATING");
+    table.busy = (
+        world.now + world.options.table_delay_milliseconds,
+        "CREATING",
+    );
     table.ttl_delay = (world.options.ttl_delay_seconds, world.options.seed);
     world.tables.insert(name.clone(), table);
     if let Some(view) = view {
@@ -111,21 +143,30 @@ pub fn describe(world: &mut World, input: &Input<'_>) -> Result<Json> {
 pub fn update(world: &mut World, input: &Input<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let name = name(world, input)?;
-    if input.json("GlobalSecondaryIndexUpdates").is_some() || input.json("ReplicaUpdates").is_some() {
-        return Err(Error::invalid("the simulator cannot change the indexes or replicas of an existing table"));
+    if input.json("GlobalSecondaryIndexUpdates").is_some() || input.json("ReplicaUpdates").is_some()
+    {
+        return Err(Error::invalid(
+            "the simulator cannot change the indexes or replicas of an existing table",
+        ));
     }
     if world.tables[name].busy.0 > world.now {
         return Err(Error::new(
             ErrorKind::ResourceInUse,
-            format!("Attempt to change a resource which is still in use: Table is being updated: {name}"),
+            format!(
+                "Attempt to change a resource which is still in use: Table is being updated: {name}"
+            ),
         ));
     }
     match view_type(input)? {
         Some(Some(_)) if world.tables[name].stream.is_some() => {
-            return Err(Error::parameter(format!("Table already has an enabled stream: TableName: {name}")));
+            return Err(Error::parameter(format!(
+                "Table already has an enabled stream: TableName: {name}"
+            )));
         }
         Some(None) if world.tables[name].stream.is_none() => {
-            return Err(Error::parameter(format!("Table has no stream to disable: TableName: {name}")));
+            return Err(Error::parameter(format!(
+                "Table has no stream to disable: TableName: {name}"
+            )));
         }
         Some(Some(view)) => stream_on(world, name, &view),
         Some(None) => stream_off(world, name),
@@ -136,7 +177,10 @@ pub fn update(world: &mut World, input: &Input<'_>) -> Result<Json> {
     if input.json("DeletionProtectionEnabled").is_some() {
         table.protected = input.flag("DeletionProtectionEnabled")?;
     }
-    match (input.text("BillingMode")?, input.json("ProvisionedThroughput")) {
+    match (
+        input.text("BillingMode")?,
+        input.json("ProvisionedThroughput"),
+    ) {
         (Some("PAY_PER_REQUEST"), _) => table.throughput = None,
         (_, Some(units)) => table.throughput = Some(units.clone()),
         _ => {}
@@ -169,7 +213,16 @@ pub fn list(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let limit = input.number("Limit", 1, NAMES)?.unwrap_or(NAMES);
     let after = input.text("ExclusiveStartTableName")?.unwrap_or_default();
     let mut names = world.tables.keys().filter(|name| name.as_str() > after);
-    let page: Vec<&String> = names.by_ref().take(usize::try_from(limit).unwrap_or(usize::MAX)).collect();
-    let last = names.next().and(page.last()).map(|last| last.as_str().into());
-    Ok(wire::present([("TableNames", Some(json!(page))), ("LastEvaluatedTableName", last)]))
+    let page: Vec<&String> = names
+        .by_ref()
+        .take(usize::try_from(limit).unwrap_or(usize::MAX))
+        .collect();
+    let last = names
+        .next()
+        .and(page.last())
+        .map(|last| last.as_str().into());
+    Ok(wire::present([
+        ("TableNames", Some(json!(page))),
+        ("LastEvaluatedTableName", last),
+    ]))
 }

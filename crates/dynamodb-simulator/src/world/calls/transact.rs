@@ -47,7 +47,9 @@ fn action(json: &Json) -> Result<(Action, Input<'_>)> {
     }
     match found.len() {
         1 => Ok(found.remove(0)),
-        _ => Err(Error::invalid("TransactItems can only contain one of Check, Put, Update or Delete")),
+        _ => Err(Error::invalid(
+            "TransactItems can only contain one of Check, Put, Update or Delete",
+        )),
     }
 }
 
@@ -56,7 +58,9 @@ fn action(json: &Json) -> Result<(Action, Input<'_>)> {
 fn repeated(world: &mut World, input: &Input<'_>) -> Result<(bool, Option<(String, u64)>)> {
     let now = world.now;
     world.tokens.retain(|_, (_, at)| *at + TOKEN_LIFE > now);
-    let Some(token) = input.text("ClientRequestToken")? else { return Ok((false, None)) };
+    let Some(token) = input.text("ClientRequestToken")? else {
+        return Ok((false, None));
+    };
     if token.is_empty() || token.len() > 36 {
         return Err(Error::invalid(
             "1 validation error detected: Value at 'clientRequestToken' failed to satisfy constraint: Member must have length \
@@ -83,12 +87,15 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let mut prepared: Vec<Prepared> = Vec::new();
     for (at, json) in list.iter().enumerate() {
         let (action, part) = action(json)?;
-        let one = prepare(world, action, &part).map_err(|error| told_by_reason(error, at, list.len()))?;
+        let one =
+            prepare(world, action, &part).map_err(|error| told_by_reason(error, at, list.len()))?;
         prepared.push(one);
     }
     let places: BTreeSet<_> = prepared.iter().map(|one| (&one.table, &one.key)).collect();
     if places.len() < prepared.len() {
-        return Err(Error::invalid("Transaction request cannot include multiple operations on one item"));
+        return Err(Error::invalid(
+            "Transaction request cannot include multiple operations on one item",
+        ));
     }
     if !done {
         disturbed(world, prepared.len())?;
@@ -100,7 +107,10 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
     }
     let tables: BTreeSet<&str> = prepared.iter().map(|one| one.table.as_str()).collect();
     let used = |table: &str| 2.0 * prepared.iter().filter(|one| one.table == table).count() as f64;
-    let consumed: Result<Option<Json>> = tables.into_iter().map(|table| capacity(input, table, used(table))).collect();
+    let consumed: Result<Option<Json>> = tables
+        .into_iter()
+        .map(|table| capacity(input, table, used(table)))
+        .collect();
     Ok(wire::present([("ConsumedCapacity", consumed?)]))
 }
 
@@ -108,18 +118,27 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
 /// type, the service cancels the transaction and gives `error` as the action's reason. Any other error is returned
 /// unchanged.
 fn told_by_reason(error: Error, at: usize, count: usize) -> Error {
-    if !["Type mismatch for key", "Type mismatch for Index Key"].iter().any(|said| error.message.contains(said)) {
+    if !["Type mismatch for key", "Type mismatch for Index Key"]
+        .iter()
+        .any(|said| error.message.contains(said))
+    {
         return error;
     }
     let mut reasons = vec![Reason::NONE; count];
-    reasons[at] = Reason { code: "ValidationError", message: Some(error.message), item: None };
+    reasons[at] = Reason {
+        code: "ValidationError",
+        message: Some(error.message),
+        item: None,
+    };
     Error::canceled(reasons)
 }
 
 /// Cancels the transaction if the call has a fault that the service reports as the reason of one action.
 fn disturbed(world: &mut World, count: usize) -> Result<()> {
     let (code, message) = match world.fault {
-        Some(Fault::TransactionConflict) => ("TransactionConflict", "Transaction is ongoing for the item"),
+        Some(Fault::TransactionConflict) => {
+            ("TransactionConflict", "Transaction is ongoing for the item")
+        }
         // The service reports throttling as the reason of one action, or as an error of the whole request.
         Some(Fault::Throttle) if world.rng.below(2) == 0 => (
             "ThrottlingError",
@@ -129,7 +148,11 @@ fn disturbed(world: &mut World, count: usize) -> Result<()> {
     };
     let at = usize::try_from(world.rng.below(count as u64)).unwrap_or(0);
     let mut reasons = vec![Reason::NONE; count];
-    reasons[at] = Reason { code, message: Some(message.to_owned()), item: None };
+    reasons[at] = Reason {
+        code,
+        message: Some(message.to_owned()),
+        item: None,
+    };
     Err(Error::canceled(reasons))
 }
 
@@ -147,16 +170,26 @@ fn run(world: &mut World, prepared: &[Prepared]) -> Result<()> {
                     ErrorKind::ConditionalCheckFailed => "ConditionalCheckFailed",
                     _ => "ValidationError",
                 };
-                reasons.push(Reason { code, message: Some(error.message), item: error.item });
+                reasons.push(Reason {
+                    code,
+                    message: Some(error.message),
+                    item: error.item,
+                });
             }
         }
     }
     if judged.len() < prepared.len() {
         return Err(Error::canceled(reasons));
     }
-    let bytes: usize = judged.iter().filter_map(|judged| judged.new.as_ref()).map(item_size).sum();
+    let bytes: usize = judged
+        .iter()
+        .filter_map(|judged| judged.new.as_ref())
+        .map(item_size)
+        .sum();
     if bytes > BYTES {
-        return Err(Error::invalid("Member must have a total size of at most 4 MB: the transaction is too large"));
+        return Err(Error::invalid(
+            "Member must have a total size of at most 4 MB: the transaction is too large",
+        ));
     }
     for (one, judged) in prepared.iter().zip(&judged) {
         world.charge(&one.table, 2 * one.units(judged), true)?;
@@ -179,14 +212,19 @@ pub fn get(world: &mut World, input: &Input<'_>) -> Result<Json> {
     }
     let places: BTreeSet<_> = prepared.iter().map(|one| (&one.table, &one.key)).collect();
     if places.len() < prepared.len() {
-        return Err(Error::invalid("Transaction request cannot include multiple operations on one item"));
+        return Err(Error::invalid(
+            "Transaction request cannot include multiple operations on one item",
+        ));
     }
     disturbed(world, prepared.len())?;
     let mut responses = Vec::new();
     for one in &prepared {
         let (item, size) = one.read(world);
         world.charge(&one.table, 2 * units(size, 4096), false)?;
-        responses.push(item.map_or_else(|| json!({}), |item| json!({ "Item": wire::item_json(&item) })));
+        responses.push(item.map_or_else(
+            || json!({}),
+            |item| json!({ "Item": wire::item_json(&item) }),
+        ));
     }
     Ok(json!({ "Responses": responses }))
 }

@@ -76,7 +76,10 @@ pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepa
         table.check(&item)?;
         (key, item)
     } else {
-        (table.schema.named(&wire::item(input.required("Key")?)?)?, Item::new())
+        (
+            table.schema.named(&wire::item(input.required("Key")?)?)?,
+            Item::new(),
+        )
     };
     for path in update.iter().flat_map(Update::paths) {
         if table.schema.has(&path.attribute) {
@@ -89,9 +92,21 @@ pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepa
     let gives_item = match input.text("ReturnValuesOnConditionCheckFailure")? {
         None | Some("NONE") => false,
         Some("ALL_OLD") => true,
-        Some(_) => return Err(Error::invalid("ReturnValuesOnConditionCheckFailure must be NONE or ALL_OLD")),
+        Some(_) => {
+            return Err(Error::invalid(
+                "ReturnValuesOnConditionCheckFailure must be NONE or ALL_OLD",
+            ));
+        }
     };
-    Ok(Prepared { table: table.name.clone(), key, action, item, condition, update, gives_item })
+    Ok(Prepared {
+        table: table.name.clone(),
+        key,
+        action,
+        item,
+        condition,
+        update,
+        gives_item,
+    })
 }
 
 impl Prepared {
@@ -103,8 +118,14 @@ impl Prepared {
         let old = world.item(&self.table, &self.key).cloned();
         let nothing = Item::new();
         let seen = old.as_deref().unwrap_or(&nothing);
-        if self.condition.as_ref().is_some_and(|condition| !condition.holds(seen)) {
-            return Err(Error::condition(old.filter(|_| self.gives_item).map(|item| (*item).clone())));
+        if self
+            .condition
+            .as_ref()
+            .is_some_and(|condition| !condition.holds(seen))
+        {
+            return Err(Error::condition(
+                old.filter(|_| self.gives_item).map(|item| (*item).clone()),
+            ));
         }
         let new = match self.action {
             Action::Put => Some(self.item.clone()),
@@ -112,15 +133,22 @@ impl Prepared {
             Action::Check => old.as_deref().cloned(),
             Action::Update => {
                 let table = world.table(&self.table)?;
-                let before = old.as_deref().cloned().unwrap_or_else(|| table.schema.item(&self.key));
-                let after =
-                    self.update.as_ref().map_or_else(|| Ok(before.clone()), |update| update.applied(&before))?;
-                table.check(&after).map_err(|error| match error.message.as_str() {
-                    "Item size has exceeded the maximum allowed size" => {
-                        Error::invalid("Item size to update has exceeded the maximum allowed size")
-                    }
-                    _ => error,
-                })?;
+                let before = old
+                    .as_deref()
+                    .cloned()
+                    .unwrap_or_else(|| table.schema.item(&self.key));
+                let after = self
+                    .update
+                    .as_ref()
+                    .map_or_else(|| Ok(before.clone()), |update| update.applied(&before))?;
+                table
+                    .check(&after)
+                    .map_err(|error| match error.message.as_str() {
+                        "Item size has exceeded the maximum allowed size" => Error::invalid(
+                            "Item size to update has exceeded the maximum allowed size",
+                        ),
+                        _ => error,
+                    })?;
                 Some(after)
             }
         };
@@ -129,7 +157,12 @@ impl Prepared {
 
     /// Returns the write units that the write takes.
     pub fn units(&self, judged: &Judged) -> u64 {
-        let sizes = judged.old.as_deref().into_iter().chain(&judged.new).map(item_size);
+        let sizes = judged
+            .old
+            .as_deref()
+            .into_iter()
+            .chain(&judged.new)
+            .map(item_size);
         units(sizes.max().unwrap_or(0), 1024)
     }
 
@@ -158,17 +191,31 @@ pub fn one(world: &mut World, action: Action, input: &Input<'_>) -> Result<Json>
     }
     let prepared = prepare(world, action, input)?;
     if world.fault == Some(Fault::TransactionConflict) {
-        return Err(Error::new(ErrorKind::TransactionConflict, "Transaction is ongoing for the item"));
+        return Err(Error::new(
+            ErrorKind::TransactionConflict,
+            "Transaction is ongoing for the item",
+        ));
     }
     // Charge the write before its condition is checked: a refused write costs as much.
-    let there = world.item(&prepared.table, &prepared.key).map_or(0, |item| item_size(item));
-    world.charge(&prepared.table, units(there.max(item_size(&prepared.item)), 1024), true)?;
+    let there = world
+        .item(&prepared.table, &prepared.key)
+        .map_or(0, |item| item_size(item));
+    world.charge(
+        &prepared.table,
+        units(there.max(item_size(&prepared.item)), 1024),
+        true,
+    )?;
     let judged = prepared.judge(world)?;
     let (old, new) = (judged.old.clone(), judged.new.clone());
     let consumed = prepared.units(&judged);
     prepared.apply(world, judged);
 
-    let paths: Vec<Path> = prepared.update.iter().flat_map(Update::paths).cloned().collect();
+    let paths: Vec<Path> = prepared
+        .update
+        .iter()
+        .flat_map(Update::paths)
+        .cloned()
+        .collect();
     let attributes = match returns {
         "ALL_OLD" => old.as_deref().cloned(),
         "ALL_NEW" => new,
@@ -179,12 +226,19 @@ pub fn one(world: &mut World, action: Action, input: &Input<'_>) -> Result<Json>
     let attributes = attributes.filter(|attributes| !attributes.is_empty());
     Ok(wire::present([
         ("Attributes", attributes.as_ref().map(wire::item_json)),
-        ("ConsumedCapacity", capacity(input, &prepared.table, consumed as f64)?),
+        (
+            "ConsumedCapacity",
+            capacity(input, &prepared.table, consumed as f64)?,
+        ),
     ]))
 }
 
 /// Returns the values that an item has at the `paths` of an update.
 fn updated(item: &Item, paths: &[Path]) -> Item {
-    let there: Vec<Path> = paths.iter().filter(|path| path.find(item).is_some()).map(Path::to_list).collect();
+    let there: Vec<Path> = paths
+        .iter()
+        .filter(|path| path.find(item).is_some())
+        .map(Path::to_list)
+        .collect();
     project(item, &there)
 }

@@ -18,7 +18,10 @@ impl Follower {
         self.list_at = None;
         let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
         // If a shard still has no children, the stream may have been turned off. So look at the table, too.
-        let is_odd = self.drained.values().any(|drained| drained.child_listed.is_none() && drained.listings >= 2);
+        let is_odd = self
+            .drained
+            .values()
+            .any(|drained| drained.child_listed.is_none() && drained.listings >= 2);
         self.next_listing = Some(Box::pin(async move {
             let is_on = !is_odd || stream_arn(streams.access(), true).await? == arn;
             Ok((streams.list(&arn).await?, is_on))
@@ -30,22 +33,36 @@ impl Follower {
     pub(super) async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
         let attempt = format!("follow table {}", self.streams.access().table());
-        let long = i64::try_from(self.settle.as_millis()).unwrap_or(i64::MAX / 2).saturating_mul(FORGET_AFTER) / 1000;
-        let gap = self.lineage.listed(&listing.shards, listing.second).err().map(|gap| gap.0);
+        let long = i64::try_from(self.settle.as_millis())
+            .unwrap_or(i64::MAX / 2)
+            .saturating_mul(FORGET_AFTER)
+            / 1000;
+        let gap = self
+            .lineage
+            .listed(&listing.shards, listing.second)
+            .err()
+            .map(|gap| gap.0);
         self.lineage.forget_old_ends(listing.second, long);
         match (gap, self.gap_since) {
             (None, _) => self.gap_since = None,
-            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => return Err(lost(&attempt, &gap)),
+            (Some(gap), Some(since)) if asked >= since + self.settle * STALE => {
+                return Err(lost(&attempt, &gap));
+            }
             (Some(_), Some(_)) => {}
             (Some(_), None) => self.gap_since = Some(asked),
         }
         let mut again = self.gap_since.map(|_| now + self.settle);
         for shard in self.drained.keys().cloned().collect::<Vec<_>>() {
             let children = self.lineage.children(&shard);
-            let Some(drained) = self.drained.get_mut(&shard) else { continue };
+            let Some(drained) = self.drained.get_mut(&shard) else {
+                continue;
+            };
             let due = match (children.is_empty(), drained.child_listed) {
                 (true, _) if drained.listings > 2 && !is_on => {
-                    return Err(lost(&attempt, "the stream was turned off, or the table was deleted"));
+                    return Err(lost(
+                        &attempt,
+                        "the stream was turned off, or the table was deleted",
+                    ));
                 }
                 (true, _) => {
                     drained.listings += 1;
@@ -74,7 +91,9 @@ impl Follower {
 
     /// Sends the first positions of a shard's children, and then the shard's end.
     async fn finish(&mut self, shard: &str, children: Vec<String>) -> Result<()> {
-        let Some(drained) = self.drained.remove(shard) else { return Ok(()) };
+        let Some(drained) = self.drained.remove(shard) else {
+            return Ok(());
+        };
         self.relistings = 0;
         let is_new = |child: &String| self.lineage.is_found(child);
         for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
@@ -83,7 +102,9 @@ impl Follower {
                 pending.follows(&child, shard);
             }
         }
-        self.filler.resume_at(shard, drained.offset.position(), Position::End).await?;
+        self.filler
+            .resume_at(shard, drained.offset.position(), Position::End)
+            .await?;
         self.lineage.end(shard, drained.seen);
         tracing::debug!(shard, "a shard has ended");
         Ok(())

@@ -6,9 +6,19 @@ use driftless_testkit::dynamodb::{Service, python, simulator};
 use serde_json::json;
 
 fn runs_against(service: &Service) {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/dynamodb/simulator/exercise.py");
-    let done = Command::new(python()).arg(script).arg(service.url()).output().unwrap();
-    let (out, error) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/dynamodb/simulator/exercise.py"
+    );
+    let done = Command::new(python())
+        .arg(script)
+        .arg(service.url())
+        .output()
+        .unwrap();
+    let (out, error) = (
+        String::from_utf8_lossy(&done.stdout),
+        String::from_utf8_lossy(&done.stderr),
+    );
     assert!(done.status.success(), "{out}\n{error}");
     assert!(out.contains("all found as expected"), "{out}\n{error}");
 }

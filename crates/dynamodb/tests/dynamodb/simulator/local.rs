@@ -55,14 +55,27 @@ const OWN: &[&str] = &[
 fn plain(value: &Value, key: &str) -> Value {
     match value {
         Value::Object(map) => {
-            let kept = map.iter().filter(|(key, value)| !OWN.contains(&key.as_str()) && !value.is_null());
-            Value::Object(kept.map(|(key, value)| (key.clone(), plain(value, key))).collect())
+            let kept = map
+                .iter()
+                .filter(|(key, value)| !OWN.contains(&key.as_str()) && !value.is_null());
+            Value::Object(
+                kept.map(|(key, value)| (key.clone(), plain(value, key)))
+                    .collect(),
+            )
         }
         Value::Array(list) => {
             let inner = if key == "NS" { "N" } else { "" };
             let mut list: Vec<Value> = list.iter().map(|value| plain(value, inner)).collect();
             // Sets have no order, and neither do lists of names.
-            if ["SS", "NS", "BS", "AttributeDefinitions", "GlobalSecondaryIndexes"].contains(&key) {
+            if [
+                "SS",
+                "NS",
+                "BS",
+                "AttributeDefinitions",
+                "GlobalSecondaryIndexes",
+            ]
+            .contains(&key)
+            {
                 list.sort_by_key(Value::to_string);
             }
             Value::Array(list)
@@ -75,8 +88,12 @@ fn plain(value: &Value, key: &str) -> Value {
 
 /// Normalizes a number, because the same number can have different texts.
 fn number(text: &str) -> String {
-    let (mantissa, power) = text.split_once(['E', 'e']).map_or((text, 0), |(m, p)| (m, p.parse::<i32>().unwrap()));
-    let (sign, mantissa) = mantissa.strip_prefix('-').map_or(("", mantissa), |rest| ("-", rest));
+    let (mantissa, power) = text
+        .split_once(['E', 'e'])
+        .map_or((text, 0), |(m, p)| (m, p.parse::<i32>().unwrap()));
+    let (sign, mantissa) = mantissa
+        .strip_prefix('-')
+        .map_or(("", mantissa), |rest| ("-", rest));
     let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = format!("{whole}{part}");
     let shift = power - i32::try_from(part.len()).unwrap();
@@ -105,24 +122,38 @@ struct Both {
 
 impl Both {
     fn call(&mut self, operation: &str, body: &Value) -> Said {
-        let (ours, theirs) = (self.ours.call(operation, body), self.theirs.call(operation, body));
+        let (ours, theirs) = (
+            self.ours.call(operation, body),
+            self.theirs.call(operation, body),
+        );
         let unordered = operation == "Scan";
         let (a, b) = (outcome(&ours, unordered), outcome(&theirs, unordered));
         if a != b {
-            self.different
-                .push(format!("{operation} {body}\n  ours:   {a} {}\n  theirs: {b} {}", ours.body, theirs.body));
+            self.different.push(format!(
+                "{operation} {body}\n  ours:   {a} {}\n  theirs: {b} {}",
+                ours.body, theirs.body
+            ));
         }
         ours
     }
 
     fn settled(self) {
-        assert!(self.different.is_empty(), "{} differ:\n{}", self.different.len(), self.different.join("\n"));
+        assert!(
+            self.different.is_empty(),
+            "{} differ:\n{}",
+            self.different.len(),
+            self.different.join("\n")
+        );
     }
 }
 
 /// Starts both services.
 fn both() -> Both {
-    Both { theirs: local(), ours: simulator(&json!({})), different: Vec::new() }
+    Both {
+        theirs: local(),
+        ours: simulator(&json!({})),
+        different: Vec::new(),
+    }
 }
 
 fn definition(stream: bool) -> Value {
@@ -182,11 +213,17 @@ fn tables_are_described_and_refused_alike() {
         "UpdateTable",
         &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"}}),
     );
-    both.call("UpdateTable", &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": false}}));
+    both.call(
+        "UpdateTable",
+        &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": false}}),
+    );
     both.call("DescribeTable", &json!({"TableName": "pair"}));
     both.call("DeleteTable", &json!({"TableName": "pair"}));
     both.call("DeleteTable", &json!({"TableName": "pair"}));
-    both.call("PutItem", &json!({"TableName": "pair", "Item": key("a", "1")}));
+    both.call(
+        "PutItem",
+        &json!({"TableName": "pair", "Item": key("a", "1")}),
+    );
     both.settled();
 }
 
@@ -237,20 +274,33 @@ fn values_are_accepted_and_rejected_alike() {
     for value in &values() {
         let item = json!({"h": {"S": "a"}, "r": {"N": "1"}, "v": value});
         both.call("PutItem", &json!({"TableName": "pair", "Item": item}));
-        both.call("GetItem", &json!({"TableName": "pair", "Key": key("a", "1"), "ConsistentRead": true}));
+        both.call(
+            "GetItem",
+            &json!({"TableName": "pair", "Key": key("a", "1"), "ConsistentRead": true}),
+        );
     }
     for depth in [31, 32, 33] {
         let nested = (0..depth).fold(json!({"S": "x"}), |inner, _| json!({"L": [inner]}));
-        both.call("PutItem", &json!({"TableName": "pair", "Item": {"h": {"S": "d"}, "r": {"N": "1"}, "v": nested}}));
+        both.call(
+            "PutItem",
+            &json!({"TableName": "pair", "Item": {"h": {"S": "d"}, "r": {"N": "1"}, "v": nested}}),
+        );
     }
-    for size in [409_500, 409_589, 409_590, 409_591, 409_592, 409_593, 409_594, 409_600] {
+    for size in [
+        409_500, 409_589, 409_590, 409_591, 409_592, 409_593, 409_594, 409_600,
+    ] {
         let item = json!({"h": {"S": "a"}, "r": {"N": "1"}, "v": {"S": "x".repeat(size)}});
         let (a, b) = (
-            both.ours.call("PutItem", &json!({"TableName": "pair", "Item": item})),
-            both.theirs.call("PutItem", &json!({"TableName": "pair", "Item": item})),
+            both.ours
+                .call("PutItem", &json!({"TableName": "pair", "Item": item})),
+            both.theirs
+                .call("PutItem", &json!({"TableName": "pair", "Item": item})),
         );
         if a.status != b.status {
-            both.different.push(format!("an item with {size} bytes: {} and {}", a.status, b.status));
+            both.different.push(format!(
+                "an item with {size} bytes: {} and {}",
+                a.status, b.status
+            ));
         }
     }
     let keys = [
@@ -265,8 +315,14 @@ fn values_are_accepted_and_rejected_alike() {
         both.call("DeleteItem", &json!({"TableName": "pair", "Key": key}));
         both.call("PutItem", &json!({"TableName": "pair", "Item": key}));
     }
-    both.call("PutItem", &json!({"TableName": "pair", "Item": {"h": {"S": "a"}, "r": {"N": "1"}, "g": {"N": "1"}}}));
-    both.call("PutItem", &json!({"TableName": "pair", "Item": {"h": {"S": "x".repeat(2049)}, "r": {"N": "1"}}}));
+    both.call(
+        "PutItem",
+        &json!({"TableName": "pair", "Item": {"h": {"S": "a"}, "r": {"N": "1"}, "g": {"N": "1"}}}),
+    );
+    both.call(
+        "PutItem",
+        &json!({"TableName": "pair", "Item": {"h": {"S": "x".repeat(2049)}, "r": {"N": "1"}}}),
+    );
     both.settled();
 }
 
@@ -354,10 +410,20 @@ fn conditions_and_filters_mean_the_same() {
         "Scan",
         &json!({"TableName": "pair", "ExpressionAttributeNames": {"#x": "v"}, "ProjectionExpression": "h"}),
     );
-    for projection in
-        ["h, l[1].k", "l[0], l[5], v", "l[1].nothing, h", "#x.k", "v, v", "l, l[0]", "ss[0], h", "l[1], l[0], h"]
-    {
-        both.call("GetItem", &json!({"TableName": "pair", "Key": key("a", "3"), "ProjectionExpression": projection}));
+    for projection in [
+        "h, l[1].k",
+        "l[0], l[5], v",
+        "l[1].nothing, h",
+        "#x.k",
+        "v, v",
+        "l, l[0]",
+        "ss[0], h",
+        "l[1], l[0], h",
+    ] {
+        both.call(
+            "GetItem",
+            &json!({"TableName": "pair", "Key": key("a", "3"), "ProjectionExpression": projection}),
+        );
     }
     both.settled();
 }
@@ -428,34 +494,48 @@ fn updates_have_the_same_effect_and_response() {
             .unwrap()
             .iter()
             .filter(|(name, _)| {
-                update
-                    .match_indices(name.as_str())
-                    .any(|(at, found)| !update[at + found.len()..].starts_with(|c: char| c.is_alphanumeric()))
+                update.match_indices(name.as_str()).any(|(at, found)| {
+                    !update[at + found.len()..].starts_with(|c: char| c.is_alphanumeric())
+                })
             })
             .map(|(k, v)| (k.clone(), v.clone()))
             .collect();
         for returns in ["ALL_NEW", "UPDATED_OLD", "UPDATED_NEW"] {
             let r = (at % 12).to_string();
-            let mut body =
-                json!({"TableName": "pair", "Key": key("a", &r), "UpdateExpression": update, "ReturnValues": returns});
+            let mut body = json!({"TableName": "pair", "Key": key("a", &r), "UpdateExpression": update, "ReturnValues": returns});
             if !used.is_empty() {
                 body["ExpressionAttributeValues"] = Value::Object(used.clone());
             }
             both.call("UpdateItem", &body);
         }
     }
-    both.call("UpdateItem", &json!({"TableName": "pair", "Key": key("new", "1")}));
-    both.call("UpdateItem", &json!({"TableName": "pair", "Key": key("new", "2"), "UpdateExpression": "REMOVE x"}));
+    both.call(
+        "UpdateItem",
+        &json!({"TableName": "pair", "Key": key("new", "1")}),
+    );
+    both.call(
+        "UpdateItem",
+        &json!({"TableName": "pair", "Key": key("new", "2"), "UpdateExpression": "REMOVE x"}),
+    );
     both.call(
         "UpdateItem",
         &json!({"TableName": "pair", "Key": key("new", "3"), "UpdateExpression": "SET x = :x",
         "ConditionExpression": "attribute_exists(h)", "ExpressionAttributeValues": {":x": {"S": "x"}}}),
     );
-    both.call("PutItem", &json!({"TableName": "pair", "Item": key("a", "1"), "ReturnValues": "ALL_OLD"}));
-    both.call("PutItem", &json!({"TableName": "pair", "Item": key("a", "1"), "ReturnValues": "ALL_NEW"}));
+    both.call(
+        "PutItem",
+        &json!({"TableName": "pair", "Item": key("a", "1"), "ReturnValues": "ALL_OLD"}),
+    );
+    both.call(
+        "PutItem",
+        &json!({"TableName": "pair", "Item": key("a", "1"), "ReturnValues": "ALL_NEW"}),
+    );
     both.call("DeleteItem", &json!({"TableName": "pair", "Key": key("a", "2"), "ReturnValues": "ALL_OLD",
         "ConditionExpression": "v = :v", "ExpressionAttributeValues": {":v": {"N": "999"}}, "ReturnValuesOnConditionCheckFailure": "ALL_OLD"}));
-    both.call("DeleteItem", &json!({"TableName": "pair", "Key": key("a", "2"), "ReturnValues": "ALL_OLD"}));
+    both.call(
+        "DeleteItem",
+        &json!({"TableName": "pair", "Key": key("a", "2"), "ReturnValues": "ALL_OLD"}),
+    );
     both.call("Scan", &json!({"TableName": "pair"}));
     both.settled();
 }
@@ -489,12 +569,15 @@ fn queries_and_scans_page_alike() {
     let mut both = both();
     filled(&mut both);
     for condition in KEY_CONDITIONS {
-        let values: serde_json::Map<String, Value> =
-            [(":h", json!({"S": "a"})), (":3", json!({"N": "3"})), (":8", json!({"N": "8"}))]
-                .into_iter()
-                .filter(|(name, _)| condition.contains(name))
-                .map(|(k, v)| (k.to_owned(), v))
-                .collect();
+        let values: serde_json::Map<String, Value> = [
+            (":h", json!({"S": "a"})),
+            (":3", json!({"N": "3"})),
+            (":8", json!({"N": "8"})),
+        ]
+        .into_iter()
+        .filter(|(name, _)| condition.contains(name))
+        .map(|(k, v)| (k.to_owned(), v))
+        .collect();
         for forward in [true, false] {
             both.call("Query", &json!({"TableName": "pair", "KeyConditionExpression": condition, "ExpressionAttributeValues": values, "ScanIndexForward": forward, "Limit": 5}));
         }
@@ -543,8 +626,14 @@ fn queries_and_scans_page_alike() {
     both.call("Scan", &json!({"TableName": "pair", "Select": "COUNT"}));
     both.call("Scan", &json!({"TableName": "pair", "IndexName": "byg"}));
     both.call("Scan", &json!({"TableName": "pair", "Segment": 1}));
-    both.call("Scan", &json!({"TableName": "pair", "Segment": 4, "TotalSegments": 4}));
-    both.call("Scan", &json!({"TableName": "pair", "ExclusiveStartKey": {"h": {"S": "a"}}}));
+    both.call(
+        "Scan",
+        &json!({"TableName": "pair", "Segment": 4, "TotalSegments": 4}),
+    );
+    both.call(
+        "Scan",
+        &json!({"TableName": "pair", "ExclusiveStartKey": {"h": {"S": "a"}}}),
+    );
     both.settled();
 }
 
@@ -558,30 +647,48 @@ fn batches_and_transactions_give_the_same_results() {
         "BatchWriteItem",
         &json!({"RequestItems": {"pair": [put("1"), put("2"), {"DeleteRequest": {"Key": key("a", "1")}}]}}),
     );
-    both.call("BatchWriteItem", &json!({"RequestItems": {"pair": [put("1"), put("1.0")]}}));
+    both.call(
+        "BatchWriteItem",
+        &json!({"RequestItems": {"pair": [put("1"), put("1.0")]}}),
+    );
     both.call("BatchWriteItem", &json!({"RequestItems": {"pair": []}}));
     both.call("BatchWriteItem", &json!({"RequestItems": {}}));
     both.call(
         "BatchWriteItem",
         &json!({"RequestItems": {"pair": (0..26).map(|r| put(&r.to_string())).collect::<Vec<_>>()}}),
     );
-    both.call("BatchWriteItem", &json!({"RequestItems": {"none": [put("1")]}}));
+    both.call(
+        "BatchWriteItem",
+        &json!({"RequestItems": {"none": [put("1")]}}),
+    );
     both.call(
         "BatchGetItem",
         &json!({"RequestItems": {"pair": {"Keys": [key("b", "1"), key("b", "9")], "ProjectionExpression": "h"}}}),
     );
-    both.call("BatchGetItem", &json!({"RequestItems": {"pair": {"Keys": [key("b", "1"), key("b", "1")]}}}));
+    both.call(
+        "BatchGetItem",
+        &json!({"RequestItems": {"pair": {"Keys": [key("b", "1"), key("b", "1")]}}}),
+    );
     both.call(
         "BatchGetItem",
         &json!({"RequestItems": {"pair": {"Keys": (0..101).map(|r| key("b", &r.to_string())).collect::<Vec<_>>()}}}),
     );
 
-    let put = |r: &str| json!({"Put": {"TableName": "pair", "Item": {"h": {"S": "t"}, "r": {"N": r}}}});
+    let put =
+        |r: &str| json!({"Put": {"TableName": "pair", "Item": {"h": {"S": "t"}, "r": {"N": r}}}});
     let check = |condition: &str| json!({"ConditionCheck": {"TableName": "pair", "Key": key("a", "5"), "ConditionExpression": condition}});
     let update = |text: &str| json!({"Update": {"TableName": "pair", "Key": key("a", "6"), "UpdateExpression": text, "ExpressionAttributeValues": {":1": {"N": "1"}}}});
     for items in [
-        json!([put("1"), check("attribute_exists(v)"), update("SET v = v + :1")]),
-        json!([put("2"), check("attribute_not_exists(v)"), update("SET v = v + :1")]),
+        json!([
+            put("1"),
+            check("attribute_exists(v)"),
+            update("SET v = v + :1")
+        ]),
+        json!([
+            put("2"),
+            check("attribute_not_exists(v)"),
+            update("SET v = v + :1")
+        ]),
         json!([put("3"), update("SET other = other + :1")]),
         json!([put("3"), update("SET missing.x = :1")]),
         json!([put("4"), put("4")]),
@@ -600,9 +707,18 @@ fn batches_and_transactions_give_the_same_results() {
     }
     let large: Vec<Value> = (0..11).map(|r| json!({"Put": {"TableName": "pair", "Item": {"h": {"S": "big"}, "r": {"N": r.to_string()}, "v": {"S": "x".repeat(390_000)}}}})).collect();
     both.call("TransactWriteItems", &json!({"TransactItems": large}));
-    both.call("TransactWriteItems", &json!({"TransactItems": [put("700")], "ClientRequestToken": "tok"}));
-    both.call("TransactWriteItems", &json!({"TransactItems": [put("700")], "ClientRequestToken": "tok"}));
-    both.call("TransactWriteItems", &json!({"TransactItems": [put("701")], "ClientRequestToken": "tok"}));
+    both.call(
+        "TransactWriteItems",
+        &json!({"TransactItems": [put("700")], "ClientRequestToken": "tok"}),
+    );
+    both.call(
+        "TransactWriteItems",
+        &json!({"TransactItems": [put("700")], "ClientRequestToken": "tok"}),
+    );
+    both.call(
+        "TransactWriteItems",
+        &json!({"TransactItems": [put("701")], "ClientRequestToken": "tok"}),
+    );
     both.call("TransactGetItems", &json!({"TransactItems": [{"Get": {"TableName": "pair", "Key": key("t", "1")}}, {"Get": {"TableName": "pair", "Key": key("none", "1")}}]}));
     both.call("Query", &json!({"TableName": "pair", "KeyConditionExpression": "h = :h", "ExpressionAttributeValues": {":h": {"S": "t"}}}));
     both.settled();
@@ -615,26 +731,51 @@ fn the_same_writes_give_the_same_stream_records() {
     filled(&mut both);
     both.call("PutItem", &json!({"TableName": "pair", "Item": {"h": {"S": "a"}, "r": {"N": "1.0"}, "v": {"N": "7"}}}));
     both.call("PutItem", &json!({"TableName": "pair", "Item": {"h": {"S": "a"}, "r": {"N": "1"}, "v": {"N": "7.00"}}}));
-    both.call("UpdateItem", &json!({"TableName": "pair", "Key": key("a", "1"), "UpdateExpression": "REMOVE nothing"}));
-    both.call("DeleteItem", &json!({"TableName": "pair", "Key": key("a", "2")}));
-    both.call("DeleteItem", &json!({"TableName": "pair", "Key": key("a", "2")}));
+    both.call(
+        "UpdateItem",
+        &json!({"TableName": "pair", "Key": key("a", "1"), "UpdateExpression": "REMOVE nothing"}),
+    );
+    both.call(
+        "DeleteItem",
+        &json!({"TableName": "pair", "Key": key("a", "2")}),
+    );
+    both.call(
+        "DeleteItem",
+        &json!({"TableName": "pair", "Key": key("a", "2")}),
+    );
     both.call(
         "TransactWriteItems",
         &json!({"TransactItems": [{"Delete": {"TableName": "pair", "Key": key("a", "3")}},
         {"Put": {"TableName": "pair", "Item": key("t", "1")}}]}),
     );
-    both.call("UpdateTable", &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": false}}));
+    both.call(
+        "UpdateTable",
+        &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": false}}),
+    );
     let read = |service: &Service| -> (Vec<Value>, Vec<Value>) {
-        let streams = service.call("ListStreams", &json!({"TableName": "pair"})).body;
+        let streams = service
+            .call("ListStreams", &json!({"TableName": "pair"}))
+            .body;
         let arn = &streams["Streams"][0]["StreamArn"];
-        let description = service.call("DescribeStream", &json!({"StreamArn": arn})).body;
+        let description = service
+            .call("DescribeStream", &json!({"StreamArn": arn}))
+            .body;
         let shard = &description["StreamDescription"]["Shards"][0]["ShardId"];
-        let begin = json!({"StreamArn": arn, "ShardId": shard, "ShardIteratorType": "TRIM_HORIZON"});
+        let begin =
+            json!({"StreamArn": arn, "ShardId": shard, "ShardIteratorType": "TRIM_HORIZON"});
         let mut iterator = service.call("GetShardIterator", &begin).body["ShardIterator"].clone();
         let mut records = Vec::new();
         while !iterator.is_null() {
-            let page = service.call("GetRecords", &json!({"ShardIterator": iterator})).body;
-            records.extend(page["Records"].as_array().unwrap().iter().map(|record| plain(record, "")));
+            let page = service
+                .call("GetRecords", &json!({"ShardIterator": iterator}))
+                .body;
+            records.extend(
+                page["Records"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|record| plain(record, "")),
+            );
             iterator = page["NextShardIterator"].clone();
         }
         let odd = [
@@ -642,9 +783,14 @@ fn the_same_writes_give_the_same_stream_records() {
             json!({"StreamArn": arn, "ShardId": "shardId-00000000000000000000-00000000", "ShardIteratorType": "TRIM_HORIZON"}),
             json!({"StreamArn": arn, "ShardId": shard, "ShardIteratorType": "LATEST"}),
         ];
-        let mut answers: Vec<Value> =
-            odd.iter().map(|body| outcome(&service.call("GetShardIterator", body), false)).collect();
-        answers.push(outcome(&service.call("GetRecords", &json!({"ShardIterator": "nothing"})), false));
+        let mut answers: Vec<Value> = odd
+            .iter()
+            .map(|body| outcome(&service.call("GetShardIterator", body), false))
+            .collect();
+        answers.push(outcome(
+            &service.call("GetRecords", &json!({"ShardIterator": "nothing"})),
+            false,
+        ));
         answers.push(outcome(
             &service.call(
                 "DescribeStream",
@@ -657,9 +803,15 @@ fn the_same_writes_give_the_same_stream_records() {
     };
     let (ours, theirs) = (read(&both.ours), read(&both.theirs));
     assert_eq!(ours.0.len(), theirs.0.len());
-    for (ours, theirs) in ours.0.iter().zip(&theirs.0).chain(ours.1.iter().zip(&theirs.1)) {
+    for (ours, theirs) in ours
+        .0
+        .iter()
+        .zip(&theirs.0)
+        .chain(ours.1.iter().zip(&theirs.1))
+    {
         if ours != theirs {
-            both.different.push(format!("ours:   {ours}\n  theirs: {theirs}"));
+            both.different
+                .push(format!("ours:   {ours}\n  theirs: {theirs}"));
         }
     }
     both.settled();

@@ -4,19 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::{
-    AttributeDefinition, AttributeValue, BillingMode, ConditionCheck, KeySchemaElement, KeyType, Put, PutRequest,
-    ScalarAttributeType, StreamSpecification, StreamViewType, TransactWriteItem, WriteRequest,
+    AttributeDefinition, AttributeValue, BillingMode, ConditionCheck, KeySchemaElement, KeyType,
+    Put, PutRequest, ScalarAttributeType, StreamSpecification, StreamViewType, TransactWriteItem,
+    WriteRequest,
 };
-use aws_sdk_dynamodbstreams::types::{OperationType, ShardFilter, ShardFilterType, ShardIteratorType};
+use aws_sdk_dynamodbstreams::types::{
+    OperationType, ShardFilter, ShardFilterType, ShardIteratorType,
+};
 use driftless_testkit::dynamodb::{Service, simulator};
 use serde_json::json;
 
 async fn table(service: &Service) -> String {
     let attribute = |name: &str| {
-        AttributeDefinition::builder().attribute_name(name).attribute_type(ScalarAttributeType::S).build().unwrap()
+        AttributeDefinition::builder()
+            .attribute_name(name)
+            .attribute_type(ScalarAttributeType::S)
+            .build()
+            .unwrap()
     };
-    let key = |name: &str, kind| KeySchemaElement::builder().attribute_name(name).key_type(kind).build().unwrap();
-    let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
+    let key = |name: &str, kind| {
+        KeySchemaElement::builder()
+            .attribute_name(name)
+            .key_type(kind)
+            .build()
+            .unwrap()
+    };
+    let stream = StreamSpecification::builder()
+        .stream_enabled(true)
+        .stream_view_type(StreamViewType::NewImage);
     let made = service
         .tables()
         .create_table()
@@ -48,7 +63,13 @@ fn put(path: &str, value: u64) -> Put {
 }
 
 async fn write(client: &aws_sdk_dynamodb::Client, path: &str, value: u64) {
-    client.put_item().table_name("tab").set_item(Some(put(path, value).item)).send().await.unwrap();
+    client
+        .put_item()
+        .table_name("tab")
+        .set_item(Some(put(path, value).item))
+        .send()
+        .await
+        .unwrap();
 }
 
 /// What a stream reader saw. `records` has each shard's records in order, as path and value.
@@ -65,7 +86,13 @@ async fn follow(service: &Service, arn: &str) -> Seen {
     let mut seen = Seen::default();
     let mut after = None;
     loop {
-        let page = client.describe_stream().stream_arn(arn).set_exclusive_start_shard_id(after).send().await.unwrap();
+        let page = client
+            .describe_stream()
+            .stream_arn(arn)
+            .set_exclusive_start_shard_id(after)
+            .send()
+            .await
+            .unwrap();
         let page = page.stream_description.unwrap();
         for shard in page.shards() {
             let id = shard.shard_id().unwrap().to_owned();
@@ -73,14 +100,27 @@ async fn follow(service: &Service, arn: &str) -> Seen {
                 seen.parents.insert(id.clone(), parent.to_owned());
             }
             let iterator = client.get_shard_iterator().stream_arn(arn).shard_id(&id);
-            let iterator = iterator.shard_iterator_type(ShardIteratorType::TrimHorizon).send().await.unwrap();
+            let iterator = iterator
+                .shard_iterator_type(ShardIteratorType::TrimHorizon)
+                .send()
+                .await
+                .unwrap();
             let mut next = iterator.shard_iterator;
             let records = seen.records.entry(id.clone()).or_default();
             let mut empty = 0;
             while let Some(iterator) = next.take() {
                 service.advance(1);
-                let page = client.get_records().shard_iterator(iterator).send().await.unwrap();
-                empty = if page.records().is_empty() { empty + 1 } else { 0 };
+                let page = client
+                    .get_records()
+                    .shard_iterator(iterator)
+                    .send()
+                    .await
+                    .unwrap();
+                empty = if page.records().is_empty() {
+                    empty + 1
+                } else {
+                    0
+                };
                 for record in page.records() {
                     let image = record.dynamodb().unwrap().new_image().unwrap();
                     let path = image["FullPath"].as_s().unwrap().clone();
@@ -104,7 +144,8 @@ async fn follow(service: &Service, arn: &str) -> Seen {
 impl Seen {
     /// The values of each path, with parent shards before their children.
     fn by_path(&self) -> BTreeMap<String, Vec<u64>> {
-        let depth = |id: &String| std::iter::successors(Some(id), |id| self.parents.get(*id)).count();
+        let depth =
+            |id: &String| std::iter::successors(Some(id), |id| self.parents.get(*id)).count();
         let mut shards: Vec<&String> = self.records.keys().collect();
         shards.sort_by_key(|id| depth(id));
         let mut paths: BTreeMap<String, Vec<u64>> = BTreeMap::new();
@@ -133,11 +174,18 @@ async fn each_key_stays_complete_and_in_order_across_splits_and_rotations() {
             service.advance(60);
         }
         let seen = follow(&service, &arn).await;
-        assert!(seen.records.len() > 10 && !seen.ended.is_empty(), "seed {seed}: {} shards", seen.records.len());
+        assert!(
+            seen.records.len() > 10 && !seen.ended.is_empty(),
+            "seed {seed}: {} shards",
+            seen.records.len()
+        );
         let expected: Vec<u64> = (0..40).collect();
         let paths = seen.by_path();
         assert_eq!(paths.len(), 7, "seed {seed}");
-        assert!(paths.values().all(|values| *values == expected), "seed {seed}: {paths:?}");
+        assert!(
+            paths.values().all(|values| *values == expected),
+            "seed {seed}: {paths:?}"
+        );
     }
 }
 
@@ -146,14 +194,39 @@ async fn a_shard_filter_returns_the_children_of_a_shard() {
     let service = simulator(&json!({}));
     let arn = table(&service).await;
     let client = service.streams();
-    let listed =
-        |filter: Option<ShardFilter>| client.describe_stream().stream_arn(&arn).set_shard_filter(filter).send();
-    let first = listed(None).await.unwrap().stream_description.unwrap().shards()[0].shard_id().unwrap().to_owned();
+    let listed = |filter: Option<ShardFilter>| {
+        client
+            .describe_stream()
+            .stream_arn(&arn)
+            .set_shard_filter(filter)
+            .send()
+    };
+    let first = listed(None)
+        .await
+        .unwrap()
+        .stream_description
+        .unwrap()
+        .shards()[0]
+        .shard_id()
+        .unwrap()
+        .to_owned();
     service.simulate("split", &json!({ "table": "tab" }));
-    let filter = ShardFilter::builder().r#type(ShardFilterType::ChildShards).shard_id(&first).build();
-    let children = listed(Some(filter)).await.unwrap().stream_description.unwrap();
+    let filter = ShardFilter::builder()
+        .r#type(ShardFilterType::ChildShards)
+        .shard_id(&first)
+        .build();
+    let children = listed(Some(filter))
+        .await
+        .unwrap()
+        .stream_description
+        .unwrap();
     assert_eq!(children.shards().len(), 2);
-    assert!(children.shards().iter().all(|shard| shard.parent_shard_id() == Some(&first)));
+    assert!(
+        children
+            .shards()
+            .iter()
+            .all(|shard| shard.parent_shard_id() == Some(&first))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,11 +236,24 @@ async fn errors_are_the_sdks_own_types() {
     let (tables, streams) = (service.tables(), service.streams());
     write(&tables, "teleport/a", 1).await;
 
-    let put = tables.put_item().table_name("tab").set_item(Some(put("teleport/a", 2).item));
-    let error =
-        put.condition_expression("attribute_not_exists(FullPath)").send().await.unwrap_err().into_service_error();
+    let put = tables
+        .put_item()
+        .table_name("tab")
+        .set_item(Some(put("teleport/a", 2).item));
+    let error = put
+        .condition_expression("attribute_not_exists(FullPath)")
+        .send()
+        .await
+        .unwrap_err()
+        .into_service_error();
     assert!(error.is_conditional_check_failed_exception(), "{error:?}");
-    let error = tables.describe_table().table_name("none").send().await.unwrap_err().into_service_error();
+    let error = tables
+        .describe_table()
+        .table_name("none")
+        .send()
+        .await
+        .unwrap_err()
+        .into_service_error();
     assert!(error.is_resource_not_found_exception(), "{error:?}");
 
     let check = ConditionCheck::builder()
@@ -178,37 +264,92 @@ async fn errors_are_the_sdks_own_types() {
         .build()
         .unwrap();
     let parts = [
-        TransactWriteItem::builder().put(self::put("teleport/b", 1)).build(),
+        TransactWriteItem::builder()
+            .put(self::put("teleport/b", 1))
+            .build(),
         TransactWriteItem::builder().condition_check(check).build(),
     ];
-    let sent = tables.transact_write_items().set_transact_items(Some(parts.to_vec())).send().await;
+    let sent = tables
+        .transact_write_items()
+        .set_transact_items(Some(parts.to_vec()))
+        .send()
+        .await;
     let error = sent.unwrap_err().into_service_error();
     let aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError::TransactionCanceledException(error) =
         error
     else {
         panic!("{error:?}")
     };
-    let codes: Vec<&str> = error.cancellation_reasons().iter().filter_map(|reason| reason.code()).collect();
+    let codes: Vec<&str> = error
+        .cancellation_reasons()
+        .iter()
+        .filter_map(|reason| reason.code())
+        .collect();
     assert_eq!(codes, ["None", "ConditionalCheckFailed"]);
 
-    let description = streams.describe_stream().stream_arn(&arn).send().await.unwrap().stream_description.unwrap();
+    let description = streams
+        .describe_stream()
+        .stream_arn(&arn)
+        .send()
+        .await
+        .unwrap()
+        .stream_description
+        .unwrap();
     let shard = description.shards()[0].shard_id().unwrap().to_owned();
-    let iterator = streams.get_shard_iterator().stream_arn(&arn).shard_id(&shard);
-    let horizon = iterator.clone().shard_iterator_type(ShardIteratorType::TrimHorizon).send().await.unwrap();
-    let records = streams.get_records().set_shard_iterator(horizon.shard_iterator.clone()).send().await.unwrap();
-    let sequence = records.records()[0].dynamodb().unwrap().sequence_number().unwrap().to_owned();
+    let iterator = streams
+        .get_shard_iterator()
+        .stream_arn(&arn)
+        .shard_id(&shard);
+    let horizon = iterator
+        .clone()
+        .shard_iterator_type(ShardIteratorType::TrimHorizon)
+        .send()
+        .await
+        .unwrap();
+    let records = streams
+        .get_records()
+        .set_shard_iterator(horizon.shard_iterator.clone())
+        .send()
+        .await
+        .unwrap();
+    let sequence = records.records()[0]
+        .dynamodb()
+        .unwrap()
+        .sequence_number()
+        .unwrap()
+        .to_owned();
     service.advance(15 * 60);
-    let error = streams.get_records().set_shard_iterator(horizon.shard_iterator).send().await.unwrap_err();
+    let error = streams
+        .get_records()
+        .set_shard_iterator(horizon.shard_iterator)
+        .send()
+        .await
+        .unwrap_err();
     assert!(error.into_service_error().is_expired_iterator_exception());
     service.advance(24 * 3600);
-    let after = iterator.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).sequence_number(sequence);
+    let after = iterator
+        .shard_iterator_type(ShardIteratorType::AfterSequenceNumber)
+        .sequence_number(sequence);
     let error = after.send().await.unwrap_err().into_service_error();
     assert!(error.is_trimmed_data_access_exception(), "{error:?}");
     for _ in 0..10 {
-        streams.describe_stream().stream_arn(&arn).send().await.unwrap();
+        streams
+            .describe_stream()
+            .stream_arn(&arn)
+            .send()
+            .await
+            .unwrap();
     }
-    let error = streams.describe_stream().stream_arn(&arn).send().await.unwrap_err();
-    assert_eq!(error.into_service_error().meta().code(), Some("ThrottlingException"));
+    let error = streams
+        .describe_stream()
+        .stream_arn(&arn)
+        .send()
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.into_service_error().meta().code(),
+        Some("ThrottlingException")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,10 +357,24 @@ async fn a_request_token_makes_the_retry_of_a_lost_response_idempotent() {
     let service = simulator(&json!({}));
     table(&service).await;
     let client = service.tables();
-    service.simulate("script", &json!({"rules": [{"operation": "TransactWriteItems", "fault": "lost_answer"}]}));
-    let part = TransactWriteItem::builder().put(put("teleport/a", 1)).build();
-    let send = || client.transact_write_items().client_request_token("once").transact_items(part.clone()).send();
-    assert!(matches!(send().await.unwrap_err(), aws_sdk_dynamodb::error::SdkError::DispatchFailure(_)));
+    service.simulate(
+        "script",
+        &json!({"rules": [{"operation": "TransactWriteItems", "fault": "lost_answer"}]}),
+    );
+    let part = TransactWriteItem::builder()
+        .put(put("teleport/a", 1))
+        .build();
+    let send = || {
+        client
+            .transact_write_items()
+            .client_request_token("once")
+            .transact_items(part.clone())
+            .send()
+    };
+    assert!(matches!(
+        send().await.unwrap_err(),
+        aws_sdk_dynamodb::error::SdkError::DispatchFailure(_)
+    ));
     send().await.unwrap();
     let world = service.simulate("world", &json!({ "records": true }));
     assert_eq!(world["streams"][0]["written"], 1);
@@ -232,18 +387,38 @@ async fn unprocessed_items_of_a_batch_can_be_sent_again() {
     table(&service).await;
     let client = service.tables();
     let request = |n: u64| {
-        let put = PutRequest::builder().set_item(Some(put(&format!("teleport/{n}"), n).item)).build().unwrap();
+        let put = PutRequest::builder()
+            .set_item(Some(put(&format!("teleport/{n}"), n).item))
+            .build()
+            .unwrap();
         WriteRequest::builder().put_request(put).build()
     };
-    let mut left =
-        Some(std::collections::HashMap::from([("tab".to_owned(), (0..25).map(request).collect::<Vec<_>>())]));
+    let mut left = Some(std::collections::HashMap::from([(
+        "tab".to_owned(),
+        (0..25).map(request).collect::<Vec<_>>(),
+    )]));
     let mut rounds = 0;
     while let Some(items) = left.filter(|items| !items.is_empty()) {
-        left = client.batch_write_item().set_request_items(Some(items)).send().await.unwrap().unprocessed_items;
+        left = client
+            .batch_write_item()
+            .set_request_items(Some(items))
+            .send()
+            .await
+            .unwrap()
+            .unprocessed_items;
         rounds += 1;
     }
     assert!(rounds > 1, "nothing was left over");
-    assert_eq!(client.scan().table_name("tab").send().await.unwrap().count(), 25);
+    assert_eq!(
+        client
+            .scan()
+            .table_name("tab")
+            .send()
+            .await
+            .unwrap()
+            .count(),
+        25
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,8 +426,13 @@ async fn the_service_deletes_expired_items_and_records_keep_all_types() {
     let service = simulator(&json!({ "rotate_every_seconds": 0 }));
     let arn = table(&service).await;
     let client = service.tables();
-    let now = service.simulate("clock", &json!({}))["now_milliseconds"].as_u64().unwrap() / 1000;
-    let ttl = aws_sdk_dynamodb::types::TimeToLiveSpecification::builder().attribute_name("Expires").enabled(true);
+    let now = service.simulate("clock", &json!({}))["now_milliseconds"]
+        .as_u64()
+        .unwrap()
+        / 1000;
+    let ttl = aws_sdk_dynamodb::types::TimeToLiveSpecification::builder()
+        .attribute_name("Expires")
+        .enabled(true);
     client
         .update_time_to_live()
         .table_name("tab")
@@ -269,20 +449,70 @@ async fn the_service_deletes_expired_items_and_records_keep_all_types() {
         .item("Expires", AttributeValue::N((now + 30).to_string()))
         .item("Value", AttributeValue::B(Blob::new(vec![0, 1, 255])))
         .item("digits", AttributeValue::N(digits.to_owned()))
-        .item("set", AttributeValue::Bs(vec![Blob::new(vec![]), Blob::new(vec![7])]))
-        .item("map", AttributeValue::M([("l".to_owned(), AttributeValue::L(vec![AttributeValue::Null(true)]))].into()));
+        .item(
+            "set",
+            AttributeValue::Bs(vec![Blob::new(vec![]), Blob::new(vec![7])]),
+        )
+        .item(
+            "map",
+            AttributeValue::M(
+                [(
+                    "l".to_owned(),
+                    AttributeValue::L(vec![AttributeValue::Null(true)]),
+                )]
+                .into(),
+            ),
+        );
     put.send().await.unwrap();
     service.advance(1000);
-    assert_eq!(client.scan().table_name("tab").send().await.unwrap().count(), 0);
+    assert_eq!(
+        client
+            .scan()
+            .table_name("tab")
+            .send()
+            .await
+            .unwrap()
+            .count(),
+        0
+    );
     let streams = service.streams();
-    let description = streams.describe_stream().stream_arn(&arn).send().await.unwrap().stream_description.unwrap();
+    let description = streams
+        .describe_stream()
+        .stream_arn(&arn)
+        .send()
+        .await
+        .unwrap()
+        .stream_description
+        .unwrap();
     let shard = description.shards()[0].shard_id().unwrap();
-    let iterator = streams.get_shard_iterator().stream_arn(&arn).shard_id(shard);
-    let iterator = iterator.shard_iterator_type(ShardIteratorType::TrimHorizon).send().await.unwrap();
-    let page = streams.get_records().set_shard_iterator(iterator.shard_iterator).send().await.unwrap();
-    let [insert, remove] = page.records() else { panic!("{page:?}") };
-    assert_eq!(insert.dynamodb().unwrap().new_image().unwrap()["digits"].as_n().unwrap(), digits);
+    let iterator = streams
+        .get_shard_iterator()
+        .stream_arn(&arn)
+        .shard_id(shard);
+    let iterator = iterator
+        .shard_iterator_type(ShardIteratorType::TrimHorizon)
+        .send()
+        .await
+        .unwrap();
+    let page = streams
+        .get_records()
+        .set_shard_iterator(iterator.shard_iterator)
+        .send()
+        .await
+        .unwrap();
+    let [insert, remove] = page.records() else {
+        panic!("{page:?}")
+    };
+    assert_eq!(
+        insert.dynamodb().unwrap().new_image().unwrap()["digits"]
+            .as_n()
+            .unwrap(),
+        digits
+    );
     assert_eq!(remove.event_name(), Some(&OperationType::Remove));
     let identity = remove.user_identity().unwrap();
-    assert_eq!((identity.r#type(), identity.principal_id()), (Some("Service"), Some("dynamodb.amazonaws.com")));
+    assert_eq!(
+        (identity.r#type(), identity.principal_id()),
+        (Some("Service"), Some("dynamodb.amazonaws.com"))
+    );
 }
