@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fetches a Java program for the tests once: jars.sh FIXTURE NAME. The first dependency in crates/testkit/fixtures/FIXTURE/pom.xml
+# Fetches a program from Maven for the tests once: jars.sh FIXTURE NAME. The first dependency in crates/testkit/fixtures/FIXTURE/pom.xml
 # is the program. Its jars go to target/fixtures/NAME-VERSION.
 set -euo pipefail
 cd "$(dirname "$0")/.."

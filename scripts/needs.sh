@@ -20,6 +20,13 @@ has_postgresql() {
   return 1
 }
 
+# Teleport's change feed needs wal2json. The package's name has the server's version, so the server comes first.
+need_wal2json() {
+  local bin=${DRIFTLESS_TEST_PG_BIN:-$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)}
+  [[ $bin =~ ^/usr/lib/postgresql/([0-9]+)/ ]] || return 0
+  [ -e "$bin/../lib/wal2json.so" ] || missing+=("postgresql-${BASH_REMATCH[1]}-wal2json")
+}
+
 for part in "$@"; do
   case "$part" in
     build)
@@ -65,7 +72,12 @@ for part in "$@"; do
       # Debian has no small S3 server with conditional writes, so scripts/go_server.sh builds one.
       need go golang-go
       ;;
+    wal2json) need_wal2json ;;
     long)
+      [ -x /usr/sbin/pgbouncer ] || missing+=(pgbouncer)
+      # They unpack the newer PostgreSQL.
+      need unzip unzip
+      need xz xz-utils
       need faketime faketime
       need ip iproute2
       ;;
@@ -114,6 +126,7 @@ if ! command -v cargo >/dev/null 2>&1; then
 fi
 
 if [[ " $* " == *" servers "* ]]; then
+  scripts/needs.sh wal2json
   scripts/go_server.sh s3 github.com/versity/versitygw github.com/versity/versitygw/cmd/versitygw
   scripts/jars.sh kafka kafka
   scripts/firestore.sh install
@@ -122,6 +135,8 @@ fi
 if [[ " $* " == *" long "* ]]; then
   scripts/go_server.sh etcd go.etcd.io/etcd/server/v3 .
   scripts/go_server.sh etcdutl go.etcd.io/etcd/etcdutl/v3 go.etcd.io/etcd/etcdutl/v3
+  # Debian 12's PostgreSQL cannot copy slots to a standby.
+  scripts/jars.sh postgresql postgresql
   # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
   [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi

@@ -104,6 +104,9 @@ class Database:
             -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:false""".split())
         # PostgreSQL refuses to run as root.
         machine.call(*NOT_ROOT, programs / "initdb", "--no-sync", "--encoding=UTF8", "--username=teleport", host)
+        # Newer servers allow only the plugins that they list.
+        machine.call("sed", "-i", "s/^#output_plugin_libraries.*/output_plugin_libraries = 'pgoutput, wal2json'/",
+                     f"{host}/postgresql.conf")
         server = machine.start(*NOT_ROOT, programs / "postgres", "-D", host, "-h", host, "-k", "", "--wal_level=logical",
                                "--ssl=on", f"--ssl_cert_file=../{host}.crt", f"--ssl_key_file=../{host}.key")
         machine.addCleanup(server.end, signal.SIGQUIT)

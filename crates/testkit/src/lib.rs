@@ -31,6 +31,7 @@ pub mod memory;
 pub mod paths;
 pub mod pg;
 pub mod pg_tls;
+pub mod pgbouncer;
 pub mod port;
 pub mod program;
 #[cfg(feature = "aws")]

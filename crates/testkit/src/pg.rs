@@ -114,7 +114,7 @@ fn succeed(command: &mut Command) {
 }
 
 /// Creates a new folder that the server's user owns. It is not in the checkout, which may be in a private home.
-fn new_folder(name: &str) -> PathBuf {
+pub(crate) fn new_folder(name: &str) -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     static RUN: LazyLock<PathBuf> = LazyLock::new(|| {
         remove_forgotten(&std::env::temp_dir());
@@ -130,29 +130,87 @@ fn new_folder(name: &str) -> PathBuf {
     folder
 }
 
+/// Creates `data` in `folder`, with the settings that a test may change with `alter system`.
+fn initdb(bin: &Path, folder: &Path) -> PathBuf {
+    let data = folder.join("data");
+    let password = folder.join("password");
+    std::fs::write(&password, VERIFIER).unwrap();
+    succeed(
+        unprivileged(&bin.join("initdb"))
+            .args([
+                "-U",
+                "postgres",
+                "-E",
+                "UTF8",
+                "--locale=C",
+                "--no-sync",
+                "-D",
+            ])
+            .arg(&data)
+            .arg(format!("--pwfile={}", password.display()))
+            .args(["--auth-local=trust", "--auth-host=scram-sha-256"]),
+    );
+
+    let file = data.join("postgresql.conf");
+    let mut settings = std::fs::read_to_string(&file).unwrap();
+    settings.push_str("wal_level = logical\nmax_replication_slots = 40\n");
+    if settings.contains("output_plugin_libraries") {
+        settings.push_str("output_plugin_libraries = 'pgoutput, test_decoding, wal2json'\n");
+    }
+    std::fs::write(file, settings).unwrap();
+    data
+}
+
+/// As [`own`], with the version in `fixtures/postgresql/pom.xml`. That has neither client programs nor wal2json.
+pub fn recent(name: &str) -> &'static Pg {
+    static BIN: LazyLock<PathBuf> = LazyLock::new(|| {
+        let (_, dependency) = include_str!("../fixtures/postgresql/pom.xml")
+            .split_once("<dependency>")
+            .unwrap();
+        let version = dependency
+            .split("version>")
+            .nth(1)
+            .unwrap()
+            .trim_end_matches("</");
+        let jars = crate::paths::target().join(format!("fixtures/postgresql-{version}"));
+        assert!(
+            jars.is_dir(),
+            "PostgreSQL {version} is missing: run `make servers-long`"
+        );
+
+        let folder = new_folder("programs");
+        gone::with_this_process(&folder);
+        let unpack = r#"unzip -p "$0"/*.jar '*.txz' | tar -xJ"#;
+        succeed(
+            Command::new("sh")
+                .args(["-c", unpack])
+                .arg(jars)
+                .current_dir(&folder),
+        );
+        folder.join("bin")
+    });
+    let folder = new_folder(name);
+    let server = Pg::serve(BIN.clone(), initdb(&BIN, &folder), folder.join("log"), &[]);
+    Box::leak(Box::new(server.for_this_thread()))
+}
+
+/// Returns a command that runs `program` without privileges, and gets SIGQUIT when the thread that starts it ends.
+pub(crate) fn server_command(program: &Path) -> Command {
+    let mut command = Command::new("setpriv");
+    command.arg("--pdeathsig=QUIT");
+    if is_root() {
+        command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
+    }
+    command.arg(program);
+    command
+}
+
 /// Creates the data folder of a new cluster. It copies the result of one `initdb`, which takes ten times as long.
 fn new_cluster(data: &Path) {
     static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
         let folder = new_folder("template");
         gone::with_this_process(&folder);
-        let (data, password) = (folder.join("data"), folder.join("password"));
-        std::fs::write(&password, VERIFIER).unwrap();
-        succeed(
-            unprivileged(&bin_dir().join("initdb"))
-                .args([
-                    "-U",
-                    "postgres",
-                    "-E",
-                    "UTF8",
-                    "--locale=C",
-                    "--no-sync",
-                    "-D",
-                ])
-                .arg(&data)
-                .arg(format!("--pwfile={}", password.display()))
-                .args(["--auth-local=trust", "--auth-host=scram-sha-256"]),
-        );
-        data
+        initdb(&bin_dir(), &folder)
     });
     succeed(Command::new("cp").arg("-a").arg(&*TEMPLATE).arg(data));
     // Copies would count as one cluster, because they have the same system identifier. It is the first field of
@@ -197,18 +255,18 @@ impl Pg {
             crate::scale::kept_logs().map_or(folder.join("log"), kept),
         );
         new_cluster(&data);
-        let server = Self::serve(data, log, settings);
+        let server = Self::serve(bin_dir(), data, log, settings);
         if crate::scale::kept_logs().is_some() {
             server.sing();
         }
         server
     }
 
-    fn serve(data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
+    fn serve(bin: PathBuf, data: PathBuf, log: PathBuf, settings: &[&str]) -> Self {
         let server = Self {
             port: crate::port::free(),
             data,
-            bin: bin_dir(),
+            bin,
             log,
         };
         server.spawn(settings);
@@ -234,7 +292,37 @@ impl Pg {
                 .args(["-p", &self.port.to_string(), "-D"])
                 .arg(&data),
         );
-        Self::serve(data, log, &[]).for_this_thread()
+        Self::serve(self.bin.clone(), data, log, &[]).for_this_thread()
+    }
+
+    /// Starts a standby that copies the failover slots of this [`recent`] server. Stops this server for the copy.
+    pub fn synchronizing_standby(&self, name: &str) -> &'static Self {
+        let folder = new_folder(name);
+        let data = folder.join("data");
+        self.stop();
+        succeed(Command::new("cp").arg("-a").arg(&self.data).arg(&data));
+        self.spawn(&[]);
+        self.wait_ready();
+        self.psql(
+            "postgres",
+            &format!("select pg_create_physical_replication_slot('{name}', true)"),
+        );
+
+        std::fs::write(data.join("standby.signal"), "").unwrap();
+        let socket = self.data.parent().unwrap().display();
+        let primary = format!(
+            "primary_conninfo=host={socket} port={} user=postgres dbname=postgres",
+            self.port
+        );
+        let slot = format!("primary_slot_name={name}");
+        let settings = [
+            &*primary,
+            &slot,
+            "hot_standby_feedback=on",
+            "sync_replication_slots=on",
+        ];
+        let standby = Self::serve(self.bin.clone(), data, folder.join("log"), &settings);
+        Box::leak(Box::new(standby.for_this_thread()))
     }
 
     /// Makes the server log the canary word, just as it would log a secret in a failing statement.
@@ -252,22 +340,15 @@ impl Pg {
             .open(&self.log)
             .unwrap();
         // setpriv makes the kernel stop the server when the test process ends for any reason.
-        let mut command = Command::new("setpriv");
-        command.arg("--pdeathsig=QUIT");
-        if is_root() {
-            command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
-        }
+        let mut command = server_command(&self.bin.join("postgres"));
         command
-            .arg(self.bin.join("postgres"))
             .arg("-D")
             .arg(&self.data)
             .arg("-p")
             .arg(self.port.to_string());
         for setting in [
             "listen_addresses=127.0.0.1",
-            "wal_level=logical",
             "max_wal_senders=40",
-            "max_replication_slots=40",
             "max_connections=200",
             "shared_buffers=128MB",
             "fsync=off",
