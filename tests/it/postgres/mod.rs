@@ -6,6 +6,7 @@ mod buffered;
 mod check;
 mod connecting;
 mod failover;
+mod poolers;
 mod retained;
 mod schema;
 mod tables;

@@ -7,9 +7,9 @@
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
-use crate::admin::{check_settings, check_sink, check_source, database, head, quoted};
+use crate::admin::{check_settings, check_sink, check_source, database, quoted};
 use crate::conn::conninfo::SslMode;
-use crate::conn::{Endpoint, ReplicationConn, Session};
+use crate::conn::{Endpoint, Pooler};
 use crate::options::Options;
 
 /// Checks a source. An error that ends the check becomes the last finding.
@@ -40,7 +40,7 @@ fn finish_findings(
 async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
     let endpoint = Endpoint::feed(options)?;
     findings.extend(transport(&endpoint));
-    let (client, pooler) = tokio::join!(endpoint.borrow(), pooler(&endpoint));
+    let (client, pooler) = tokio::join!(endpoint.borrow(), endpoint.pooler());
     let client = client?;
     let facts = check_settings::Facts::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
@@ -51,7 +51,7 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     ));
     findings.extend(check_settings::retention(&facts, options.max_retained));
     findings.push(check_source::replication_right(&endpoint, &facts).await);
-    findings.extend(pooler);
+    findings.extend(pooler.ok().and_then(pooler_finding));
     findings.extend(check_source::slot(&client, options, &endpoint, &facts).await?);
     findings.extend(check_source::tables(&client, options).await?);
     findings.extend(check_source::open_transactions(&client).await?);
@@ -59,7 +59,7 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     if options.change_feed_conn_string.is_some() {
         let reading = Endpoint::new(options)?;
         findings.extend(transport(&reading));
-        reading.session(&Session::READ).await?;
+        findings.extend(pooler_finding(reading.pooler().await?));
         findings.push(Finding::note(
             "driftless can connect with conn_string, and with change_feed_conn_string",
         ));
@@ -80,7 +80,7 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
     findings.extend(transport(&endpoint));
     let (missing, pooler) = tokio::join!(
         database::missing(&endpoint, options.database_layout()),
-        pooler(&endpoint)
+        endpoint.pooler()
     );
     if let Some(missing) = missing? {
         findings.push(missing);
@@ -91,11 +91,8 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
         check_settings::Facts::read(&client, &slot),
         check_sink::writable(&client)
     )?;
-    findings.extend(
-        [check_settings::version(&facts), writable]
-            .into_iter()
-            .chain(pooler),
-    );
+    findings.extend([check_settings::version(&facts), writable]);
+    findings.extend(pooler.ok().and_then(pooler_finding));
     let (schema, rights) = tokio::join!(
         check_sink::checkpoint_schema(&client, &facts),
         check_sink::rights(&client, options, &facts)
@@ -141,34 +138,16 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
     })
 }
 
-/// Detects a connection pooler. Behind a pooler, the process id reported at login differs from `pg_backend_pid()`. The
-/// pooler is in transaction mode if two connections share a server process, or if a connection changes its process.
-async fn pooler(endpoint: &Endpoint) -> Option<Finding> {
-    let mut first = endpoint.plain().await.ok()?;
-    let used = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;
-    if used == first.backend_pid {
-        return None;
-    }
-    let mut second = endpoint.plain().await.ok()?;
-    let taken = query_pid(&mut second, "begin; select pg_catalog.pg_backend_pid()").await?;
-    let again = query_pid(&mut first, "select pg_catalog.pg_backend_pid()").await?;
-    let itself = "connect to the server itself";
-    Some(if taken == used || again != used {
-        Finding::error(
-            "a connection pooler in transaction mode is between driftless and the server: a session loses its settings \
-             between transactions",
-            format!("{itself}, or through a pool in session mode"),
-        )
-    } else {
-        Finding::warning(
+/// Describes a pooler that driftless can work with. With any other, each login fails.
+fn pooler_finding(pooler: Pooler) -> Option<Finding> {
+    match pooler {
+        Pooler::Absent => None,
+        Pooler::SessionMode => Some(Finding::warning(
             "a connection pooler in session mode is between driftless and the server",
-            itself,
-        )
-    })
-}
-
-async fn query_pid(conn: &mut ReplicationConn, sql: &str) -> Option<i32> {
-    head::column(&conn.simple_query(sql).await.ok()?, 0)?
-        .parse()
-        .ok()
+            "connect to the server itself",
+        )),
+        Pooler::Bypassed => Some(Finding::note(
+            "conn_string leads to a connection pooler, so driftless uses change_feed_conn_string instead",
+        )),
+    }
 }

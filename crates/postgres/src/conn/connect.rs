@@ -5,6 +5,8 @@
 //! login, driftless tries no other server. If the TLS handshake fails or `pg_hba.conf` refuses the connection (28000),
 //! `sslmode` may allow a second attempt with TLS switched off or on. After a wrong password driftless skips that
 //! second attempt, because it could send the password unencrypted.
+//!
+//! Invariant: no setting is made, and no session is handed out, in a server process that a [`pooler`] shares.
 
 use std::sync::Arc;
 
@@ -17,13 +19,14 @@ use tokio_postgres::error::SqlState;
 use crate::conn::auth::Credentials;
 use crate::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
 use crate::conn::dial::{self, Encryption, Failure};
-use crate::conn::login::{DriverLogin, Login, Role, WireLogin};
+use crate::conn::login::{DriverLogin, Login, Role, WireLogin, announced_pid};
 use crate::conn::pool::{Borrowed, Pool};
+use crate::conn::pooler::{self, Pooler};
 use crate::conn::query::Query as _;
-use crate::conn::replication::ReplicationConn;
-use crate::conn::session::Session;
+use crate::conn::replication::{QueryError, ReplicationConn};
+use crate::conn::session::{Session, assign, assign_in_process};
 use crate::conn::tls::TlsSetup;
-use crate::conn::{passfile, service, token, translate};
+use crate::conn::{errors, passfile, service, token, translate};
 use crate::options::{AuthMode, Options};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
@@ -41,12 +44,31 @@ struct Inner {
     /// Tells the sessions of this endpoint from others in the pool.
     login: Arc<str>,
     limits: Limits,
+    /// The endpoint of `change_feed_conn_string`, if that is set and this is the one of `conn_string`.
+    feed: Option<Endpoint>,
 }
+
+/// A new session that has its settings.
+struct PreparedSession {
+    client: Client,
+    /// The id of its server process.
+    pid: i32,
+    pooler: Pooler,
+}
+
+const PREPARE: &str = "prepare a session with PostgreSQL";
 
 impl Endpoint {
     /// Creates the endpoint from the connection string. The process environment supplies what the string leaves out.
     pub fn new(options: &Options) -> Result<Self> {
-        Self::of(options, &options.conn_string)
+        let feed = options
+            .change_feed_conn_string
+            .as_ref()
+            .map(|feed| Self::of(options, feed, None));
+        let feed = feed
+            .transpose()
+            .map_err(|error| error.about("`change_feed_conn_string`"))?;
+        Self::of(options, &options.conn_string, feed)
     }
 
     /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
@@ -57,10 +79,11 @@ impl Endpoint {
                 .change_feed_conn_string
                 .as_ref()
                 .unwrap_or(&options.conn_string),
+            None,
         )
     }
 
-    fn of(options: &Options, conn_string: &str) -> Result<Self> {
+    fn of(options: &Options, conn_string: &str, feed: Option<Self>) -> Result<Self> {
         let configured = options
             .secrets
             .iter()
@@ -76,6 +99,7 @@ impl Endpoint {
             pool,
             login,
             limits: options.timing.limits,
+            feed,
             ..Arc::unwrap_or_clone(plain.0)
         })))
     }
@@ -95,6 +119,7 @@ impl Endpoint {
             pool,
             login,
             limits,
+            feed: None,
         }))
     }
 
@@ -109,8 +134,10 @@ impl Endpoint {
             dbname: name.to_owned(),
             ..self.0.info.clone()
         };
+        let feed = self.0.feed.as_ref().map(|feed| feed.to_database(name));
         Self(Arc::new(Inner {
             info,
+            feed,
             pool: Pool::default(),
             ..(*self.0).clone()
         }))
@@ -130,21 +157,83 @@ impl Endpoint {
     /// until the client is dropped. Errors of certificates, tokens and logins are [`Fault::Refused`], because they
     /// can be temporary while credentials are rotated.
     pub async fn session(&self, session: &Session) -> Result<Client> {
-        Ok(self.log_in(session).await?.0)
+        Ok(self.log_in(session).await?.client)
     }
 
-    /// Also returns the id of the server process.
-    async fn log_in(&self, session: &Session) -> Result<(Client, i32)> {
-        let (client, text_settings) = self.connect(&DriverLogin).await?;
-        let settings = format!("{text_settings}; {}", session.statements());
-        let (set, pid) = tokio::join!(
-            client.batch_execute(&settings),
-            client.value("select pg_catalog.pg_backend_pid()", &[])
+    /// Logs in, and tells whether that has met a pooler.
+    pub(crate) async fn pooler(&self) -> Result<Pooler> {
+        Ok(self.log_in(&Session::ADMIN).await?.pooler)
+    }
+
+    /// Returns the endpoint of `change_feed_conn_string` if that is set, otherwise this one.
+    pub(crate) fn for_change_feed(&self) -> &Self {
+        self.0.feed.as_ref().unwrap_or(self)
+    }
+
+    /// Returns the endpoint at which another program gets a server process to itself.
+    pub(super) async fn unshared(&self) -> Result<&Self> {
+        Ok(match self.pooler().await? {
+            Pooler::Absent | Pooler::SessionMode => self,
+            Pooler::Bypassed => self.for_change_feed(),
+        })
+    }
+
+    async fn log_in(&self, session: &Session) -> Result<PreparedSession> {
+        let (client, mut settings) = self.connect(&DriverLogin).await?;
+        settings.extend(session.assignments());
+        let failed = |error| translate(&error, PREPARE);
+
+        let pid = announced_pid(&client)
+            .await
+            .map_err(|error| errors::lost(&error, PREPARE))?;
+        let assigned = client
+            .first_row(&assign_in_process(&settings, pid), &[])
+            .await
+            .map_err(failed)?;
+        if assigned.is_some() {
+            return Ok(PreparedSession {
+                client,
+                pid,
+                pooler: Pooler::Absent,
+            });
+        }
+
+        if let Some(feed) = &self.0.feed {
+            let direct = Box::pin(feed.log_in(session)).await?;
+            if pooler::is_same_database(&client, &direct.client).await? {
+                return Ok(PreparedSession {
+                    pooler: Pooler::Bypassed,
+                    ..direct
+                });
+            }
+        }
+
+        let verdict = Box::pin(self.require_session_mode(&client)).await;
+        verdict.map_err(|error| {
+            error.during(format!("use PostgreSQL at {}", self.0.info.targets[0]))
+        })?;
+        client
+            .batch_execute(&assign(&settings))
+            .await
+            .map_err(failed)?;
+        let pid = pooler::server_pid(&client).await?;
+        Ok(PreparedSession {
+            client,
+            pid,
+            pooler: Pooler::SessionMode,
+        })
+    }
+
+    /// Fails unless the pooler of `client` is in session mode.
+    async fn require_session_mode(&self, client: &Client) -> Result<()> {
+        let (second, _) = self.connect(&DriverLogin).await?;
+        let verdict = tokio::time::timeout(
+            self.0.limits.login,
+            pooler::refuse_shared_processes(client, &second),
         );
-        let pid = set
-            .and(pid)
-            .map_err(|error| translate(&error, "prepare a session with PostgreSQL"))?;
-        Ok((client, pid))
+        verdict.await.map_err(|_| {
+            Error::transient("its connection pooler has no free connection; enlarge the pool, or name the server itself")
+        })?
     }
 
     /// Returns an idle session, or else a new one, with the settings [`Session::ADMIN`].
@@ -156,10 +245,11 @@ impl Endpoint {
     pub(crate) async fn borrow_as(&self, settings: Session) -> Result<Borrowed> {
         let Inner { pool, login, .. } = &*self.0;
         let Some(mut session) = pool.take(login) else {
-            return Ok(pool.adopt(login, settings, self.log_in(&settings).await?));
+            let PreparedSession { client, pid, .. } = self.log_in(&settings).await?;
+            return Ok(pool.adopt(login, settings, (client, pid)));
         };
         if std::mem::replace(&mut session.settings, settings) != settings {
-            session.send(&settings.statements());
+            session.send(&assign(&settings.assignments()));
         }
         Ok(session)
     }
@@ -169,18 +259,35 @@ impl Endpoint {
         self.0.pool.clear();
     }
 
-    /// Connects to the database in replication mode.
+    /// Connects to the database in replication mode, with `change_feed_conn_string` if that is set.
     pub async fn replication(&self) -> Result<ReplicationConn> {
-        let mut conn = self.connect(&WireLogin { replication: true }).await?;
+        const ATTEMPT: &str = "prepare a replication connection to PostgreSQL";
+        let failed = |error: QueryError| error.during(ATTEMPT);
+        let mut conn = self.for_change_feed().connect(&WireLogin).await?;
         let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
-        let prepared = conn.simple_query(&settings).await;
-        prepared.map_err(|error| error.during("prepare a replication connection to PostgreSQL"))?;
-        Ok(conn)
-    }
 
-    /// Connects without the driver and without replication mode. The check for a connection pooler needs this.
-    pub async fn plain(&self) -> Result<ReplicationConn> {
-        self.connect(&WireLogin { replication: false }).await
+        let assigned = conn
+            .simple_query(&assign_in_process(&settings, conn.backend_pid))
+            .await
+            .map_err(failed)?;
+        if !assigned.is_empty() {
+            return Ok(conn);
+        }
+
+        // No pooler shares a WAL sender. But one may ignore the request for it, and lend an ordinary process.
+        match conn.simple_query("IDENTIFY_SYSTEM").await {
+            Err(error) if error.code() == Some(SqlState::SYNTAX_ERROR.code()) => {
+                return Err(Error::refused(format!(
+                    "cannot {ATTEMPT}: a connection pooler does not pass it on; name the server itself in \
+                     `change_feed_conn_string`"
+                )));
+            }
+            answer => answer.map_err(failed)?,
+        };
+        conn.simple_query(&assign(&settings))
+            .await
+            .map_err(failed)?;
+        Ok(conn)
     }
 
     async fn connect<L: Login>(&self, login: &L) -> Result<L::Conn> {

@@ -18,8 +18,15 @@ const BUNDLES: [&str; 3] = [
 ];
 
 impl Endpoint {
-    /// Makes `command` connect to this database.
+    /// Makes `command` connect to this database, in a server process that no pooler shares.
     pub(crate) async fn configure(&self, command: &mut Command) -> Result<()> {
+        Box::pin(self.unshared())
+            .await?
+            .pass_settings_to(command)
+            .await
+    }
+
+    async fn pass_settings_to(&self, command: &mut Command) -> Result<()> {
         let (info, tls) = (self.info(), &self.info().tls);
         let list = |part: fn(&Target) -> String| {
             Some(info.targets.iter().map(part).collect::<Vec<_>>().join(","))

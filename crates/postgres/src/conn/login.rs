@@ -7,6 +7,8 @@ use std::future::{Ready, ready};
 use std::io;
 
 use driftless_core::error::{Error, Fault, Result};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
 use tokio_postgres::config::{self, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -16,7 +18,7 @@ use crate::conn::conninfo::Target;
 use crate::conn::dial::Failure;
 use crate::conn::errors;
 use crate::conn::replication::ReplicationConn;
-use crate::conn::session::Session;
+use crate::conn::session::{Assignments, Session};
 use crate::conn::stream::Stream;
 
 /// Whether a server accepts writes, for matching `target_session_attrs`.
@@ -68,7 +70,7 @@ fn role_of(read_only: Option<&str>, standby: Option<&str>) -> Role {
 pub(crate) struct DriverLogin;
 
 impl Login for DriverLogin {
-    type Conn = (Client, String);
+    type Conn = (Client, Assignments);
 
     async fn login(
         &self,
@@ -124,11 +126,23 @@ impl Login for DriverLogin {
     }
 }
 
-/// Logs in without the driver, by speaking the wire protocol directly.
-pub(crate) struct WireLogin {
-    /// Whether the connection must accept replication commands.
-    pub replication: bool,
+/// Returns the process id that the peer has announced at the login. The driver reveals it only in a CancelRequest, so
+/// it writes one to a local socket. Nothing reaches the server.
+pub(super) async fn announced_pid(client: &Client) -> io::Result<i32> {
+    let (writer, mut request) = UnixStream::pair()?;
+    let token = client.cancel_token();
+    token
+        .cancel_query_raw(Stream::Unix(writer), AlreadyEncrypted)
+        .await
+        .map_err(io::Error::other)?;
+
+    let _length = request.read_i32().await?;
+    let _request_code = request.read_i32().await?;
+    request.read_i32().await
 }
+
+/// Logs in for replication, without the driver, by speaking the wire protocol directly.
+pub(crate) struct WireLogin;
 
 impl Login for WireLogin {
     type Conn = ReplicationConn;
@@ -145,12 +159,10 @@ impl Login for WireLogin {
             ("database", credentials.info.dbname.as_str()),
             ("client_encoding", "UTF8"),
             ("application_name", credentials.application_name),
+            ("replication", "database"),
         ];
         if let Some(options) = &credentials.info.options {
             parameters.push(("options", options));
-        }
-        if self.replication {
-            parameters.push(("replication", "database"));
         }
         let started = auth::start(&mut conn, &parameters, credentials).await;
         started

@@ -1,4 +1,4 @@
-//! Runs commands on an authenticated connection that bypasses the driver, usually in replication mode.
+//! Runs commands on an authenticated connection that bypasses the driver, in replication mode.
 //!
 //! It speaks PostgreSQL's frontend/backend protocol 3.0, "Simple Query" and "Streaming Replication Protocol". Commands
 //! return rows of text (IDENTIFY_SYSTEM, CREATE_REPLICATION_SLOT, plain SQL). To start replication, `stream::receiver`

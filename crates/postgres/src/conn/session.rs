@@ -2,11 +2,31 @@
 //!
 //! Invariant: values read as text have the same form, whatever the defaults of server, database or role are. If a row
 //! security policy would hide rows, the server reports an error; the copy never silently lacks them. driftless applies
-//! the settings with `SET`, because poolers refuse start-up options.
+//! the settings with a query, because poolers refuse start-up options.
 
 use std::time::Duration;
 
 use crate::conn::replication::version_num;
+
+/// Names and values of a server's parameters. Neither comes from outside, so they need no quoting.
+pub(super) type Assignments = Vec<(&'static str, String)>;
+
+/// Returns the query that makes `assignments` for the rest of the session.
+pub(super) fn assign(assignments: &Assignments) -> String {
+    let calls: Vec<_> = assignments
+        .iter()
+        .map(|(name, value)| format!("pg_catalog.set_config('{name}', '{value}', false)"))
+        .collect();
+    format!("select {}", calls.join(", "))
+}
+
+/// Like [`assign`], but only in the server process `pid`. In any other, the query changes nothing and has no row.
+pub(super) fn assign_in_process(assignments: &Assignments, pid: i32) -> String {
+    format!(
+        "{} where pg_catalog.pg_backend_pid() = {pid}",
+        assign(assignments)
+    )
+}
 
 /// Settings of one session. `None` means no timeout, whatever the server's default is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,41 +70,51 @@ impl Session {
         read_only: false,
     };
 
-    /// Returns the statements that give values the same text form at every server. `parameter` looks up a parameter
+    /// Returns the settings that give values the same text form at every server. `parameter` looks up a parameter
     /// that the server has reported.
     ///
     /// A database with encoding SQL_ASCII can hold bytes that are not valid UTF-8, so its sessions get and send bytes
     /// unchanged. JIT is off: for queries over many tables, compiling takes longer than running them.
-    pub(crate) fn text_settings<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> String {
+    pub(super) fn text_settings<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Assignments {
         let version = version_num(parameter("server_version").unwrap_or_default());
-        let mut sql = String::from(
-            "set datestyle = 'ISO, YMD'; set intervalstyle = 'postgres'; set timezone = 'UTC'; \
-             set extra_float_digits = 3; set bytea_output = 'hex'; set lc_monetary = 'C'; \
-             set standard_conforming_strings = on; set client_min_messages = 'warning'; set row_security = off; \
-             set jit = off",
-        );
+        let mut settings = vec![
+            ("datestyle", "ISO, YMD"),
+            ("intervalstyle", "postgres"),
+            ("timezone", "UTC"),
+            ("extra_float_digits", "3"),
+            ("bytea_output", "hex"),
+            ("lc_monetary", "C"),
+            ("standard_conforming_strings", "on"),
+            ("client_min_messages", "warning"),
+            ("row_security", "off"),
+            ("jit", "off"),
+        ];
         if parameter("server_encoding") == Some("SQL_ASCII") {
-            sql.push_str("; set client_encoding = 'SQL_ASCII'");
+            settings.push(("client_encoding", "SQL_ASCII"));
         }
         if version >= 140_000 {
-            sql.push_str("; set idle_session_timeout = 0");
+            settings.push(("idle_session_timeout", "0"));
         }
         if version >= 170_000 {
-            sql.push_str("; set transaction_timeout = 0");
+            settings.push(("transaction_timeout", "0"));
         }
-        sql
+        settings
+            .into_iter()
+            .map(|(name, value)| (name, value.to_owned()))
+            .collect()
     }
 
-    /// Returns the statements that apply these settings.
-    pub(super) fn statements(&self) -> String {
-        let ms = |limit: Option<Duration>| limit.map_or(0, |limit| limit.as_millis());
-        format!(
-            "set statement_timeout = {}; set lock_timeout = {}; \
-             set idle_in_transaction_session_timeout = {}; set default_transaction_read_only = {}",
-            ms(self.statement),
-            ms(self.lock),
-            ms(self.idle_in_transaction),
-            if self.read_only { "on" } else { "off" },
-        )
+    /// Returns these settings as the server names them.
+    pub(super) fn assignments(&self) -> Assignments {
+        let ms = |limit: Option<Duration>| limit.map_or(0, |limit| limit.as_millis()).to_string();
+        vec![
+            ("statement_timeout", ms(self.statement)),
+            ("lock_timeout", ms(self.lock)),
+            (
+                "idle_in_transaction_session_timeout",
+                ms(self.idle_in_transaction),
+            ),
+            ("default_transaction_read_only", self.read_only.to_string()),
+        ]
     }
 }

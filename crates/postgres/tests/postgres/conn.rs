@@ -454,7 +454,7 @@ async fn connect_timeout_covers_the_question_for_the_servers_role() {
             "host=127.0.0.1 port={} {login} target_session_attrs=primary",
             proxy.port
         ));
-        let attempt = tokio::time::timeout(Duration::from_secs(60), endpoint.plain()).await;
+        let attempt = tokio::time::timeout(Duration::from_secs(60), endpoint.replication()).await;
         let connected = attempt
             .unwrap_or_else(|_| panic!("no timeout after {hundreds}00 bytes"))
             .is_ok();

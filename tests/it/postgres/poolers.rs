@@ -1,0 +1,144 @@
+//! No session state of driftless, or of `pg_dump`, reaches another client of a connection pooler.
+
+use driftless_testkit::pg;
+use driftless_testkit::pgbouncer::PgBouncer;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, assert_same, items, now_us};
+use driftless_testkit::until::PATIENCE;
+
+use crate::promote::{assert_says, cluster_items};
+
+/// In turn, so that a client meets each server process.
+const IN_TURN: &[&str] = &["pool_mode = transaction", "server_round_robin = 1"];
+
+/// Fails if a server process of the pool has a setting, a prepared statement or a lock of an earlier client.
+#[track_caller]
+fn assert_untouched(pooler: &PgBouncer, db: &PgDb) {
+    // PgBouncer itself sets these two for each client.
+    const STATE: &str = "select name from pg_settings \
+        where source = 'session' and name not in ('application_name', 'client_encoding') \
+        union all select statement from pg_prepared_statements \
+        union all select locktype from pg_locks where locktype = 'advisory' and pid = pg_backend_pid()";
+    let processes =
+        db.run("select count(*) from pg_stat_activity where datname = current_database()");
+    for _ in 0..processes.parse::<u32>().unwrap() {
+        assert_eq!(pooler.psql(&db.name, STATE), "");
+    }
+}
+
+/// The keys of a side behind `pooler`, with the server itself for the change feed.
+fn beside(pooler: &PgBouncer, db: &PgDb) -> String {
+    let pooled = pooler.url(&db.name);
+    format!(
+        "type: postgresql, conn_string: {pooled:?}, change_feed_conn_string: {:?}",
+        db.url()
+    )
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_cluster_behind_poolers_fails_over_and_back_and_leaves_their_sessions_alone() {
+    let source = PgDb::create(pg::primary(), "pooled", &cluster_items());
+    let sink = PgDb::empty(pg::secondary(), "pooled");
+    let source_pooler = PgBouncer::start(source.server, IN_TURN);
+    let sink_pooler = PgBouncer::start(sink.server, IN_TURN);
+    let src = beside(&source_pooler, &source);
+    let dst = beside(&sink_pooler, &sink);
+    let site = Site::new(
+        "pooled",
+        &format!("name: pooled\nsrc: {{ {src} }}\ndst: {{ {dst} }}"),
+    );
+
+    let checked = site.run("check", &["-v"]);
+    assert_untouched(&source_pooler, &source);
+    assert_says(&checked, 0, &["uses change_feed_conn_string instead"]);
+
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source_pooler.psql(&source.name, "update kv set revision = gen_random_uuid()");
+    site.until_caught_up(PATIENCE);
+    site.done("verify", &[]);
+    assert!(running.stop(PATIENCE).success());
+    site.done("promote", &[]);
+
+    sink_pooler.psql(&sink.name, "update kv set revision = gen_random_uuid()");
+    site.done("failback", &[]);
+    assert_same(&sink.dump(now_us()), &source.dump(now_us()));
+    assert_untouched(&source_pooler, &source);
+    assert_untouched(&sink_pooler, &sink);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn pg_dump_and_pg_restore_go_around_a_pooler() {
+    let source = PgDb::empty(pg::primary(), "dumped");
+    let sink = PgDb::empty(pg::secondary(), "dumped");
+    source.run(
+        "create table t (id int primary key); insert into t values (1); create view v as table t",
+    );
+    let source_pooler = PgBouncer::start(source.server, IN_TURN);
+    let sink_pooler = PgBouncer::start(sink.server, IN_TURN);
+    let src = beside(&source_pooler, &source);
+    let dst = beside(&sink_pooler, &sink);
+    let yaml = format!(
+        "src: {{ {src}, layout: raw, tables: ['public.*'] }}\ndst: {{ {dst}, layout: raw }}"
+    );
+
+    Site::new("dumped", &yaml).done("clone", &[]);
+    assert_untouched(&source_pooler, &source);
+    assert_untouched(&sink_pooler, &sink);
+    assert_eq!(sink_pooler.psql(&sink.name, "table v"), "1");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn every_command_refuses_a_pooler_that_shares_sessions() {
+    let source = PgDb::create(pg::primary(), "shared", &items(5));
+    let sink = PgDb::empty(pg::primary(), "shared");
+    let direct = source.server.port;
+    for settings in [
+        IN_TURN,
+        &["pool_mode = statement", "default_pool_size = 1"],
+        &[
+            "pool_mode = transaction",
+            "ignore_startup_parameters = replication",
+        ],
+    ] {
+        let pooler = PgBouncer::start(source.server, settings);
+        // A change feed in another database is no way around.
+        let misled = beside(&pooler, &sink).replace(&sink.url(), &source.url());
+        for (src, dst) in [
+            (source.yaml_by(direct), sink.yaml_by(pooler.port)),
+            (source.yaml_by(direct), format!("{{ {misled} }}")),
+            (source.yaml_by(pooler.port), sink.yaml_by(direct)),
+        ] {
+            let site = Site::new("shared", &format!("src: {src}\ndst: {dst}"));
+            for (verb, code) in [("check", 1), ("clone", 2), ("run", 2)] {
+                let refused = site.run(verb, &[]);
+                assert_untouched(&pooler, &source);
+                assert_untouched(&pooler, &sink);
+                assert_says(&refused, code, &["pooler"]);
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_pooler_in_session_mode_is_used() {
+    let source = PgDb::create(pg::primary(), "session", &items(5));
+    let sink = PgDb::empty(pg::primary(), "session");
+    let pooler = PgBouncer::start(
+        source.server,
+        &["pool_mode = session", "server_round_robin = 1"],
+    );
+    let yaml = format!(
+        "src: {}\ndst: {}",
+        source.yaml_by(pooler.port),
+        sink.yaml_by(pooler.port)
+    );
+
+    Site::new("session", &yaml).done("clone", &[]);
+    assert_same(&source.dump(now_us()), &sink.dump(now_us()));
+    assert_untouched(&pooler, &source);
+}
