@@ -228,10 +228,14 @@ impl Findings {
         if !self.has_no_errors("dst") {
             return;
         }
-        // A destination that does not exist yet holds nothing to check.
+        // Of a destination that does not exist yet, only the server can be checked.
         if let Some(database) = &route.sink.database
             && !database.exists().await.unwrap_or(true)
         {
+            match standby::server_findings(config, &route).await {
+                Ok(findings) => self.add_all("standby", findings),
+                Err(error) => self.error("dst", &error),
+            }
             return;
         }
         if self.has_answered("src")

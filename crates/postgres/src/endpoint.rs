@@ -168,6 +168,14 @@ impl Inspect for Server {
         })
     }
 
+    fn next_lineage<'a>(&'a self, known: &'a str) -> Fut<'a, Option<(String, Checkpoint)>> {
+        Box::pin(admin::rollback::next_lineage(
+            &self.endpoint,
+            &self.options,
+            known,
+        ))
+    }
+
     fn rollback<'a>(
         &'a self,
         lineage: Option<&'a str>,
@@ -182,11 +190,19 @@ impl Inspect for Server {
     }
 
     fn server_findings<'a>(&'a self, storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
-        Box::pin(admin::server_role::findings(
-            &self.endpoint,
-            &self.options,
-            storage,
-        ))
+        Box::pin(async {
+            let endpoint = admin::database::or_maintenance(&self.endpoint).await?;
+            let mut findings =
+                admin::server_role::findings(&endpoint, &self.options, storage).await?;
+            if !self.options.is_audit {
+                findings.extend(admin::change_feed::obstacle(endpoint.for_change_feed()).await);
+            }
+            Ok(findings)
+        })
+    }
+
+    fn missing_change_feed(&self) -> Fut<'_, Option<String>> {
+        Box::pin(admin::change_feed::missing(self.endpoint.for_change_feed()))
     }
 
     fn findings(&self) -> Fut<'_, Vec<Finding>> {

@@ -10,9 +10,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{Finding, Retention};
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::{self, ClusterSettings};
-use driftless_teleport::standby::{
-    Review, Standby, rotations, version_mismatch, with_audit_settings,
-};
+use driftless_teleport::standby::{Review, rotations, version_mismatch, with_audit_settings};
 use serde_json::Value;
 
 use crate::config::{Config, Pipeline};
@@ -38,24 +36,12 @@ pub(crate) struct Reviewed {
 /// # Errors
 /// When the destination does not answer.
 pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Result<Reviewed> {
-    let (pipeline, unknown) = (&route.pipeline, Standby::default());
-    if !(route.is_cluster() || pipeline.is_audit())
-        || route.sink.control.is_none()
-        || pipeline.rules.profile.is_some()
-    {
+    if !may_get_auth_servers(route) {
         return Ok(Reviewed::default());
     }
-    // After a failback, the cluster returns to the servers and the files that it came from.
-    let standby = if pipeline.is_reversed {
-        &unknown
-    } else {
-        &config.standby.servers
-    };
-    let mut findings = route
-        .sink
-        .inspector
-        .server_findings(&standby.storage(pipeline.is_audit(), pipeline.dst.backend().0))
-        .await?;
+    let pipeline = &route.pipeline;
+    let standby = &config.standby.servers;
+    let mut findings = server_findings(config, route).await?;
     if pipeline.is_audit() {
         return Ok(Reviewed {
             storage: Value::Null,
@@ -112,6 +98,31 @@ pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Res
         storage: replica,
         findings,
     })
+}
+
+/// The part of [`review`] that needs no items: what the destination's server lacks for the auth servers.
+pub(crate) async fn server_findings(config: &Config, route: &Route) -> Result<Vec<Finding>> {
+    if !may_get_auth_servers(route) {
+        return Ok(Vec::new());
+    }
+    let pipeline = &route.pipeline;
+    // After a failback, the cluster returns to the servers and the files that it came from.
+    let storage = if pipeline.is_reversed {
+        Value::Null
+    } else {
+        config
+            .standby
+            .servers
+            .storage(pipeline.is_audit(), pipeline.dst.backend().0)
+    };
+    route.sink.inspector.server_findings(&storage).await
+}
+
+/// Whether the cluster's auth servers would use the destination of `route` after a promotion.
+fn may_get_auth_servers(route: &Route) -> bool {
+    (route.is_cluster() || route.pipeline.is_audit())
+        && route.sink.control.is_some()
+        && route.pipeline.rules.profile.is_none()
 }
 
 /// Returns the keys of `storage:` with which auth servers use one side of `state`, and of the pipelines beside it.

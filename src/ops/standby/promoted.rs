@@ -21,6 +21,7 @@ use super::steps::{self, Step};
 use crate::config::Config;
 use crate::ops::promote::{Receipt, Replica};
 use crate::ops::route::Route;
+use crate::ops::status::in_time;
 
 /// LIMIT: how long `on_promote` may take. A change in Route 53 takes about a minute.
 const HOOK: Duration = Duration::from_secs(300);
@@ -144,7 +145,8 @@ impl Promoted {
         }
     }
 
-    /// Waits until an auth server runs on each promoted cluster's backend. Then asks the cluster's proxy.
+    /// Waits until an auth server runs on each promoted cluster's backend, and follows its changes. Then asks the
+    /// cluster's proxy.
     ///
     /// # Errors
     /// Transient, if none comes within `patience`. Corrupt, if it has replaced an authority.
@@ -179,6 +181,7 @@ impl Promoted {
                 patience.as_secs()
             ))
         };
+        let begun = Instant::now();
         let server = tokio::time::timeout(patience, new_server(&route, receipt))
             .await
             .map_err(none)??;
@@ -190,6 +193,19 @@ impl Promoted {
             return Err(Error::corrupt(format!(
                 "cannot confirm cluster {cluster}: auth server {server} runs with other authorities than the promoted \
                  ones ({replaced}), so it refuses every client; stop it, and check its `cluster_name`"
+            )));
+        }
+        if let Some(sign) =
+            wait_for_change_feed(&route, patience.saturating_sub(begun.elapsed())).await?
+        {
+            let causes = super::server_findings(&self.config, &route).await?;
+            let advice = causes.first().map_or_else(
+                || "its log has the reason".to_owned(),
+                |cause| format!("{}: {}", cause.what, cause.advice),
+            );
+            return Err(Error::transient(format!(
+                "cannot confirm cluster {cluster}: auth server {server} runs, but ignores new locks, because {sign}; \
+                 {advice}; the promotion stands, so correct that and run `promote --wait` again"
             )));
         }
         let proxy = self
@@ -237,6 +253,33 @@ async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
         }
         if hint.take_if(|due| Instant::now() > *due).is_some() {
             tracing::warn!("no auth server yet; if you have started one, {CAUSES}");
+        }
+        tokio::time::sleep(route.timing.periods.tick).await;
+    }
+}
+
+/// Waits until an auth server follows the changes of the promoted backend. Returns the sign that none does, if that is
+/// still so after `patience`.
+async fn wait_for_change_feed(route: &Route, patience: Duration) -> Result<Option<String>> {
+    let begun = Instant::now();
+    let mut hint_after = Some(route.timing.limits.progress);
+    loop {
+        let answer = in_time(route, route.sink.inspector.missing_change_feed()).await;
+        match &answer {
+            _ if begun.elapsed() >= patience => return answer,
+            Ok(Some(sign)) => {
+                if hint_after
+                    .take_if(|after| begun.elapsed() > *after)
+                    .is_some()
+                {
+                    tracing::warn!(
+                        "an auth server runs, but ignores new locks, because {sign}; see its log"
+                    );
+                }
+            }
+            // The remedy may be a restart of the backend.
+            Err(error) if error.fault().is_transient() => {}
+            Ok(None) | Err(_) => return answer,
         }
         tokio::time::sleep(route.timing.periods.tick).await;
     }

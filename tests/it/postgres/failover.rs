@@ -294,3 +294,109 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     second.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
 }
+
+/// A pipeline whose slot is copied to the standby of its source.
+struct SynchronizedSlot {
+    site: Site,
+    primary: PgDb,
+    standby: PgDb,
+    copy: PgDb,
+}
+
+impl SynchronizedSlot {
+    fn follow(name: &str) -> (Self, Running) {
+        let primary = PgDb::create(pg::recent(name), name, &items(5));
+        let standby = PgDb {
+            server: primary.server.synchronizing_standby("standby"),
+            name: primary.name.clone(),
+        };
+        let copy = PgDb::empty(pg::secondary(), name);
+        let src = either([primary.server, standby.server], &primary.name);
+        let (site, running) = follow(name, &src, &copy.yaml_by(copy.server.port));
+        site.wait("the standby has the slot", PATIENCE, || {
+            // The standby keeps a slot only when that has passed its own horizon.
+            primary.run("select pg_log_standby_snapshot()");
+            standby.run("select count(*) from pg_replication_slots where synced and not temporary")
+                == "1"
+        });
+        (
+            Self {
+                site,
+                primary,
+                standby,
+                copy,
+            },
+            running,
+        )
+    }
+
+    /// Writes to the promoted standby, and waits until the replica has that.
+    fn replicate(&self, key: &str) {
+        self.standby.put(&item(key));
+        self.site.wait(&format!("{key} arrives"), PATIENCE, || {
+            count(self.copy.server, &self.copy.name, key) == "1"
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_failover_slot_goes_on_without_a_gap_and_its_later_loss_is_no_rollback() {
+    let (case, running) = SynchronizedSlot::follow("switchover");
+    let SynchronizedSlot {
+        site,
+        primary,
+        standby,
+        copy,
+    } = &case;
+    primary.server.stop();
+    site.wait("the standby is refused", PATIENCE, || {
+        site.log().contains("has only a copy of the slot")
+    });
+    standby.run("select pg_promote()");
+    case.replicate("/after-the-switchover");
+    assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 0, "{}", site.log());
+    site.done("check", &[]);
+
+    site.wait("the checkpoint names the new timeline", PATIENCE, || {
+        copy.run("select partition from driftless.position")
+            .contains("@00000002")
+    });
+    assert!(running.stop(PATIENCE).success());
+    until("the slot is free", || {
+        standby.run("select active from pg_replication_slots") == "f"
+    });
+    standby.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
+    site.done("check", &[]);
+
+    let _running = site.start("run", &[]);
+    case.replicate("/after-the-gap");
+    assert_eq!(site.until_caught_up(PATIENCE)["gaps"], 1, "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_failover_slot_does_not_hide_a_lost_transaction() {
+    let (case, running) = SynchronizedSlot::follow("lossy");
+    let SynchronizedSlot {
+        site,
+        primary,
+        standby,
+        copy,
+    } = &case;
+    standby.run("select pg_promote()");
+    primary.put(&item("/lost"));
+    site.until_caught_up(PATIENCE);
+
+    // The new timeline passes the replica's position.
+    standby.run("select pg_switch_wal()");
+    standby.put(&item("/later"));
+    primary.server.kill();
+    let hold = crate::brake::held(site);
+    assert!(hold.to_string().contains("it left timeline 1"), "{hold}");
+    assert_eq!(count(copy.server, &copy.name, "/lost"), "1");
+
+    site.done("resume", &[]);
+    case.replicate("/after-the-hold");
+    assert!(running.stop(PATIENCE).success());
+}

@@ -3,6 +3,7 @@
 mod alone;
 mod altered;
 mod buffered;
+mod change_feed;
 mod check;
 mod connecting;
 mod failover;

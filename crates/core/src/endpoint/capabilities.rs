@@ -23,6 +23,13 @@ pub trait Inspect: Send + Sync {
         Box::pin(async { Ok(None) })
     }
 
+    /// Returns the lineage into which the stream has gone on from the `known` one without a loss, as after a switchover
+    /// of the source's server, and the checkpoint from which it holds. `None` if there is none. While the stream is
+    /// on its way there, this waits.
+    fn next_lineage<'a>(&'a self, _known: &'a str) -> Fut<'a, Option<(String, Checkpoint)>> {
+        Box::pin(async { Ok(None) })
+    }
+
     /// Returns the sign that the source has gone back in time, if it shows one. A replica has `reached` this
     /// checkpoint, and has recorded this `lineage`.
     fn rollback<'a>(
@@ -42,6 +49,12 @@ pub trait Inspect: Send + Sync {
     /// use it, and is null if these are unknown.
     fn server_findings<'a>(&'a self, _storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
         Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Returns the sign that no server of a cluster follows the changes of this destination. `None` if one does, or if
+    /// the backend does not show its readers.
+    fn missing_change_feed(&self) -> Fut<'_, Option<String>> {
+        Box::pin(async { Ok(None) })
     }
 
     /// Returns why the source's clients would fail on this destination, which has `reached` this checkpoint, and what to

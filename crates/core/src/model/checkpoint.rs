@@ -92,6 +92,14 @@ impl Checkpoint {
             .filter_map(|(partition, position)| Some((CheckpointEntry::of(partition)?, position)))
     }
 
+    /// Returns the source's lineage, if one is recorded.
+    pub fn lineage(&self) -> Option<&str> {
+        self.entries().find_map(|(entry, _)| match entry {
+            CheckpointEntry::Lineage(text) => Some(text),
+            _ => None,
+        })
+    }
+
     /// Returns whether a position of the source lies in the middle of a transaction.
     pub fn is_within_transaction(&self) -> bool {
         self.iter()

@@ -72,7 +72,7 @@ pub enum CheckpointEntry<'a> {
     Heartbeat(&'a str),
     /// The hash of the source's identity.
     Source(&'a str),
-    /// The source's lineage when the snapshot position was taken.
+    /// The source's lineage when the snapshot position was taken, or the one into which the stream has gone on since.
     Lineage(&'a str),
 }
 

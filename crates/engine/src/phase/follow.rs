@@ -19,6 +19,7 @@ use crate::flow::resync_handoff::Handoff;
 use crate::phase::consistency::{
     Consistency, declare_consistent, publish_state, record_consistent,
 };
+use crate::phase::lineage_watch::LineageWatch;
 use crate::phase::resync::Comparer;
 use crate::phase::stale_tables::{self, Refitted};
 use crate::phase::{covered_tables, hold, snapshot};
@@ -38,8 +39,8 @@ pub(crate) enum Ended {
 enum Wakeup {
     Batch(Batch),
     Compared(Result<Tally>),
-    /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, or the source's
-    /// head in `SideTasks::answer`.
+    /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, the source's
+    /// head in `SideTasks::answer`, or its new lineage.
     Noted,
     /// The result of building the sink's deferred keys and indexes.
     Built(Result<()>),
@@ -75,6 +76,7 @@ struct SideTasks<'p> {
     refitting: Option<Fut<'p, Refitted>>,
     refitted: Option<Refitted>,
     consistency: Consistency,
+    lineage: LineageWatch<'p>,
 }
 
 /// Follows the source's open stream `tail` and resyncs the `refitted` tables. Sets `made_progress` once the sink is
@@ -121,6 +123,7 @@ pub(crate) async fn run(
                 return claimed.flush().await.map(|()| Ended::Refitted(next));
             }
         }
+        tasks.lineage.record(claimed)?;
         tasks.request_needed_head(claimed);
         record_consistent(claimed, &mut tasks.consistency, refitted)?;
         if matches!(tasks.consistency, Consistency::Recording(_)) {
@@ -215,6 +218,7 @@ impl<'p> SideTasks<'p> {
             refitting: None,
             refitted: None,
             consistency,
+            lineage: LineageWatch::new(claimed),
         }
     }
 
@@ -241,6 +245,7 @@ impl<'p> SideTasks<'p> {
             built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
             refitted = wait(&mut self.refitting) => Ok(Wakeup::Refitted(refitted)),
             tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
+            () = self.lineage.found() => Ok(Wakeup::Noted),
             batch = tail.next() => Ok(Wakeup::Batch(batch?)),
             request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
         }

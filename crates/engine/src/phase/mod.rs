@@ -6,6 +6,7 @@ pub(crate) mod covered_tables;
 pub(crate) mod follow;
 pub(crate) mod gap;
 pub(crate) mod hold;
+mod lineage_watch;
 pub(crate) mod resync;
 pub(crate) mod snapshot;
 pub(crate) mod stale_tables;

@@ -65,14 +65,7 @@ pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Op
         return Ok(None);
     };
     let frontier = record.frontier();
-    let lineage = frontier.entries().find_map(|(entry, _)| {
-        if let CheckpointEntry::Lineage(text) = entry {
-            Some(text)
-        } else {
-            None
-        }
-    });
-    source.rollback(lineage, &frontier.tail()).await
+    source.rollback(frontier.lineage(), &frontier.tail()).await
 }
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.

@@ -65,11 +65,11 @@ impl Facts {
         })
     }
 
-    fn text(&self, name: &str) -> &str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         self.settings.get(name).map_or("", String::as_str)
     }
 
-    fn number(&self, name: &str) -> i64 {
+    pub(crate) fn number(&self, name: &str) -> i64 {
         self.text(name).parse().unwrap_or(0)
     }
 
@@ -109,6 +109,38 @@ impl Facts {
         }
     }
 
+    /// Returns instructions for setting `wal_level` to `logical`.
+    pub(crate) fn how_to_enable_decoding(&self) -> String {
+        match self.provider() {
+            Provider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance".to_owned(),
+            Provider::Google => "set the database flag cloudsql.logical_decoding = on (AlloyDB: \
+                alloydb.logical_decoding), then restart the instance".to_owned(),
+            Provider::SelfHosted | Provider::Azure => self.how_to_set("wal_level", "logical", true),
+        }
+    }
+
+    /// Returns the statement that lets driftless's role use replication slots.
+    pub(crate) fn how_to_allow_replication(&self) -> String {
+        let role = quoted(&self.role);
+        match self.provider() {
+            Provider::Rds => format!("grant rds_replication to {role};"),
+            Provider::SelfHosted | Provider::Azure | Provider::Google => {
+                format!("alter role {role} replication;")
+            }
+        }
+    }
+
+    /// Returns instructions for allowing the output plugin `name`, beside those that are allowed now.
+    pub(crate) fn how_to_allow_plugin(&self, name: &str) -> String {
+        const SETTING: &str = "output_plugin_libraries";
+        match self.settings.get(SETTING).map(String::as_str) {
+            // An ordinary role cannot read the list.
+            None => format!("add {name} to the server's setting {SETTING}"),
+            Some("" | "\"\"") => self.how_to_set(SETTING, name, false),
+            Some(others) => self.how_to_set(SETTING, &format!("{others}, {name}"), false),
+        }
+    }
+
     /// Returns instructions for letting driftless change `settings`, which only superusers may change by default.
     pub(crate) fn how_to_allow(&self, settings: &str) -> String {
         if self.number("server_version_num") < 150_000 {
@@ -141,21 +173,11 @@ pub(crate) fn version(facts: &Facts) -> Finding {
 pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();
     let level = facts.text("wal_level");
-    let fix = match facts.provider() {
-        Provider::Rds => {
-            "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance"
-        }
-        Provider::Google => {
-            "set the database flag cloudsql.logical_decoding = on (AlloyDB: alloydb.logical_decoding), then restart \
-             the instance"
-        }
-        Provider::SelfHosted | Provider::Azure => &facts.how_to_set("wal_level", "logical", true),
-    };
     findings.push(match level {
         "logical" => Finding::note("wal_level is logical"),
         _ => Finding::error(
             format!("wal_level is {level}: driftless cannot follow changes"),
-            fix,
+            facts.how_to_enable_decoding(),
         ),
     });
     if facts.standby && facts.number("server_version_num") < 160_000 {
@@ -184,7 +206,7 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
     {
         findings.push(Finding::error(
             "output_plugin_libraries lacks pgoutput, the only output plugin that driftless can read",
-            facts.how_to_set("output_plugin_libraries", "pgoutput, test_decoding", false),
+            facts.how_to_allow_plugin("pgoutput"),
         ));
     }
     let timeout = facts.number("wal_sender_timeout");
@@ -347,7 +369,7 @@ mod tests {
             (
                 &[("output_plugin_libraries", "test_decoding, wal2json")],
                 Level::Error,
-                "pgoutput, test_decoding",
+                "= test_decoding, wal2json, pgoutput;",
             ),
             (
                 &[("max_slot_wal_keep_size", "-1")],

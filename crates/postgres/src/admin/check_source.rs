@@ -17,12 +17,7 @@ use crate::shape::Shape;
 /// Checks whether the role may open a replication connection, by trying it.
 pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let role = quoted(&facts.role);
-    let fix = match facts.provider() {
-        Provider::Rds => format!("grant rds_replication to {role};"),
-        Provider::SelfHosted | Provider::Azure | Provider::Google => {
-            format!("alter role {role} replication;")
-        }
-    };
+    let fix = facts.how_to_allow_replication();
     let pooled = |error: &Error| error.to_string().contains("08P01");
     match endpoint.replication().await {
         Ok(_) => Finding::note(format!("role {role} may replicate")),

@@ -43,6 +43,16 @@ async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Cl
     }
 }
 
+/// Returns `endpoint`, or database `postgres` of the same server while its own does not exist.
+pub(crate) async fn or_maintenance(endpoint: &Endpoint) -> Result<Endpoint> {
+    match endpoint.borrow().await {
+        Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
+            Ok(endpoint.to_database(MAINTENANCE_DATABASE))
+        }
+        session => session.map(Borrowed::give_back).map(|()| endpoint.clone()),
+    }
+}
+
 /// Creates the endpoint's database if it does not exist.
 ///
 /// # Errors

@@ -9,6 +9,7 @@
 //!
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
 
+pub(crate) mod change_feed;
 pub mod check;
 pub(crate) mod database;
 pub(crate) mod facts;

@@ -17,6 +17,18 @@ pub(crate) async fn lineage(
     options: &Options,
     identity: &str,
 ) -> Result<String> {
+    let (table, timeline) = table_and_timeline(endpoint).await?;
+    // Raw tables come and go.
+    let table = if options.layout == Layout::Cluster {
+        table
+    } else {
+        0
+    };
+    Ok(format!("{identity}/{table}@{timeline}"))
+}
+
+/// Returns the object id of Teleport's table, and the timeline in eight hexadecimal digits.
+async fn table_and_timeline(endpoint: &Endpoint) -> Result<(u32, String)> {
     const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
         case when not pg_catalog.pg_is_in_recovery() \
         then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
@@ -37,13 +49,46 @@ pub(crate) async fn lineage(
             .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server"))?,
     };
     client.give_back();
-    // Raw tables come and go.
-    let table = if options.layout == Layout::Cluster {
-        table
-    } else {
-        0
+    Ok((table, timeline))
+}
+
+/// If the server has left the timeline of the lineage `known`, waits until the slot is confirmed in the new one. Returns
+/// the new lineage and the slot's position. Only the slot shows that the switch has lost nothing, and it may get lost.
+pub(crate) async fn next_lineage(
+    endpoint: &Endpoint,
+    options: &Options,
+    known: &str,
+) -> Result<Option<(String, Checkpoint)>> {
+    let Some((objects, known_timeline)) = known.split_once('@') else {
+        return Ok(None);
     };
-    Ok(format!("{identity}/{table}@{timeline}"))
+    let (_, timeline) = table_and_timeline(endpoint).await?;
+    if timeline.is_empty() || timeline == known_timeline {
+        return Ok(None);
+    }
+
+    // This session ends with its server, so the wait cannot outlast another failover.
+    let client = endpoint.for_change_feed().borrow().await?;
+    let mut conn = endpoint.replication().await?;
+    let identity = head::identify(&mut conn).await?;
+    let Some(fork) = head::ancestors(&mut conn, identity.timeline).await?.pop() else {
+        return Ok(None);
+    };
+    drop(conn);
+
+    let name = options.slot();
+    while let Some(confirmed) = slot::inspect(&client, &name)
+        .await?
+        .and_then(|slot| slot.confirmed)
+    {
+        if confirmed > fork.at {
+            client.give_back();
+            let lineage = format!("{objects}@{:08X}", identity.timeline);
+            return Ok(Some((lineage, identity.checkpoint(&name, confirmed))));
+        }
+        tokio::time::sleep(options.timing.periods.tick).await;
+    }
+    Ok(None)
 }
 
 /// Returns the sign that the database lacks changes up to `reached`. Its lineage was `known` then, and is `now`.

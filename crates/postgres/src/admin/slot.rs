@@ -45,8 +45,8 @@ pub struct SlotState {
     pub safe: Option<i64>,
     /// Whether standbys get a copy of the slot.
     pub failover: bool,
-    /// Whether this is a standby's copy of the primary's slot.
-    pub synced: bool,
+    /// Whether this is a standby's copy of the primary's slot. The server's own `synced` stays set after a promotion.
+    pub is_standby_copy: bool,
 }
 
 impl SlotState {
@@ -114,7 +114,8 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
            s.restart_lsn::text, s.confirmed_flush_lsn::text, \
            coalesce(j->>'invalidation_reason', case when j->>'conflicting' = 'true' then 'conflicting' end), \
            pg_catalog.pg_wal_lsn_diff({FLUSHED}, s.restart_lsn)::int8, s.safe_wal_size, \
-           coalesce((j->>'failover')::bool, false), coalesce((j->>'synced')::bool, false) \
+           coalesce((j->>'failover')::bool, false), \
+           coalesce((j->>'synced')::bool, false) and pg_catalog.pg_is_in_recovery() \
          from pg_catalog.pg_replication_slots s left join pg_catalog.pg_stat_activity a on a.pid = s.active_pid, \
            lateral pg_catalog.to_jsonb(s) j where s.slot_name = $1"
     );
@@ -142,7 +143,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<SlotState>> {
                 .and_then(|bytes| u64::try_from(bytes).ok()),
             safe: row.try_get(10)?,
             failover: row.try_get(11)?,
-            synced: row.try_get(12)?,
+            is_standby_copy: row.try_get(12)?,
         }))
     };
     read.await

@@ -184,17 +184,16 @@ pub(crate) fn refuse_foreign(
             "cannot use replication slot {name}: it belongs to database {database:?}; give this pipeline another `name`"
         )));
     }
-    state
-        .usable_by(name, endpoint.application_name())
-        .map_err(Error::blame_server)?;
-    if state.synced {
+    if state.is_standby_copy {
         // Not a Config error: after the standby is promoted, driftless can use the slot.
         return Err(Error::refused(format!(
             "cannot use replication slot {name}: this server is a standby, and has only a copy of the slot; name \
              the primary in `src`"
         )));
     }
-    Ok(())
+    state
+        .usable_by(name, endpoint.application_name())
+        .map_err(Error::blame_server)
 }
 
 /// Whether any open transaction began before the publication was last changed.

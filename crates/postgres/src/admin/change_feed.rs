@@ -1,0 +1,119 @@
+//! Finds out whether Teleport can follow the changes of a destination, and whether it does.
+//!
+//! Each auth server creates a temporary slot `teleport_<32 hex digits>` with the plugin wal2json
+//! (`lib/backend/pgbk/background.go`). If that fails, it serves its clients all the same, but enforces no new lock. An
+//! ordinary role cannot list a server's plugins, so driftless tries such a slot itself.
+
+use std::time::Duration;
+
+use driftless_core::error::Result;
+use driftless_core::model::Finding;
+use tokio_postgres::error::SqlState;
+
+use crate::admin::check_settings::Facts;
+use crate::admin::{quoted, server_role};
+use crate::conn::{Endpoint, Query as _, Session, translate};
+
+/// LIMIT: a new slot waits for all open transactions, but only after the server has checked all that is asked here. So
+/// the wait can be cut short, and a hanging transaction does not hold up a promotion.
+const PROBE: Session = Session {
+    lock: Some(Duration::from_millis(200)),
+    ..Session::ADMIN
+};
+
+/// Returns why auth servers would have no change feed at `endpoint`, or why that cannot be tried. Never fails, because
+/// an operator can override a finding, but not an error.
+pub(crate) async fn obstacle(endpoint: &Endpoint) -> Option<Finding> {
+    try_slot(endpoint).await.unwrap_or_else(|error| {
+        Some(Finding::error(
+            format!("cannot try Teleport's change feed: {error}"),
+            "without one, Teleport ignores locks",
+        ))
+    })
+}
+
+async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
+    // The server also drops a temporary slot after an error, and at the end of its session.
+    const SQL: &str = "select pg_catalog.pg_drop_replication_slot(slot_name) \
+        from pg_catalog.pg_create_logical_replication_slot($1::pg_catalog.name, 'wal2json', true)";
+    let name = format!("driftless_probe_{}", uuid::Uuid::new_v4().simple());
+    let client = endpoint.borrow_as(PROBE).await?;
+    let error = match client.rows(SQL, &[&name]).await {
+        Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => error,
+        _ => {
+            client.give_back();
+            return Ok(None);
+        }
+    };
+
+    let facts = Facts::read(&client, &name).await?;
+    let may_replicate = server_role::may_replicate(&client, &facts.role).await? == Some(true);
+    client.give_back();
+    let finding = error
+        .code()
+        .and_then(|code| explain(code, &facts, may_replicate));
+    finding
+        .map(Some)
+        .ok_or_else(|| translate(&error, "create a temporary slot with wal2json"))
+}
+
+/// Says why the server has refused the slot with `code`, if that is known.
+fn explain(code: &SqlState, facts: &Facts, may_replicate: bool) -> Option<Finding> {
+    let lacks = |what: &str, advice: String| {
+        Some(Finding::error(
+            format!("{what}, so Teleport would have no change feed, and ignore locks"),
+            advice,
+        ))
+    };
+
+    let level = facts.text("wal_level");
+    if level != "logical" {
+        return lacks(
+            &format!("the destination's wal_level is {level}"),
+            facts.how_to_enable_decoding(),
+        );
+    }
+
+    let slots = facts.number("max_replication_slots");
+    if slots == 0 || *code == SqlState::CONFIGURATION_LIMIT_EXCEEDED {
+        let advice = facts.how_to_set("max_replication_slots", &(slots + 10).to_string(), true);
+        return lacks("the destination has no free replication slot", advice);
+    }
+
+    match *code {
+        SqlState::INSUFFICIENT_PRIVILEGE if !may_replicate => Some(Finding::error(
+            format!(
+                "role {} may not create a replication slot at the destination, so driftless cannot try the change \
+                 feed without which Teleport ignores locks",
+                quoted(&facts.role)
+            ),
+            facts.how_to_allow_replication(),
+        )),
+        SqlState::INSUFFICIENT_PRIVILEGE => lacks(
+            "the destination does not allow the plugin wal2json",
+            facts.how_to_allow_plugin("wal2json"),
+        ),
+        SqlState::UNDEFINED_FILE => {
+            let major = facts.number("server_version_num") / 10_000;
+            let advice = format!(
+                "install it on that server; Debian's package is postgresql-{major}-wal2json"
+            );
+            lacks("the destination lacks the plugin wal2json", advice)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the sign that no auth server follows the database of `endpoint`; `None` if one does.
+pub(crate) async fn missing(endpoint: &Endpoint) -> Result<Option<String>> {
+    // A slot has no confirmed position while it waits for open transactions.
+    const SQL: &str = "select exists(select from pg_catalog.pg_replication_slots \
+        where pg_catalog.starts_with(slot_name, 'teleport_') and database = pg_catalog.current_database() \
+        and active and confirmed_flush_lsn is not null)";
+    let client = endpoint.borrow().await?;
+    let found = client.value(SQL, &[]).await;
+    let exists: bool =
+        found.map_err(|error| translate(&error, "look for Teleport's replication slot"))?;
+    client.give_back();
+    Ok((!exists).then(|| "the database has no replication slot of Teleport".to_owned()))
+}
