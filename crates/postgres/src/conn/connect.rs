@@ -9,6 +9,7 @@
 //! Invariant: no setting is made, and no session is handed out, in a server process that a [`pooler`] shares.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::Limits;
@@ -261,9 +262,25 @@ impl Endpoint {
 
     /// Connects to the database in replication mode, with `change_feed_conn_string` if that is set.
     pub async fn replication(&self) -> Result<ReplicationConn> {
+        let feed = self.for_change_feed();
+        let conn = feed.connect(&WireLogin).await?;
+        let limit = feed.connect_timeout();
+        let prepared = tokio::time::timeout(limit, Self::prepare_replication(conn)).await;
+        prepared.map_err(|_| {
+            Error::transient(format!(
+                "cannot {PREPARE}: no answer within {} s",
+                limit.as_secs()
+            ))
+        })?
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        self.0.info.connect_timeout.unwrap_or(self.0.limits.login)
+    }
+
+    async fn prepare_replication(mut conn: ReplicationConn) -> Result<ReplicationConn> {
         const ATTEMPT: &str = "prepare a replication connection to PostgreSQL";
         let failed = |error: QueryError| error.during(ATTEMPT);
-        let mut conn = self.for_change_feed().connect(&WireLogin).await?;
         let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
 
         let assigned = conn
@@ -353,7 +370,7 @@ impl Endpoint {
         wanted_kind: TargetSession,
         tls: Option<&TlsSetup>,
     ) -> Result<L::Conn, Failure> {
-        let limit = self.0.info.connect_timeout.unwrap_or(self.0.limits.login);
+        let limit = self.connect_timeout();
         let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
         let found = tokio::time::timeout(limit, dial::addresses(target))
             .await

@@ -440,10 +440,10 @@ async fn target_session_attrs_picks_the_server() {
     );
 }
 
-/// Each proxy goes silent after another number of bytes: during the login, during the question for the role, or never.
+/// Each proxy goes silent after another number of bytes: in the login, the question for the role, the settings, or never.
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_covers_the_question_for_the_servers_role() {
-    let attempts = (1..=20).map(|hundreds| async move {
+    let attempts = (1..=32).map(|hundreds| async move {
         let proxy = Proxy::to(pg::primary().port);
         proxy.silent_after(100 * hundreds);
         let login = format!(
@@ -463,7 +463,7 @@ async fn connect_timeout_covers_the_question_for_the_servers_role() {
     let outcomes = futures_util::future::join_all(attempts).await;
     assert_eq!(outcomes[0], (false, true));
     assert!(
-        !outcomes[19].1,
+        !outcomes[31].1,
         "a login needs more bytes than this test tries"
     );
 }
