@@ -801,3 +801,31 @@ fn the_slower_of_two_operators_keeps_the_first_receipt() {
     assert_eq!(slower.ended(PATIENCE).code(), Some(0), "{}", site.log());
     assert_eq!(site.done("promote", &["--dry-run"]), first);
 }
+
+/// The journal sends a transaction of several batches again, while `promote` already watches for writes.
+#[test]
+#[ignore = "make test-long"]
+fn a_source_is_quiet_although_the_journal_repeats_its_last_large_transaction() {
+    let source = PgDb::create(pg::primary(), "repeated", &cluster_items());
+    let site = Site::new("repeated", "");
+    let sink = SqliteDb::at(site.folder().join("dst"));
+    let src = source.yaml_by(source.server.port);
+    site.configure(&format!(
+        "name: repeated\nsrc: {src}\ndst: {}\n",
+        sink.yaml()
+    ));
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.run(
+        "insert into kv select ('/nodes/' || n)::bytea, repeat(md5(n::text), 30)::bytea, null, gen_random_uuid()
+         from generate_series(1, 40000) n",
+    );
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+
+    assert_eq!(
+        site.done("promote", &["--servers-stopped"])["promoted"],
+        true
+    );
+    assert_eq!(sink.query("select count(*) from kv"), "40003");
+}

@@ -79,7 +79,7 @@ pub struct Status {
     pub feed: Option<Feed>,
     /// Set by whoever has found both sides equal, until the next change arrives.
     pub is_compared: bool,
-    /// When the source's stream last brought a row. Deletes do not count, because rows expire.
+    /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
     pub last_write: Option<Micros>,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,

@@ -19,7 +19,7 @@ pub mod progress;
 pub(crate) mod read_ahead;
 pub mod route;
 pub mod runner;
-mod take;
+pub(crate) mod take;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -10,7 +10,7 @@
 //! larger group in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, PartitionId, Position, Steps};
+use driftless_core::model::{Batch, PartitionId, Position, Row, Steps};
 
 use crate::lane::Lane;
 use crate::lane::route::{Share, Work};
@@ -292,6 +292,24 @@ impl Lane {
             batch.base()
         )))
     }
+}
+
+/// Returns the changes of `batch` that a lane at position `reached` lacks. A tail may repeat others: after a restart,
+/// a journal sends its last large transaction again.
+pub(crate) fn new_rows<'b>(
+    batch: &'b Batch,
+    reached: &'b Position,
+) -> impl Iterator<Item = Row<'b>> {
+    let may_repeat = reached > batch.base();
+    let is_repeated = move |index: usize| {
+        let points = batch.resume_points();
+        let point = points.partition_point(|point| point.changes <= index);
+        let transaction_end = (point < points.len()).then(|| batch.end_before(point));
+        has_passed(reached, batch, index, transaction_end)
+    };
+    (0..batch.len())
+        .filter(move |index| !(may_repeat && is_repeated(*index)))
+        .map(|index| batch.row(index))
 }
 
 /// Returns whether a lane at position `reached` already has the change at index `at` of `batch`.

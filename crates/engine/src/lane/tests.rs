@@ -516,3 +516,24 @@ fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits
         );
     }
 }
+
+#[test]
+fn rows_that_a_tail_repeats_are_not_new() {
+    use driftless_core::model::{Batch, Steps};
+
+    let mut batch = Batch::unpooled();
+    batch.begin(&PartitionId::new("p"), Position::at("10"), Steps::Ordinal);
+    let table = batch.table(&Arc::default());
+    batch.push(Op::Put, false, table, b"closed", b"", 0);
+    batch.resume_at(Position::at("20"));
+    batch.push(Op::Put, false, table, b"open", b"", 0);
+
+    // An empty batch may have moved the lane to 15, before the first transaction was committed.
+    for (reached, new) in [("10", 2), ("15", 2), ("20", 1), ("30", 0)] {
+        assert_eq!(
+            take::new_rows(&batch, &Position::at(reached)).count(),
+            new,
+            "at {reached}"
+        );
+    }
+}

@@ -16,6 +16,7 @@ use crate::brake::Brake;
 use crate::claimed_lanes::{ClaimedLanes, Event};
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
+use crate::lane::take::new_rows;
 use crate::phase::consistency::{
     Consistency, declare_consistent, publish_state, record_consistent,
 };
@@ -313,8 +314,8 @@ impl<'p> SideTasks<'p> {
         match wakeup {
             Wakeup::Batch(batch) => {
                 let now = claimed.pipeline.clock.wall();
-                let writes = batch
-                    .rows()
+                let routed = claimed.dispatcher.routed().get(&batch.partition);
+                let writes = new_rows(&batch, routed)
                     .any(|row| row.op != Op::Delete && !row.table.is_pseudo());
                 claimed.pipeline.status.update(|status| {
                     status.last_write = writes.then_some(now).or(status.last_write);
