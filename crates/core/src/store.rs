@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::model::{Batch, Position, Table};
+use crate::model::{Batch, Checkpoint, Position, Table};
 use crate::source::Fut;
 
 /// A part of a store that is scanned in key order, from its first key to its last.
@@ -123,6 +123,12 @@ pub trait Store: Send + Sync {
     /// transactions that are in the log but not yet visible.
     fn visible(&self) -> Fut<'_, ()> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Returns a view for an initial snapshot that the tail from `_from` will follow, if the store needs one. The view
+    /// may omit rows that this tail is certain to bring before the source's next head.
+    fn before_tail(&self, _from: &Checkpoint) -> Option<Arc<dyn Store>> {
+        None
     }
 
     /// Returns a view of the same store as it was at one moment. The view lasts as long as the returned store lives.

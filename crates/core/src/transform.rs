@@ -62,6 +62,11 @@ pub trait Transform: Send + Sync {
         })
     }
 
+    /// Returns the transform that takes the place of this one in [`Store::before_tail`], if that is another.
+    fn before_tail(&self, _from: &Checkpoint) -> Option<Arc<dyn Transform>> {
+        None
+    }
+
     /// Whether the keys of left-out rows are secret. Then no page ends at one, because the sink stores that position.
     fn hides_keys(&self) -> bool {
         false
@@ -215,6 +220,18 @@ impl Store for Transformed<Arc<dyn Store>> {
         batch: Batch,
     ) -> Fut<'a, Batch> {
         self.transform.get(&*self.inner, table, keys, batch)
+    }
+
+    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn Store>> {
+        let inner = self.inner.before_tail(from);
+        let transform = self.transform.before_tail(from);
+        if inner.is_none() && transform.is_none() {
+            return None;
+        }
+        Some(Arc::new(Self {
+            inner: inner.unwrap_or_else(|| Arc::clone(&self.inner)),
+            transform: transform.unwrap_or_else(|| Arc::clone(&self.transform)),
+        }))
     }
 
     fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {

@@ -1,8 +1,10 @@
 //! A table whose stream two auth servers read. `tests/teleport/two_servers.py` has real ones.
 
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::pg;
 use driftless_testkit::program::{Running, Site};
 use driftless_testkit::simulated::{OtherReader, Simulated};
-use driftless_testkit::teleport::{SqliteDb, now_us};
+use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -170,4 +172,56 @@ fn promote_during_resync(wanted: &str) {
         },
     );
     assert_eq!(ann(), wanted);
+}
+
+/// The second replica takes its initial snapshot between two passes, when the journal can already restore.
+#[test]
+#[ignore = "make test-long"]
+fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
+    let Cluster { source, sink, site } = &Cluster::new("between", 2, "");
+    for item in crate::promote::cluster_items() {
+        source.put(&item.key, item.value.as_ref().unwrap(), None);
+    }
+    let late = PgDb::create(pg::primary(), "late", &[]);
+    let way = Proxy::to(late.server.port);
+    way.set(Weather::Cut);
+    let src = source.yaml(", changes: compare");
+    site.configure(&format!(
+        "pipelines:\n- {{name: early, src: {src}, dst: {}}}\n- {{name: late, src: {src}, dst: {}}}\n",
+        sink.yaml(), late.yaml_by(way.port)
+    ));
+    site.timing("rescan=4s");
+    let running = site.start("run", &[]);
+    site.wait("the journal has a snapshot", PATIENCE, || {
+        site.log().contains("the journal has a new snapshot")
+    });
+
+    let ann = || late.run("select encode(value, 'escape') from kv where key = '/users/ann'");
+    source.put("/users/ann", b"good", None);
+    way.set(Weather::Fair);
+    site.wait("the user arrives", PATIENCE, || ann() == "good");
+    let good = jiff::Timestamp::now().to_string();
+    source.put("/users/ann", b"evil", None);
+    site.wait("the damage arrives", PATIENCE, || ann() == "evil");
+    running.stop(PATIENCE);
+
+    site.done("promote", &["-p", "late", "--at", &good]);
+    assert_eq!(ann(), "good");
+}
+
+#[test]
+fn an_initial_snapshot_is_never_ahead_of_the_passes() {
+    let Cluster { source, sink, site } = &Cluster::new("ahead", 2, ", changes: compare");
+    source.put("/roles/1", b"old", None);
+    // No pass follows the first.
+    site.timing("rescan=1h");
+    let running = site.start_until("snapshot-begins", 1);
+    source.put("/roles/1", b"new", None);
+    source.put("/roles/2", b"new", None);
+    running.thaw();
+    site.wait("the snapshot ends", PATIENCE, || {
+        site.log().contains("the initial snapshot is complete")
+    });
+    assert_eq!(sink.query("select key from kv"), "/roles/0");
+    assert_eq!(site.status()["consistent"], false);
 }

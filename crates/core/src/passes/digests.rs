@@ -95,6 +95,13 @@ impl Digests {
         is_new
     }
 
+    /// Returns whether a pass has found a change of `key` after the change with this `number`.
+    pub(super) fn has_changed_after(&self, key: &[u8], number: u64) -> bool {
+        self.keys
+            .get(key)
+            .is_some_and(|(_, change)| *change > number)
+    }
+
     /// Makes the next pass send each key again that has changed after the change number `kept`.
     pub(super) fn rewind(&mut self, kept: u64) {
         self.keys

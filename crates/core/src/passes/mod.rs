@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::digests::{Change, Digests};
 use crate::error::{Error, Fault, Result};
-use crate::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
+use crate::model::{Batch, Checkpoint, Edit, Op, PartitionId, Position, Steps};
 use crate::pages::Pages;
 use crate::pool::Pool;
 use crate::source::{Evidence, Feed, Fut, Source, Tail, Way};
@@ -140,6 +140,15 @@ pub fn observed(name: String, store: Arc<dyn Store>) -> Arc<dyn Store> {
 struct NoteReads(String);
 
 impl Transform for NoteReads {
+    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn Transform>> {
+        let series = ALL
+            .lock()
+            .iter()
+            .filter_map(|(_, series)| series.upgrade())
+            .find(|series| from.names(&series.lock().partition))?;
+        Some(Arc::new(OnlySentRows(series)))
+    }
+
     fn rows(&self, batch: &mut Batch) -> Result<()> {
         for series in ALL
             .lock()
@@ -158,6 +167,27 @@ impl Transform for NoteReads {
             }
         }
         Ok(())
+    }
+}
+
+/// Leaves the rows that no pass has sent yet to the next pass.
+///
+/// Only a pass gives a row its time in the history. If an initial snapshot copied the row sooner, the replica would hold
+/// it at a time at which the history lacks it, and a rewind to that time would remove it.
+struct OnlySentRows(SharedSeries);
+
+impl Transform for OnlySentRows {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        let mut series = self.0.lock();
+        let sent = parse(&series.sent).map_or(0, |(_, changes, _)| changes);
+        batch.edit(|row, _| {
+            let is_new = series.digests.note_read(row);
+            if is_new || series.digests.has_changed_after(row.key, sent) {
+                series.request_pass();
+                return Ok(Edit::LeaveOut);
+            }
+            Ok(Edit::Keep)
+        })
     }
 }
 

@@ -28,7 +28,10 @@ const AT_ONCE_MAX: usize = 8;
 /// Makes the first copy of the given generation, or the rest of it after a restart.
 pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Result<()> {
     let walk = WalkId::Snapshot(generation);
+    failpoint::reach("snapshot-begins");
     let (store, _) = view(claimed.pipeline).await?;
+    let from = claimed.dispatcher.frontier().checkpoint().tail();
+    let store = store.before_tail(&from).unwrap_or(store);
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
     finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
