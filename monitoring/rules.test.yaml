@@ -325,3 +325,14 @@ tests:
         exp_samples:
           - { labels: '{alertname="DrillOld", pipeline="old"}', value: 1 }
           - { labels: '{alertname="DrillNeverPassed", pipeline="never"}', value: 1 }
+
+  - name: AuditLogTampered fires at once
+    interval: 1m
+    input_series:
+      - { series: 'up{job="driftless",instance="a"}', values: '1x5' }
+      - { series: 'driftless_audit_tampered{job="driftless",instance="a",pipeline="harmed"}', values: '0 1x4' }
+      - { series: 'driftless_audit_tampered{job="driftless",instance="a",pipeline="sound"}', values: '0x5' }
+    promql_expr_test:
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{alertname="AuditLogTampered", pipeline="harmed"}', value: 1 }]

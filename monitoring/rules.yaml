@@ -43,6 +43,14 @@ groups:
             {{ $labels.instance }}, which names the reason.
           document: docs/how-to/troubleshooting.md
 
+      - alert: AuditLogTampered
+        expr: driftless_audit_tampered == 1
+        labels: { severity: page }
+        annotations:
+          summary: Audit events of {{ $labels.pipeline }} were changed or deleted before their retention ended
+          description: The replica has kept its events. Find out who did it, then run `driftless resume`.
+          document: docs/how-to/audit.md
+
       - alert: ChangesHeld
         expr: max_over_time(driftless_state{state="held"}[2m]) == 1
         labels: { severity: page }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::append_only::TamperAlarm;
 use driftless_core::endpoint::Side;
 use driftless_core::error::Result;
 use driftless_core::model::Slice;
@@ -153,6 +154,14 @@ impl Replicator {
             options,
         ))
         .await
+    }
+
+    /// Clears the alarms about changed or removed audit events, and returns them by pipeline. The events stay.
+    ///
+    /// # Errors
+    /// If a replica does not answer.
+    pub async fn clear_alarms(&self) -> Result<Vec<(String, TamperAlarm)>> {
+        Box::pin(crate::ops::tamper_alarm::clear(&self.config)).await
     }
 
     /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held. A backup

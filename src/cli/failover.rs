@@ -284,7 +284,8 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
 }
 
 pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
-    let all = replicator.oriented().await?.resume().await?;
+    let replicator = replicator.oriented().await?;
+    let all = replicator.resume().await?;
     for (name, held) in &all {
         let text = match held {
             Some(held) => {
@@ -301,7 +302,16 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
         };
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
     }
-    if all.is_empty() && !printer.json {
+    let alarms = replicator.clear_alarms().await?;
+    for (name, alarm) in &alarms {
+        let text = line(format!("{name}: alarm cleared; {alarm}"));
+        printer.event(
+            "alarm_cleared",
+            &json!({ "name": name, "alarm": alarm }),
+            &text,
+        )?;
+    }
+    if all.is_empty() && alarms.is_empty() && !printer.json {
         printer.text("The brake holds nothing.\n")?;
     }
     Ok(Exit::Done)

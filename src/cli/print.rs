@@ -221,6 +221,11 @@ fn verified_text(verified: &Verified) -> String {
         (verified.missing, "missing"),
         (verified.extra, "extra"),
         (verified.different, "different"),
+        (verified.kept_removed, "kept that the source lacks"),
+        (
+            verified.kept_changed,
+            "kept of which the source has ANOTHER VERSION",
+        ),
         (verified.unsettled, "unsettled"),
         (verified.repaired, "repaired"),
         (verified.left_out, "left out because they cannot be copied"),

@@ -196,6 +196,10 @@ fn describe() {
         "1 for the state that the pipeline is in, 0 for the others"
     );
     describe_gauge!(
+        names::AUDIT_TAMPERED,
+        "1 from an attempt to change or remove audit events until `resume`"
+    );
+    describe_gauge!(
         names::VERIFY_AGE,
         Unit::Seconds,
         "Time since the replica was last found equal; NaN if never"

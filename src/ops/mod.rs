@@ -44,6 +44,7 @@ pub(crate) mod serve;
 pub(crate) mod shared;
 pub(crate) mod standby;
 pub(crate) mod status;
+pub(crate) mod tamper_alarm;
 pub(crate) mod verify;
 pub(crate) mod view;
 mod watch;

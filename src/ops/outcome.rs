@@ -45,6 +45,10 @@ pub struct Verified {
     pub extra: u64,
     /// Rows that differ.
     pub different: u64,
+    /// Audit events that the replica keeps although the source lacks them. They are no difference.
+    pub kept_removed: u64,
+    /// Audit events that the replica keeps although the source has another version. They are no difference.
+    pub kept_changed: u64,
     /// Rows that could not be compared because they kept changing.
     pub unsettled: u64,
     /// Rows that the repair wrote or removed.

@@ -61,6 +61,9 @@ fn sentence(reason: &Reason) -> String {
         Reason::StaleTables(names) => format!("the resync of {} is not finished", names.join(", ")),
         Reason::StoppedTables(names, error) => format!("stopped {}: {error}", names.join(", ")),
         Reason::Held(hold) => hold.to_string(),
+        Reason::Tampered(alarm) => {
+            format!("{alarm}; find out who changed the log, then run `driftless resume`")
+        }
         Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
         Reason::Preparing => "preparing the source".into(),
         Reason::Copying => "copying all rows".into(),

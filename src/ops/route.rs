@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{
     PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, are_mirrored,
@@ -17,6 +18,7 @@ use driftless_core::timing::Timing;
 use driftless_core::transform::Transform;
 use driftless_engine::mode::Mode;
 use driftless_teleport::audit::conversion::Conversion;
+use driftless_teleport::audit::retention::{AuditRetention, AuditSide};
 use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
 use driftless_teleport::{audit, filter};
@@ -51,6 +53,8 @@ pub(crate) struct Route {
     pub overwrites: bool,
     /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
     pub codecs: Option<[Arc<dyn Codec>; 2]>,
+    /// Set if the source is a log whose events the sink must keep.
+    pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
     /// What the pipeline covers, and its number of lanes.
@@ -221,6 +225,7 @@ impl Route {
             overwrites: config.permissions.overwrite_live_cluster,
             codecs,
             audit: None,
+            append_only: None,
             timing: config.timing,
         })
     }
@@ -235,6 +240,20 @@ impl Route {
                 &(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn Transform>),
             );
         }
+        let Pipeline { src, dst, .. } = &self.pipeline;
+        self.append_only = Some(Arc::new(AuditRetention {
+            source: AuditSide {
+                events: events(&**src)?,
+                retention: src.audit_retention().unwrap_or(Retention::USUAL),
+            },
+            sink: AuditSide {
+                events: events(&**dst)?,
+                retention: self.pipeline.retention().unwrap_or(Retention::USUAL),
+            },
+            is_converted: conversion.is_some(),
+            can_overwrite: dst.expires_events(),
+        }));
+
         let transform =
             audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
         self.source

@@ -512,6 +512,7 @@ async fn saving_progress<T>(
             result
         }
         never = note => never,
+        never = Box::pin(super::tamper_alarm::watch(route, status)) => match never {},
         never = Box::pin(watch::watch(config, route, status)) => match never {},
     }
 }

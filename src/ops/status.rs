@@ -21,7 +21,7 @@ use crate::ops::overview::Overview;
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
-use crate::ops::{hold, owner, promote, work};
+use crate::ops::{hold, owner, promote, tamper_alarm, work};
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
@@ -135,6 +135,8 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             .filter(|_| view.state == State::Stopped)
             .map(Reason::Ended),
     );
+    view.reasons
+        .extend(tamper_alarm::read(&route).await?.map(Reason::Tampered));
     if let Ok(Some(hold)) = hold {
         (
             view.state,

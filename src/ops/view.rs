@@ -376,6 +376,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
             .clone()
             .filter(|_| status.phase == Phase::Held)
             .map(|hold| Reason::Held(hold.into())),
+        status.tamper_alarm.map(Reason::Tampered),
         delay.map(Reason::TopicBehind),
         backlog(status),
         (status.consistent && status.is_unconfirmed() && status.silence.is_zero())

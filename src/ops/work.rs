@@ -63,6 +63,7 @@ pub(super) fn pipeline(
             .then(|| Arc::clone(&route.source.inspector)),
         sink: Arc::clone(&route.sink.sink),
         sink_store: Arc::clone(&route.sink.followed),
+        append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
         guard: route.guard().map(|guard| Arc::new(guard) as _),
         demotion: None,

@@ -176,17 +176,9 @@ fn there_and_back(from: Kind, to: Kind) {
     new.emit(&events(65..70));
     site.until_caught_up(PATIENCE);
     old.assert_holds(&events(0..70));
-    // A DynamoDB stream begins with its last hours, so the way back writes these events again, under the same keys.
-    let kept = |row: &String| {
-        if to == Dynamodb {
-            row.split('|').take(4).collect()
-        } else {
-            row.clone()
-        }
-    };
-    let after: Vec<String> = old.dump().iter().map(kept).collect();
+    let after = old.dump();
     assert!(
-        before.iter().all(|row| after.contains(&kept(row))),
+        before.iter().all(|row| after.contains(row)),
         "the failback has changed an event"
     );
     assert_eq!(site.done("verify", &[])["equal"], true);
@@ -257,7 +249,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
 
 #[test]
 #[ignore = "make test-long"]
-fn verify_finds_and_repairs_lost_and_forged_events() {
+fn verify_repairs_lost_events_and_counts_forged_ones_apart() {
     let (source, sink) = (Log::create(Dynamodb), Log::create(Postgresql));
     source.emit(&events(0..20));
     let mut broken = item(&event(100));
@@ -270,10 +262,13 @@ fn verify_finds_and_repairs_lost_and_forged_events() {
     sink.emit(&events(20..23));
     let found = site.run("verify", &["--json"]).json();
     assert_eq!(
-        [&found["missing"], &found["different"], &found["extra"]],
+        [&found["missing"], &found["kept_changed"], &found["extra"]],
         [4, 4, 0]
     );
-    assert_eq!(site.done("verify", &["--repair"])["repaired"], 8);
+    assert_eq!(site.done("verify", &["--repair"])["repaired"], 4);
+    // Only a person can tell which side is forged.
+    sink.sql("delete from events where event_type = 'session.end' and event_data::text = '{}'");
+    assert_eq!(site.done("verify", &["--repair"])["repaired"], 4);
     sink.assert_holds(&events(0..23));
 }
 

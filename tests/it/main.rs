@@ -11,6 +11,7 @@
 //! | `#[cfg(feature = "prove")]` | `make prove`: it measures a time, a rate or memory |
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
+mod append_only;
 mod audit;
 mod backup;
 mod brake;

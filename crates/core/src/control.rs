@@ -6,9 +6,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::append_only::TamperAlarm;
 use crate::error::{Error, Result};
 use crate::model::{Hold, Promotion, document};
 use crate::source::Fut;
+
+/// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
+const ROUNDS: u32 = 64;
 
 /// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
 pub trait ControlStore: Send + Sync {
@@ -40,6 +44,9 @@ pub struct ControlRecord {
     /// The pipelines whose changes the brake holds, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holds: BTreeMap<String, Hold>,
+    /// The audit pipelines that have refused to change or remove events, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub alarms: BTreeMap<String, TamperAlarm>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,
@@ -81,8 +88,6 @@ impl ControlRecord {
         pipeline: &str,
         edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
     ) -> Result<Option<Hold>> {
-        /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
-        const ROUNDS: u32 = 64;
         for _ in 0..ROUNDS {
             let mut record = Self::read(store).await?;
             let known = record.holds.remove(pipeline);
@@ -107,6 +112,26 @@ impl ControlRecord {
         } else {
             Err(contended())
         }
+    }
+
+    /// Adds `attempts` to the alarm of `pipeline`, and returns the sum.
+    ///
+    /// # Errors
+    /// Those of [`ControlRecord::edit_hold`].
+    pub async fn raise_alarm(
+        store: &dyn ControlStore,
+        pipeline: &str,
+        attempts: TamperAlarm,
+    ) -> Result<TamperAlarm> {
+        for _ in 0..ROUNDS {
+            let mut record = Self::read(store).await?;
+            let alarm = record.alarms.remove(pipeline).unwrap_or_default() + attempts;
+            record.alarms.insert(pipeline.to_owned(), alarm);
+            if record.swap(store).await? {
+                return Ok(alarm);
+            }
+        }
+        Err(contended())
     }
 
     async fn swap(mut self, store: &dyn ControlStore) -> Result<bool> {

@@ -12,6 +12,7 @@
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 #![warn(unreachable_pub)]
 
+pub mod append_only;
 pub mod backoff;
 mod clock;
 pub mod conditional;

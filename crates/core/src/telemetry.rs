@@ -66,6 +66,8 @@ pub mod names {
     pub const REWRITTEN: &str = "driftless_rewritten_objects";
     /// 1 if `/readyz` answers 200 for the pipeline.
     pub const READY: &str = "driftless_ready";
+    /// Gauge: 1 from an attempt to change or remove audit events until `resume`.
+    pub const AUDIT_TAMPERED: &str = "driftless_audit_tampered";
     /// Seconds since a comparison last found the replica equal to its source.
     pub const VERIFY_AGE: &str = "driftless_verify_age_seconds";
     /// Gauge: the age of the last moment up to which the backup has every change.

@@ -24,6 +24,7 @@ use crate::flow::ended_partitions::EndedPartitions;
 use crate::flow::frontier::Frontier;
 use crate::flow::guard_watch::Watch;
 use crate::lane::Lane;
+use crate::lane::append_only::AppendOnlyFilter;
 use crate::lane::inbox::{Inbox, inbox};
 use crate::lane::keepalive::Keepalive;
 use crate::lane::patches::{Patches, Staged};
@@ -212,13 +213,14 @@ impl<'a> ClaimedLanes<'a> {
         pipeline: &Pipeline,
         number: u16,
         epoch: u64,
-        lane: Lane,
+        mut lane: Lane,
         writer: Box<dyn Writer>,
         inbox: Inbox,
         signals: &Signals,
     ) -> Runner {
         let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
         let id = &pipeline.settings.id;
+        lane.coalescer.append_only.clone_from(&pipeline.append_only);
         Runner {
             report: report::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
             lane,
@@ -231,6 +233,7 @@ impl<'a> ClaimedLanes<'a> {
                 sink_store: Arc::clone(&pipeline.sink_store),
             },
             staged: Staged::default(),
+            append_only: AppendOnlyFilter::of(pipeline).map(Arc::new),
             done: Progress::default(),
             signals: signals.clone(),
             keepalive: Keepalive::new(

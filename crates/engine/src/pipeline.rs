@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use driftless_core::append_only::AppendOnly;
 use driftless_core::control::ControlStore;
 use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
@@ -87,6 +88,8 @@ pub struct Pipeline {
     pub sink: Arc<dyn Sink>,
     /// Current rows of the sink.
     pub sink_store: Arc<dyn Store>,
+    /// Set if the source is a log whose events the sink must keep.
+    pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or

@@ -1,5 +1,6 @@
 //! Why a pipeline is in its state. A program decides by these values, and never by the sentences made from them.
 
+use driftless_core::append_only::TamperAlarm;
 use driftless_core::model::Hold;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,8 @@ pub enum Reason {
     StoppedTables(Vec<String>, String),
     /// The brake holds the changes.
     Held(Box<Hold>),
+    /// The replica has refused to change or remove audit events.
+    Tampered(TamperAlarm),
     /// Changes are lost; holds the cause.
     Gap(String),
     /// The last attempt ended with this error.

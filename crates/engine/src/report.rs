@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use driftless_core::append_only::TamperAlarm;
 use driftless_core::convert::LeftOut;
 use driftless_core::error::Error;
 use driftless_core::model::{Checkpoint, Commit, Hold, PartitionId, Position};
@@ -222,6 +223,11 @@ pub(crate) fn table_stopped(pipeline: &str, table: &str, error: &Error) {
 
 pub(crate) fn table_resynced(pipeline: &str, table: &str) {
     tracing::info!(pipeline, table, "the table is resynced");
+}
+
+/// Reports that a lane has refused to change or remove events.
+pub(crate) fn tampered(pipeline: &str, alarm: TamperAlarm) {
+    tracing::error!(pipeline, "{alarm}");
 }
 
 /// Reports that the brake holds the changes of a pipeline.

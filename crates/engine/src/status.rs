@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::append_only::TamperAlarm;
 use driftless_core::model::{Checkpoint, Hold, Micros};
 use driftless_core::source::{Evidence, Feed, Way};
 use parking_lot::{Mutex, MutexGuard};
@@ -130,6 +131,8 @@ pub struct Status {
     /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
+    /// The attempts to change or remove audit events that no operator has cleared yet.
+    pub tamper_alarm: Option<TamperAlarm>,
     /// Set by whoever backs up the pipeline's source.
     pub backup: Option<BackupStatus>,
 }

@@ -14,6 +14,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::Converter;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Micros, PipelineId, Row, Table, Unseen};
@@ -65,6 +66,8 @@ pub struct Sides {
     pub sink: Arc<dyn Sink>,
     /// The sink's current rows.
     pub sink_store: Arc<dyn Store>,
+    /// Set if the source is a log whose events the sink must keep.
+    pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
     /// The clock.
@@ -88,6 +91,10 @@ pub struct Verdict {
     pub extra: u64,
     /// Rows that differ.
     pub different: u64,
+    /// Audit events that the replica keeps although the source lacks them. They are no difference.
+    pub kept_removed: u64,
+    /// Audit events that the replica keeps although the source has another version. They are no difference.
+    pub kept_changed: u64,
     /// Rows that changed during every check, so that they could not be compared.
     pub unsettled: u64,
     /// Rows of the source that are left out because the sink cannot hold them.
@@ -113,6 +120,8 @@ impl Verdict {
         self.missing += part.missing;
         self.extra += part.extra;
         self.different += part.different;
+        self.kept_removed += part.kept_removed;
+        self.kept_changed += part.kept_changed;
         self.unsettled += part.unsettled;
         self.left_out += part.left_out;
         self.samples.extend(part.samples);
@@ -143,6 +152,10 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
     };
     let ranges = sides.source_store.ranges(1).await?;
     let mut sink_ranges = sides.mode.swept_ranges(&*sides.sink_store, 1).await?;
+    if let Some(log) = sides.append_only.as_ref().filter(|log| log.has_same_keys()) {
+        sink_ranges = sides.sink_store.ranges(1).await?;
+        sink_ranges.retain(|range| log.covers(&range.table));
+    }
     let mut refused = Vec::new();
     for range in &ranges {
         let of_sink = sink_ranges
@@ -473,6 +486,11 @@ async fn check_once(
                     here.get(key).map(|&at| rows.row(at)),
                     there.get(key).map(|&at| held.row(at)),
                 ];
+                let log = sides.append_only.as_deref().filter(|log| log.covers(table));
+                let is_protected = || {
+                    log.zip(both[1])
+                        .is_some_and(|(log, event)| log.protects(table, event, sides.clock.wall()))
+                };
                 match judge_key(
                     sides.converter.as_ref(),
                     sides.clock.wall(),
@@ -485,6 +503,12 @@ async fn check_once(
                         differed,
                         ..Suspect::new(key)
                     }),
+                    Outcome::Differs(Difference::Extra) if log.is_some() => {
+                        verdict.kept_removed += 1
+                    }
+                    Outcome::Differs(Difference::Different) if is_protected() => {
+                        verdict.kept_changed += 1
+                    }
                     Outcome::Differs(difference) => match show {
                         Some(show) => verdict.count_difference(&table.name, key, difference, show),
                         None => again.push(Suspect {

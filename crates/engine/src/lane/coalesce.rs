@@ -8,6 +8,7 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
+use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::Converter;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Changes, Op, Row, Table};
@@ -28,6 +29,8 @@ pub(crate) struct Coalescer {
     bytes: usize,
     /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.
     pub(crate) patch_bytes: usize,
+    /// The changes of this log are all kept, in order, for [`super::append_only`] to reduce.
+    pub(crate) append_only: Option<Arc<dyn AppendOnly>>,
     scratch: Vec<u8>,
 }
 
@@ -66,6 +69,14 @@ impl Coalescer {
         let row = batch.row(at);
         let table = self.table(row.table);
         let position = u32::try_from(at).expect("a batch holds fewer than 2^32 changes");
+        if self
+            .append_only
+            .as_ref()
+            .is_some_and(|log| log.covers(row.table))
+        {
+            self.append(held, position, &row);
+            return Ok(true);
+        }
         if row.op == Op::Clear {
             self.clear(table);
             self.append(held, position, &row);

@@ -10,6 +10,7 @@
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
 //! slower side, and stay small when it is not. `take` decides where a commit ends.
 
+pub(crate) mod append_only;
 pub(crate) mod coalesce;
 pub mod host;
 pub(crate) mod inbox;

@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
+use crate::lane::append_only::AppendOnlyFilter;
 use crate::lane::inbox::Inbox;
 use crate::lane::keepalive::Keepalive;
 use crate::lane::patches::{Patches, Staged};
@@ -45,6 +46,8 @@ pub struct Signals {
     pub over: Arc<AtomicBool>,
     /// Cancelled when the process has to stop.
     pub stop: CancellationToken,
+    /// Set while an initial snapshot fills an empty sink, which may have no index yet.
+    fills_empty_sink: Arc<AtomicBool>,
 }
 
 impl Signals {
@@ -57,12 +60,24 @@ impl Signals {
             changes,
             over,
             stop,
+            fills_empty_sink: Arc::default(),
         }
     }
 
     fn is_over(&self) -> bool {
         // ORDERING: Relaxed, a flag that guards no other memory. A lane may see it one check late.
         self.over.load(Ordering::Relaxed)
+    }
+
+    /// Says whether the changes from now on fill an empty sink. The lanes must have committed all earlier ones.
+    pub(crate) fn set_fills_empty_sink(&self, fills: bool) {
+        // ORDERING: Relaxed. The channel that brings a lane its next changes makes the write visible.
+        self.fills_empty_sink.store(fills, Ordering::Relaxed);
+    }
+
+    fn fills_empty_sink(&self) -> bool {
+        // ORDERING: Relaxed, see `set_fills_empty_sink`.
+        self.fills_empty_sink.load(Ordering::Relaxed)
     }
 
     /// Makes lanes give up their retries.
@@ -109,6 +124,7 @@ pub struct Runner {
     pub(crate) answers: VecDeque<Fut<'static, ()>>,
     pub(crate) patches: Patches,
     pub(crate) staged: Staged,
+    pub(crate) append_only: Option<Arc<AppendOnlyFilter>>,
     pub(crate) done: Progress,
     pub(crate) signals: Signals,
     pub(crate) keepalive: Keepalive,
@@ -143,6 +159,10 @@ impl Runner {
             .left_out(&std::mem::take(&mut self.lane.left_out));
         match action {
             Action::Commit(commit) => {
+                let commit = match self.spare_events(&commit.changes, 1).await? {
+                    Some(changes) => self.replace_changes(&commit, changes),
+                    None => commit,
+                };
                 let commit = self.resolve(commit).await?;
                 if !commit.changes.is_empty() {
                     failpoint::reach("commit-built");
@@ -155,6 +175,10 @@ impl Runner {
                 while !self.answers.is_empty() {
                     self.wait_for_answer(0, false).await?;
                 }
+                let changes = self
+                    .spare_events(&changes, 0)
+                    .await?
+                    .map_or(changes, Arc::new);
                 let changes = self.resolve_staged(changes).await?;
                 let sent = self
                     .lane
@@ -207,15 +231,39 @@ impl Runner {
             .during(unless_stopped(&self.signals.stop, changes))
             .await?;
         self.staged.clear();
-        let (number, forget, upto) = (commit.number, commit.forget.clone(), commit.upto.clone());
-        let resolved = Arc::new(Commit {
-            number,
+        Ok(self.replace_changes(&commit, changes))
+    }
+
+    /// Gives the newest `commit`, which is not sent yet, other changes.
+    fn replace_changes(&mut self, commit: &Commit, changes: Changes) -> Arc<Commit> {
+        let replaced = Arc::new(Commit {
+            number: commit.number,
             changes,
-            forget,
-            upto,
+            forget: commit.forget.clone(),
+            upto: commit.upto.clone(),
         });
-        self.lane.resolved(Arc::clone(&resolved));
-        Ok(resolved)
+        self.lane.resolved(Arc::clone(&replaced));
+        replaced
+    }
+
+    /// Returns what an append-only log allows of `changes`; `None` if there is nothing to judge. `unsent` is as in
+    /// [`Runner::wait_for_answer`].
+    async fn spare_events(&mut self, changes: &Changes, unsent: usize) -> Result<Option<Changes>> {
+        let Some(filter) = self.append_only.clone().filter(|_| !changes.is_empty()) else {
+            return Ok(None);
+        };
+        let fills_empty_sink = self.signals.fills_empty_sink();
+        while !fills_empty_sink && !self.answers.is_empty() {
+            self.wait_for_answer(unsent, false).await?;
+        }
+
+        let allowed = Box::pin(filter.apply(changes, fills_empty_sink, self.clock.wall()));
+        let allowed = self
+            .report
+            .status
+            .confirmed(Access::Read, self.clock.now(), allowed);
+        let allowed = waiting("the destination to say which events it has", allowed);
+        self.keepalive.during(allowed).await.map(Some)
     }
 
     /// While the sink is not consistent, completes the patches in a piece of a large source transaction; see

@@ -101,10 +101,12 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     let compares_all = resumes || is_seeded;
     let mut copied = Copied::default();
     let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
+    claimed.signals.set_fills_empty_sink(first);
     snapshot::copy(claimed, walk, &store, &mut |page| {
         count(converter, now, page, &mut copied)
     })
     .await?;
+    claimed.signals.set_fills_empty_sink(false);
     let loaded = copied.items;
     copied.written = loaded;
     waiting(

@@ -9,7 +9,7 @@
 //! source, then `!sweep/<n>` over the sink). So after a crash the walks continue, and no delete is lost. A repair is
 //! not recorded: after a crash, the operator must request it again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use driftless_core::error::Result;
@@ -242,6 +242,7 @@ impl<'a> Comparer<'a> {
         );
         let mut others = Lookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
         let mut found = Vec::new();
+        let mut protected = HashSet::new();
         while let Some((asked, held)) = others.next().await? {
             let differences =
                 compare::against_sink(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
@@ -251,6 +252,21 @@ impl<'a> Comparer<'a> {
                     .iter()
                     .filter_map(|(index, _)| there.get(page.row(*index).key).copied());
                 keep.keep(&held, &replaced.collect::<Vec<_>>(), Some(&page))?;
+            }
+            if let Some(log) = &self.pipeline.append_only {
+                let there = compare::by_key(&held);
+                let now = self.pipeline.clock.wall();
+                let is_protected = |index: &usize| {
+                    there
+                        .get(page.key(*index))
+                        .is_some_and(|at| log.protects(&range.table, held.row(*at), now))
+                };
+                protected.extend(
+                    differences
+                        .iter()
+                        .map(|(index, _)| *index)
+                        .filter(is_protected),
+                );
             }
             found.extend(differences);
         }
@@ -264,7 +280,8 @@ impl<'a> Comparer<'a> {
                 Difference::Different => (&mut self.tally.different, Op::Put, row.body),
                 Difference::Extra => (&mut self.tally.extra, Op::Delete, &[][..]),
             };
-            *count += 1;
+            // A protected event is not repaired: its lane refuses the change, and raises the alarm.
+            *count += u64::from(!protected.contains(&index));
             rows.push(op, false, table, row.key, body, row.at);
         }
         Ok(page.upto().clone())

@@ -32,7 +32,9 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     let (store, _) = view(claimed.pipeline).await?;
     let from = claimed.dispatcher.frontier().checkpoint().tail();
     let store = store.before_tail(&from).unwrap_or(store);
+    claimed.signals.set_fills_empty_sink(true);
     copy(claimed, walk, &store, &mut |_| Ok(())).await?;
+    claimed.signals.set_fills_empty_sink(false);
     finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
     report::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);

@@ -440,6 +440,7 @@ impl Run {
             converter: Arc::from(converter()),
             guard: None,
             demotion: None,
+            append_only: None,
             control: None,
             replaced: None,
             clock: Arc::new(self.machine.clock.clone()),

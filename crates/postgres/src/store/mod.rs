@@ -285,6 +285,27 @@ impl PgStore {
         Ok(self.cached_plan(table))
     }
 
+    /// Like [`Self::plan`], but a sink does not ask its source, which may be lost: `table` has the source's definition.
+    async fn lookup_plan(&self, table: &Table) -> Result<Option<Arc<Plan>>> {
+        if !matches!(self.view, View::RawSink { .. }) || self.cached_plan(&table.name).is_some() {
+            return self.plan(&table.name).await;
+        }
+        let client = self.sessions.endpoint().borrow().await?;
+        let found = catalog::counterparts(&client, &[Shape::decode(&table.shape)?])
+            .await?
+            .pop();
+        client.give_back();
+
+        let Some(shape) = found.filter(|shape| !shape.key.is_empty()) else {
+            return Ok(None);
+        };
+        let plan = Arc::new(Plan::new(shape)?);
+        self.plans
+            .lock()
+            .insert(table.name.clone(), Arc::clone(&plan));
+        Ok(Some(plan))
+    }
+
     async fn cut(&self, plan: &Plan, pages: u64, count: usize) -> Result<Vec<Bounds>> {
         if count < 2 || !plan.order.is_indexed() {
             return Ok(vec![Bounds::default()]);
@@ -441,7 +462,7 @@ impl PgStore {
         if table.is_pseudo() {
             return self.get_sequences(keys, batch).await;
         }
-        let Some(mut plan) = self.plan(&table.name).await? else {
+        let Some(mut plan) = self.lookup_plan(table).await? else {
             // At a sink, a missing table simply has no rows.
             return if matches!(self.view, View::Source(..)) {
                 Err(missing(&table.name))

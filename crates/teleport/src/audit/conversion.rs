@@ -50,12 +50,16 @@ fn skipped(row: Row<'_>) -> Option<u8> {
 }
 
 impl Conversion {
-    /// Converts a change of the source. Keeps only puts of events. Leaves out deletes, because each side expires events
+    /// Converts a change of the source. Keeps puts and clears. Leaves out deletes, because each side expires events
     /// by its own retention period. Teleport never changes an event.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.
     pub(crate) fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
+        if row.op == Op::Clear && row.table.name == self.source.table().name {
+            // The lane refuses it, and raises the alarm.
+            return Ok(Edit::Keep);
+        }
         if row.op != Op::Put || row.table.name != self.source.table().name {
             return Ok(Edit::LeaveOut);
         }

@@ -7,10 +7,12 @@
 //!   announces uploaded recordings.
 //! - [`sink`] looks up rows by the destination's part of each key.
 //! - [`conversion`] converts a row, or leaves it out. Pure.
+//! - [`retention`] says until when no pipeline may change or remove an event. Pure.
 //!
 //! Invariant: a comparison never removes an event that only the destination has. After a failover, the old store may
 //! hold the only copy of its last events.
 
 pub mod conversion;
+pub mod retention;
 pub mod sink;
 pub mod source;

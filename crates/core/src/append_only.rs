@@ -1,0 +1,82 @@
+//! The contract of an append-only log, such as a cluster's audit events: which rows a replica must keep, whatever its
+//! source does to them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Micros, Row, Table};
+
+/// Says which rows of a sink no pipeline may change or remove.
+pub trait AppendOnly: Send + Sync {
+    /// Whether this table of the source is the log.
+    fn covers(&self, table: &Table) -> bool;
+
+    /// Returns the age of a `row` of the sink at the time `now`.
+    fn age(&self, row: Row<'_>, now: Micros) -> EventAge;
+
+    /// Whether the sink must keep its `row`, which belongs to this `table` of the source, as it is.
+    fn protects(&self, table: &Table, row: Row<'_>, now: Micros) -> bool {
+        self.covers(table) && self.age(row, now) != EventAge::Expired
+    }
+
+    /// Whether an event has the same key on both sides, so that the source can be asked for the sink's events.
+    fn has_same_keys(&self) -> bool;
+
+    /// Whether a write can harm a row of the sink. If not, nothing is looked up before a write.
+    fn can_overwrite(&self) -> bool;
+}
+
+/// How far an event is through its retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventAge {
+    /// Both sides must keep it.
+    Current,
+    /// The source may delete it, but the replica keeps it longer.
+    ExpiredAtSource,
+    /// The replica may let it go.
+    Expired,
+}
+
+/// Records attempts to change or remove events, until an operator clears it. An attempt counts each time it is refused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TamperAlarm {
+    /// Refused deletes of single events.
+    pub deletes: u64,
+    /// Refused changes of single events.
+    pub updates: u64,
+    /// Refused deletes of the whole log.
+    pub truncates: u64,
+}
+
+impl std::ops::Add for TamperAlarm {
+    type Output = Self;
+
+    fn add(self, more: Self) -> Self {
+        Self {
+            deletes: self.deletes.saturating_add(more.deletes),
+            updates: self.updates.saturating_add(more.updates),
+            truncates: self.truncates.saturating_add(more.truncates),
+        }
+    }
+}
+
+impl fmt::Display for TamperAlarm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = [
+            (self.deletes, "delete"),
+            (self.updates, "update"),
+            (self.truncates, "truncate"),
+        ];
+        let refused: Vec<_> = counts
+            .into_iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" }))
+            .collect();
+        write!(
+            f,
+            "the replica kept its audit events against {}",
+            refused.join(" and ")
+        )
+    }
+}

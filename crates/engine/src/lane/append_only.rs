@@ -1,0 +1,151 @@
+//! Keeps a lane from changing or removing the events of an append-only log. Every write to a sink passes a lane, so
+//! this holds alike for the stream, a resync, a repair and a repeated `clone`.
+//!
+//! Even an insert is looked up in the sink: the source may have deleted an event, and put another under its key.
+//!
+//! Invariant: an attempt is recorded before the commit that passes it, so no crash loses an alarm.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use driftless_core::append_only::{AppendOnly, EventAge, TamperAlarm};
+use driftless_core::control::{ControlRecord, ControlStore};
+use driftless_core::convert::Converter;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Changes, Micros, Op, PipelineId, Row};
+use driftless_core::store::Store;
+
+use crate::diff::lookup::Lookup;
+use crate::pipeline::Pipeline;
+use crate::report;
+use crate::status::StatusHandle;
+
+/// Removes the changes that would harm an event.
+pub(crate) struct AppendOnlyFilter {
+    log: Arc<dyn AppendOnly>,
+    pipeline: PipelineId,
+    converter: Arc<dyn Converter>,
+    sink_store: Arc<dyn Store>,
+    control: Option<Arc<dyn ControlStore>>,
+    status: StatusHandle,
+}
+
+impl AppendOnlyFilter {
+    /// Returns the filter of `pipeline`, if that copies an append-only log.
+    pub(crate) fn of(pipeline: &Pipeline) -> Option<Self> {
+        Some(Self {
+            log: pipeline.append_only.clone()?,
+            pipeline: pipeline.settings.id.clone(),
+            converter: Arc::clone(&pipeline.converter),
+            sink_store: Arc::clone(&pipeline.sink_store),
+            control: pipeline.control.clone(),
+            status: pipeline.status.clone(),
+        })
+    }
+
+    /// Returns the harmless ones of `changes`, with each key once, and raises the alarm for the others. Unless the lane
+    /// `fills_empty_sink`, all its earlier commits must have landed.
+    pub(crate) async fn apply(
+        &self,
+        changes: &Changes,
+        fills_empty_sink: bool,
+        now: Micros,
+    ) -> Result<Changes> {
+        let stored = if fills_empty_sink || !self.log.can_overwrite() {
+            Vec::new()
+        } else {
+            self.stored_events(changes).await?
+        };
+        let (allowed, attempts) = self.judge(changes, &stored, now)?;
+        if attempts != TamperAlarm::default() {
+            self.raise_alarm(attempts).await?;
+        }
+        Ok(allowed)
+    }
+
+    /// Reads the sink's events under the keys of `changes`.
+    async fn stored_events(&self, changes: &Changes) -> Result<Vec<Batch>> {
+        let events = || {
+            changes
+                .iter()
+                .filter(|row| row.op != Op::Clear && self.log.covers(row.table))
+        };
+        let Some(last) = events().last() else {
+            return Ok(Vec::new());
+        };
+        let keys: BTreeSet<_> = events().map(|row| row.key).collect();
+
+        let mut lookup = Lookup::new(&*self.sink_store, last.table, Vec::from_iter(keys));
+        let mut stored = Vec::new();
+        while let Some((_, rows)) = lookup.next().await? {
+            stored.push(rows);
+        }
+        Ok(stored)
+    }
+
+    /// Plays `changes` over the `stored` events, in order. Pure.
+    fn judge(
+        &self,
+        changes: &Changes,
+        stored: &[Batch],
+        now: Micros,
+    ) -> Result<(Changes, TamperAlarm)> {
+        let mut events: HashMap<&[u8], Row<'_>> = stored
+            .iter()
+            .flat_map(Batch::rows)
+            .map(|row| (row.key, row))
+            .collect();
+        let mut last_allowed = HashMap::new();
+        let mut attempts = TamperAlarm::default();
+
+        for (index, change) in changes.iter().enumerate() {
+            if !self.log.covers(change.table) {
+                continue;
+            }
+            let event = events.get(change.key).copied();
+            if let (Op::Put, Some(event)) = (change.op, event)
+                && self.converter.same(change, event)?
+            {
+                continue;
+            }
+
+            match (change.op, event.map(|event| self.log.age(event, now))) {
+                (Op::Clear, _) => attempts.truncates += 1,
+                (Op::Put, None | Some(EventAge::Expired)) => {
+                    events.insert(change.key, change);
+                    last_allowed.insert(change.key, index);
+                }
+                (Op::Delete, Some(EventAge::Expired)) => {
+                    events.remove(change.key);
+                    last_allowed.insert(change.key, index);
+                }
+                (Op::Delete, None | Some(EventAge::ExpiredAtSource)) => {}
+                (Op::Delete, Some(EventAge::Current)) => attempts.deletes += 1,
+                (Op::Put | Op::Patch, _) => attempts.updates += 1,
+            }
+        }
+
+        let mut allowed = changes.clone();
+        allowed.retain(|index| {
+            let change = changes.row(index);
+            !self.log.covers(change.table) || last_allowed.get(change.key) == Some(&index)
+        });
+        Ok((allowed, attempts))
+    }
+
+    async fn raise_alarm(&self, attempts: TamperAlarm) -> Result<()> {
+        let pipeline = self.pipeline.as_str();
+        let alarm = match &self.control {
+            Some(control) => ControlRecord::raise_alarm(&**control, pipeline, attempts).await?,
+            None => self.status.get().tamper_alarm.unwrap_or_default() + attempts,
+        };
+        if self
+            .status
+            .update(|status| status.tamper_alarm.replace(alarm))
+            .is_none()
+        {
+            report::tampered(pipeline, alarm);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,78 @@
+//! Says how long a replica protects its audit events. Pure: the caller passes the time.
+
+use std::sync::Arc;
+
+use driftless_core::append_only::{AppendOnly, EventAge};
+use driftless_core::convert::Events;
+use driftless_core::model::{Micros, Retention, Row, Table};
+
+use super::conversion::split;
+
+/// LIMIT: how far the source's clock may be ahead of ours, in microseconds, before its expiry raises an alarm.
+const CLOCK_SKEW: Micros = 60_000_000;
+
+/// One side of an audit pipeline.
+pub struct AuditSide {
+    /// Reads the side's rows.
+    pub events: Arc<dyn Events>,
+    /// How long it keeps an event that has no expiry of its own.
+    pub retention: Retention,
+}
+
+/// The audit log of a pipeline.
+pub struct AuditRetention {
+    /// The side that events come from.
+    pub source: AuditSide,
+    /// The replica.
+    pub sink: AuditSide,
+    /// Whether the sides have different backends, so that keys are [pairs](super::conversion).
+    pub is_converted: bool,
+    /// Whether the replica's backend can lose an event at all. Log files only grow.
+    pub can_overwrite: bool,
+}
+
+impl AppendOnly for AuditRetention {
+    fn covers(&self, table: &Table) -> bool {
+        table.name == self.source.events.table().name
+    }
+
+    fn age(&self, row: Row<'_>, now: Micros) -> EventAge {
+        let key = if self.is_converted {
+            split(row.key).0
+        } else {
+            row.key
+        };
+        // Nothing proves that an unreadable event has expired.
+        let Some(event) = self.sink.events.decode(Row { key, ..row }) else {
+            return EventAge::Current;
+        };
+        let expiry = |side: &AuditSide| {
+            event
+                .expires
+                .unwrap_or_else(|| end(event.created, side.retention))
+        };
+
+        if expiry(&self.sink) <= now {
+            EventAge::Expired
+        } else if expiry(&self.source) <= now.saturating_add(CLOCK_SKEW) {
+            EventAge::ExpiredAtSource
+        } else {
+            EventAge::Current
+        }
+    }
+
+    fn has_same_keys(&self) -> bool {
+        !self.is_converted
+    }
+
+    fn can_overwrite(&self) -> bool {
+        self.can_overwrite
+    }
+}
+
+fn end(created: Micros, retention: Retention) -> Micros {
+    let period = retention
+        .period()
+        .and_then(|period| Micros::try_from(period.as_micros()).ok());
+    period.map_or(Micros::MAX, |period| created.saturating_add(period))
+}

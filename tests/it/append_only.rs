@@ -1,0 +1,216 @@
+//! No path changes or removes an audit event in a replica before its retention ends.
+
+use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
+use driftless_testkit::audit::{APP, Log, event, events, item};
+use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::port;
+use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::until::PATIENCE;
+use serde_json::{Value, json};
+
+/// Changes every fifth event.
+const FORGE: &str = "update events set event_data = '{}' where event_type = 'user.login'";
+
+fn start(site: &Site) -> Running {
+    let running = site.start("run", &[]);
+    site.wait("the replica exists", PATIENCE, || {
+        site.log().contains("consistent")
+    });
+    site.until_caught_up(PATIENCE);
+    running
+}
+
+/// Returns the refused deletes, updates and truncates, if `status` has an alarm.
+fn alarm(status: &Value) -> Option<[u64; 3]> {
+    let reason = status["reasons"]
+        .as_array()?
+        .iter()
+        .find(|reason| reason["kind"] == "tampered")?;
+    Some(["deletes", "updates", "truncates"].map(|count| reason["detail"][count].as_u64().unwrap()))
+}
+
+fn drop_slot(site: &Site) {
+    site.wait("the slot is dropped", PATIENCE, || {
+        site.run("drop-slot", &[]).code == Some(0)
+    });
+}
+
+#[test]
+fn the_stream_harms_no_event_and_raises_an_alarm_until_resume() {
+    let source = Log::create(Postgresql);
+    let sink = Log::absent(Postgresql);
+    let listen = port::address();
+    let site = Site::new(
+        "append-stream",
+        &format!("{}listen: {listen}", source.pipeline(&sink)),
+    );
+    source.emit(&events(0..115));
+    let running = start(&site);
+    let before = sink.dump();
+    for (attack, refused) in [
+        (FORGE, [0, 23, 0]),
+        (
+            "create table saved as table events; delete from events",
+            [115, 23, 0],
+        ),
+        ("insert into events table saved", [115, 46, 0]),
+        ("truncate events", [115, 46, 1]),
+    ] {
+        source.sql(attack);
+        let status = site.until_caught_up(PATIENCE);
+        assert!(sink.dump() == before, "{attack}");
+        assert_eq!(alarm(&status), Some(refused), "{attack}");
+    }
+    running.stop(PATIENCE);
+    assert_eq!(alarm(&site.status()), Some([115, 46, 1]));
+
+    // These changes share a commit.
+    source.emit(&events(115..120));
+    source.sql(FORGE);
+    source.sql("delete from events");
+    source.emit(&events(120..125));
+    let running = start(&site);
+    let metric_is = |value| {
+        get(listen, "/metrics")
+            .unwrap()
+            .lines()
+            .any(|line| line.starts_with("driftless_audit_tampered") && line.ends_with(value))
+    };
+    site.wait("the metric is raised", PATIENCE, || metric_is(" 1"));
+    assert_eq!(site.done("verify", &[])["kept_removed"], 120);
+    assert_eq!(site.done("resume", &[])["alarm"]["deletes"], 120);
+    site.wait("the metric is cleared", PATIENCE, || metric_is(" 0"));
+    assert_eq!(alarm(&site.status()), None);
+    sink.assert_holds(&events(0..125));
+    running.stop(PATIENCE);
+    drop_slot(&site);
+}
+
+#[test]
+fn expiry_follows_the_retention_of_the_replica_without_an_alarm() {
+    let source = Log::create(Postgresql);
+    let sink = Log::absent(Postgresql);
+    let yaml = source
+        .pipeline(&sink)
+        .replace("src: {", "src: { retention_period: 30d,")
+        .replace("dst: {", "dst: { retention_period: 90d,");
+    let site = Site::new("append-expiry", &yaml);
+    source.emit(&events(0..10));
+    for (kind, days) in [("user.login", 91), ("session.end", 31)] {
+        source.sql(&format!("update events set creation_time = now() - '{days} days'::interval where event_type = '{kind}'"));
+    }
+    let running = start(&site);
+    source.sql("delete from events where creation_time < now() - '30 days'::interval");
+    assert_eq!(alarm(&site.until_caught_up(PATIENCE)), None);
+    let mut kept = events(0..10);
+    kept.retain(|event| event["event"] != "user.login");
+    sink.assert_holds(&kept);
+    running.stop(PATIENCE);
+    drop_slot(&site);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn clone_resync_repair_and_failback_harm_no_event() {
+    let old = Log::create(Postgresql);
+    let new = Log::absent(Postgresql);
+    let site = Site::new("append-compare", &old.pipeline(&new));
+    old.emit(&events(0..20));
+    site.done("clone", &[]);
+    old.sql(FORGE);
+    old.delete(APP.0);
+    let assert_refused = || {
+        new.assert_holds(&events(0..20));
+        assert_eq!(site.done("resume", &[])["alarm"]["updates"], 4);
+    };
+    site.done("clone", &[]);
+    assert_refused();
+    let running = start(&site);
+    assert_refused();
+    let verified = site.done("verify", &["--repair"]);
+    assert_eq!(
+        ["repaired", "kept_changed", "kept_removed"].map(|count| &verified[count]),
+        [0, 4, 4]
+    );
+    assert_refused();
+    running.stop(PATIENCE);
+
+    site.done("promote", &[]);
+    new.sql("update events set event_data = '[]'");
+    let before = old.dump();
+    site.done("failback", &[]);
+    let after = old.dump();
+    assert!(before.iter().all(|row| after.contains(row)));
+    assert_eq!(alarm(&site.status()), Some([0, 16, 0]));
+    site.done("promote", &[]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn dynamodb_keeps_events_that_are_deleted_overwritten_or_made_to_expire() {
+    let source = Log::create(Dynamodb);
+    let sink = Log::absent(Dynamodb);
+    let site = Site::new("append-dynamodb", &source.pipeline(&sink));
+    source.emit(&events(0..20));
+    let _running = start(&site);
+    let before = sink.dump();
+    source.delete(APP.0);
+    let past = jiff::Timestamp::now().as_second() - 3_600;
+    for (n, attribute) in [(1, "Expires"), (2, "CreatedAt")] {
+        let mut forged = item(&event(n));
+        forged[attribute] = json!({"N": past.to_string()});
+        source.call("put_item", json!({"Item": forged}));
+    }
+    let status = site.until_caught_up(PATIENCE);
+    assert!(sink.dump() == before);
+    assert!(matches!(alarm(&status), Some([5.., 1, 0])), "{status}");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn converted_events_are_kept_too() {
+    for to in [Dynamodb, Files] {
+        let source = Log::create(Postgresql);
+        let sink = Log::absent(to);
+        let site = Site::new("append-converted", &source.pipeline(&sink));
+        source.emit(&events(0..20));
+        let running = start(&site);
+        let before = sink.dump();
+        source.sql(FORGE);
+        source.sql("truncate events");
+        let status = site.until_caught_up(PATIENCE);
+        let after = sink.dump();
+        assert!(before.iter().all(|row| after.contains(row)));
+        assert!(matches!(alarm(&status), Some([_, _, 1])), "{status}");
+        running.stop(PATIENCE);
+        drop_slot(&site);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_journal_of_a_lost_source_adds_its_events_and_harms_none() {
+    let source = Log::create(Postgresql);
+    let sink = Log::absent(Postgresql);
+    let Log::Postgresql(database) = &source else {
+        unreachable!()
+    };
+    let way = Proxy::to(database.server.port);
+    let yaml = source.pipeline(&sink).replace(
+        &format!(":{}/", database.server.port),
+        &format!(":{}/", way.port),
+    );
+    let site = Site::new("append-lost", &(yaml + "journal: {enabled: true}"));
+    source.emit(&events(0..10));
+    start(&site).stop(PATIENCE);
+    source.sql(
+        "begin; create table saved as table events; delete from events;
+         update saved set event_id = gen_random_uuid(); insert into events table saved; commit",
+    );
+    site.start_until("commit-built", 1).kill();
+    way.set(Weather::Cut);
+    assert_eq!(site.done("promote", &["--source-lost"])["source"], "silent");
+    assert_eq!(sink.dump().len(), 20);
+    way.set(Weather::Fair);
+    drop_slot(&site);
+}
