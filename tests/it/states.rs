@@ -198,3 +198,33 @@ fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
         });
     }
 }
+
+#[test]
+fn a_replica_whose_file_is_gone_names_two_remedies_that_work() {
+    let (site, _, running) = following("state-gone", None, "retry=200ms");
+    let source = SqliteDb::at(site.folder().join("src"));
+    let sink = SqliteDb::at(site.folder().join("dst"));
+    let away = site.folder().join("away");
+    let advises = |remedy: &str| {
+        let status = site.until("the loss is noticed", PATIENCE, |status| {
+            status["reason"].to_string().contains("the file is gone")
+        });
+        assert!(status["reason"].to_string().contains(remedy), "{status}");
+    };
+
+    running.freeze_between_transactions();
+    std::fs::rename(&sink.folder, &away).unwrap();
+    running.thaw();
+    advises("put it back");
+    source.put(&crate::promote::item("/late", &"value".into()));
+    std::fs::rename(&away, &sink.folder).unwrap();
+    site.until_caught_up(PATIENCE);
+    assert_eq!(sink.query("select count(*) from kv"), "4");
+
+    std::fs::remove_file(sink.file()).unwrap();
+    advises("restart `driftless run`");
+    running.kill();
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    assert_eq!(sink.query("select count(*) from kv"), "4");
+}

@@ -256,7 +256,8 @@ impl WriterThread {
         }
         if file.is_none() {
             return Err(Error::transient(format!(
-                "cannot write to {}: the file is gone",
+                "cannot write to {}: the file is gone; put it back or mount its disk, or restart \
+                 `driftless run` to make a new replica",
                 path.display()
             )));
         }
