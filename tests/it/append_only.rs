@@ -163,7 +163,7 @@ fn dynamodb_keeps_events_that_are_deleted_overwritten_or_made_to_expire() {
     }
     let status = site.until_caught_up(PATIENCE);
     assert!(sink.dump() == before);
-    assert!(matches!(alarm(&status), Some([5.., 1, 0])), "{status}");
+    assert!(matches!(alarm(&status), Some([(5..), 1, 0])), "{status}");
 }
 
 #[test]

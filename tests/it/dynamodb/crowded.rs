@@ -187,7 +187,7 @@ fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
     way.set(Weather::Cut);
     let src = source.yaml(", changes: compare");
     site.configure(&format!(
-        "pipelines:\n- {{name: early, src: {src}, dst: {}}}\n- {{name: late, src: {src}, dst: {}}}\n",
+        "pipelines:\n- {{name: early, reader: early, src: {src}, dst: {}}}\n- {{name: late, reader: early, src: {src}, dst: {}}}\n",
         sink.yaml(), late.yaml_by(way.port)
     ));
     site.timing("rescan=4s");
