@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::append_only::TamperAlarm;
 use driftless_core::model::{Checkpoint, Hold, Micros};
 use driftless_core::source::{Evidence, Feed, Way};
 use parking_lot::{Mutex, MutexGuard};
@@ -79,7 +80,7 @@ pub struct Status {
     pub feed: Option<Feed>,
     /// Set by whoever has found both sides equal, until the next change arrives.
     pub is_compared: bool,
-    /// When the source's stream last brought a row. Deletes do not count, because rows expire.
+    /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
     pub last_write: Option<Micros>,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
@@ -130,6 +131,8 @@ pub struct Status {
     /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
+    /// The attempts to change or remove audit events that no operator has cleared yet.
+    pub tamper_alarm: Option<TamperAlarm>,
     /// Set by whoever backs up the pipeline's source.
     pub backup: Option<BackupStatus>,
 }

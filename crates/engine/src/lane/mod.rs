@@ -10,6 +10,7 @@
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
 //! slower side, and stay small when it is not. `take` decides where a commit ends.
 
+pub(crate) mod append_only;
 pub(crate) mod coalesce;
 pub mod host;
 pub(crate) mod inbox;
@@ -19,7 +20,7 @@ pub mod progress;
 pub(crate) mod read_ahead;
 pub mod route;
 pub mod runner;
-mod take;
+pub(crate) mod take;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
