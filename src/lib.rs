@@ -21,6 +21,7 @@ mod replicator;
 
 pub use driftless_core::endpoint::Side;
 pub use driftless_core::error::{Error, Fault, Result};
+pub use driftless_core::model::Consent;
 pub use driftless_core::model::Level;
 #[cfg(feature = "dynamodb")]
 pub use driftless_dynamodb as dynamodb;
@@ -42,7 +43,7 @@ pub use tokio_util::sync::CancellationToken;
 pub use self::config::{Config, Pipeline};
 pub use self::ops::failback::FailedBack;
 pub use self::ops::failover::{Failover, FailoverOptions};
-pub use self::ops::hold::Held;
+pub use self::ops::hold::{Held, HoldPreview, Resumption};
 pub use self::ops::job::{Job, VerifyOptions};
 pub use self::ops::outcome::{CheckResult, Copied, Verified};
 pub use self::ops::promote::{Objects, Receipt, Source, StopServers};

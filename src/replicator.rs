@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::Side;
 use driftless_core::error::Result;
+use driftless_core::model::Consent;
 use driftless_core::model::Slice;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
@@ -11,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Config;
 use crate::ops::failback::{self, FailedBack};
 use crate::ops::failover::{Failover, FailoverOptions};
-use crate::ops::hold::{self, Held};
+use crate::ops::hold::{Held, Resumption};
 use crate::ops::job::{Job, VerifyOptions};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::run::Pipelines;
 use crate::ops::view::View;
-use crate::ops::{backup, check, direction};
+use crate::ops::{check, direction};
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
@@ -155,24 +156,22 @@ impl Replicator {
         .await
     }
 
-    /// Accepts the changes that the brake holds. Returns the name of each held pipeline, and what was held. A backup
+    /// Finds out what the brake holds, so that an operator can see it before accepting it. Changes nothing.
+    ///
+    /// # Errors
+    /// If a replica does not answer.
+    pub async fn prepare_resume(&self) -> Result<Resumption<'_>> {
+        Box::pin(Resumption::prepare(&self.config)).await
+    }
+
+    /// Accepts the damage that the holds name. Returns the name of each held pipeline, and what was held. A backup
     /// without a replica holds nothing back, and accepts all changes so far.
     ///
     /// # Errors
     /// If a replica does not answer. Config, if the changes leave no cluster, without
     /// [`crate::Permissions::replace_copy`].
     pub async fn resume(&self) -> Result<Vec<(String, Option<Held>)>> {
-        let replicas = Box::pin(hold::resume(&self.config))
-            .await?
-            .into_iter()
-            .map(|(name, held)| (name, Some(held)));
-        Ok(replicas
-            .chain(
-                backup::resume(&self.config)?
-                    .into_iter()
-                    .map(|name| (name, None)),
-            )
-            .collect())
+        self.prepare_resume().await?.accept(Consent::Named).await
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Slice;
+use driftless_core::model::{Consent, Slice};
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -283,18 +283,35 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
     Ok(given)
 }
 
+/// Shows what the brake holds. Accepts all of it after a yes at a terminal, and elsewhere only what the holds name.
 pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
-    let all = replicator.oriented().await?.resume().await?;
+    let replicator = replicator.oriented().await?;
+    let resumption = replicator.prepare_resume().await?;
+    for preview in resumption.previews() {
+        printer.event("held", preview, &receipt::hold_preview(preview))?;
+    }
+    resumption.admit()?;
+
+    let mut consent = Consent::Named;
+    if std::io::stdin().is_terminal() && resumption.previews().next().is_some() {
+        if !ask_yes_no("</dev/null", "Apply all of this to the replica?")? {
+            return Err(Error::config(
+                "nothing was accepted, because the answer was no",
+            ));
+        }
+        consent = Consent::Shown;
+    }
+
+    let all = resumption.accept(consent).await?;
     for (name, held) in &all {
-        let text = match held {
-            Some(held) => {
-                line(format!(
-                    "{name}: accepted; `driftless run` applies the changes"
-                )) + &receipt::held_lines(held)
-                    .iter()
-                    .map(line)
-                    .collect::<String>()
-            }
+        let preview = resumption.previews().find(|preview| preview.name == *name);
+        let text = match preview.map(|preview| preview.consent(consent)) {
+            Some(Consent::Shown) => line(format!(
+                "{name}: accepted; `driftless run` applies the changes"
+            )),
+            Some(Consent::Named) => line(format!(
+                "{name}: accepted what HELD names; `driftless run` applies it, and holds again for any other damage"
+            )),
             None => line(format!(
                 "{name}: accepted all changes so far; `driftless run` records that in the backup"
             )),

@@ -5,7 +5,7 @@ use driftless_teleport::freeze::shell_word;
 use driftless_teleport::rewind::Consequences;
 
 use crate::cli::print::{line, number};
-use crate::ops::hold::Held;
+use crate::ops::hold::{Held, HoldPreview};
 use crate::{Confirmed, FailedBack, Receipt, Step};
 
 /// Formats what a promotion did, or would do.
@@ -114,8 +114,23 @@ pub(super) fn text(receipt: &Receipt) -> String {
     lines.iter().map(line).collect()
 }
 
+/// Formats all that waits behind a hold.
+pub(super) fn hold_preview(preview: &HoldPreview) -> String {
+    let mut lines = vec![format!("{}:", preview.name)];
+    lines.extend(held_lines(&preview.held));
+    for damage in &preview.backlog.damages {
+        lines.push(format!("  WAITING         {damage}"));
+    }
+    if let Some(error) = &preview.unread {
+        lines.push(format!(
+            "  WARNING         more may wait, and is not accepted: {error}"
+        ));
+    }
+    lines.iter().map(line).collect()
+}
+
 /// Formats why the brake holds changes, and which.
-pub(super) fn held_lines(
+fn held_lines(
     Held {
         hold,
         writes,
@@ -125,7 +140,8 @@ pub(super) fn held_lines(
 ) -> Vec<String> {
     let mut lines = vec![format!(
         "  HELD            since {:.0}, because {}",
-        hold.since, hold.damage
+        hold.since,
+        hold.cause()
     )];
     for (label, counts) in [("held writes", writes), ("held deletes", deletes)] {
         let counts: Vec<_> = counts

@@ -63,6 +63,7 @@ pub(crate) async fn copy(
         demotion,
         ..work::pipeline(&route, config, owner, status, stop.clone())
     };
+    let overridden = hold::edit(&route, |known| known).await?;
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);
     };
@@ -73,7 +74,13 @@ pub(crate) async fn copy(
     differences?
         .iter()
         .for_each(|finding| schema::log(&route, finding));
-    hold::edit(&route, |_| None).await?;
+    if let Some(overridden) = overridden {
+        // Another process may own the pipeline by now, and have a hold of its own.
+        hold::edit(&route, |known| {
+            known.filter(|hold| !hold.is_same_trip(&overridden))
+        })
+        .await?;
+    }
     if config.permissions.replace_copy {
         pins::forget(&route.local);
     }

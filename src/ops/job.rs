@@ -10,7 +10,7 @@ use crate::ops::local::Local;
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::view::View;
-use crate::ops::{backup, check, copy, status, verify, watch};
+use crate::ops::{backup, check, copy, hold, status, verify, watch};
 
 /// How to compare both sides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -147,7 +147,10 @@ impl<'c> Job<'c> {
     /// If neither answers.
     pub async fn status(&self) -> Result<View> {
         match self.kind {
-            Kind::Rows(pipeline) => Box::pin(status::of_pipeline(self.config, pipeline)).await,
+            Kind::Rows(pipeline) => {
+                let view = Box::pin(status::of_pipeline(self.config, pipeline)).await?;
+                Box::pin(hold::name_backlog(self.config, pipeline, view)).await
+            }
             Kind::Backup(pipeline) => backup::capture::status(self.config, &pipeline.name).await,
             Kind::Objects(pipeline) => once::status(&self.open(pipeline)?).await,
         }

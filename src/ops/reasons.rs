@@ -61,6 +61,11 @@ fn sentence(reason: &Reason) -> String {
         Reason::StaleTables(names) => format!("the resync of {} is not finished", names.join(", ")),
         Reason::StoppedTables(names, error) => format!("stopped {}: {error}", names.join(", ")),
         Reason::Held(hold) => hold.to_string(),
+        Reason::HeldDamage(damages) => {
+            let all: Vec<_> = damages.iter().map(ToString::to_string).collect();
+            format!("in the changes that wait, {}", all.join(", and "))
+        }
+        Reason::HeldUnread(error) => format!("more damage may wait: {error}"),
         Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
         Reason::Preparing => "preparing the source".into(),
         Reason::Copying => "copying all rows".into(),

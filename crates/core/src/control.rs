@@ -81,6 +81,23 @@ impl ControlRecord {
         pipeline: &str,
         edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
     ) -> Result<Option<Hold>> {
+        Self::edit_hold_as_owner(store, pipeline, || std::future::ready(Ok(())), edit).await
+    }
+
+    /// The same for the owner of the pipeline. `check_claim` must fail if another process has claimed it since.
+    ///
+    /// No backend compares an epoch and swaps this record in one step. So the claim is checked between the read and
+    /// the swap, and each new owner calls [`ControlRecord::fence_holds`]: either the check fails, or the swap does, or
+    /// the edit lands before the new owner reads the hold.
+    ///
+    /// # Errors
+    /// Those of [`ControlRecord::edit_hold`] and of `check_claim`.
+    pub async fn edit_hold_as_owner<F: Future<Output = Result<()>>>(
+        store: &dyn ControlStore,
+        pipeline: &str,
+        check_claim: impl Fn() -> F + Sync,
+        edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
+    ) -> Result<Option<Hold>> {
         /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
         const ROUNDS: u32 = 64;
         for _ in 0..ROUNDS {
@@ -90,11 +107,24 @@ impl ControlRecord {
             record
                 .holds
                 .extend(hold.clone().map(|hold| (pipeline.to_owned(), hold)));
-            if hold == known || record.swap(store).await? {
+            if hold == known {
+                return Ok(hold);
+            }
+            check_claim().await?;
+            if record.swap(store).await? {
                 return Ok(hold);
             }
         }
         Err(contended())
+    }
+
+    /// Voids every swap that an earlier owner has under way. Call it after a claim, and before you read the hold.
+    ///
+    /// # Errors
+    /// If the destination does not answer.
+    pub async fn fence_holds(store: &dyn ControlStore) -> Result<()> {
+        // If this swap loses, another one has raised the version, which does as well.
+        Self::read(store).await?.swap(store).await.map(drop)
     }
 
     /// Writes the record back to the `store` from which it was read.

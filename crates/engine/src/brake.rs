@@ -11,7 +11,9 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use driftless_core::convert::Converter;
-use driftless_core::model::{Batch, Damage, Hold, Micros, Op, Row, commit_time};
+use driftless_core::model::{
+    Backlog, Batch, Checkpoint, Damage, Hold, Micros, Op, Position, Row, commit_time,
+};
 use foldhash::quality::FixedState;
 
 /// The time within which deletions add up, in microseconds of commit time: five minutes.
@@ -73,6 +75,13 @@ impl ClassCensus {
         self.peaks.push_back((at, size));
     }
 
+    /// Notes that the class had `size` keys before deletions that do not count.
+    fn excuse(&mut self, size: usize) {
+        for (_, peak) in &mut self.peaks {
+            *peak = peak.saturating_sub(size - self.keys.len());
+        }
+    }
+
     /// Returns when the class began to shrink within the window before `now`, and how many items it has lost since.
     fn decline(&self, now: Micros) -> Option<(Micros, u64)> {
         let (since, peak) = self
@@ -127,6 +136,8 @@ pub struct Brake {
     garbled: RecentTimes,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
+    /// The hold whose accepted damage passes.
+    pub accepted: Option<Arc<Hold>>,
 }
 
 impl Brake {
@@ -141,31 +152,36 @@ impl Brake {
             overwrites,
             garbled,
             is_armed: false,
+            accepted: None,
         }
     }
 
     /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
     pub fn note(&mut self, row: Row<'_>, from_sink: bool) {
-        self.apply(row, from_sink, None);
+        self.apply(row, from_sink, None, None);
     }
 
     /// Judges a batch of the change stream. If the brake trips, cuts `batch` before the damage, and returns the hold.
     /// The census is useless after that. `now` stands in for unknown commit times.
     pub fn judge(&mut self, batch: &mut Batch, now: Micros) -> Option<Hold> {
         let mut deletions = Vec::new();
+        let accepted = self.accepted.clone();
         for index in 0..batch.len() {
             let row = batch.row(index);
             let at = if row.at == 0 { now } else { row.at };
-            let (deletes, damage) = self.apply(row, false, self.is_armed.then_some(at));
+            let covers = accepted.as_ref().map(|hold| {
+                |damage: &Damage| hold.covers(damage, &batch.partition, &batch.position(index))
+            });
+            let covers = covers.as_ref().map(|covers| covers as _);
+            let (deletes, damages) = self.apply(row, false, self.is_armed.then_some(at), covers);
             deletions.extend(deletes.then_some((index, at)));
-            let Some(damage) = damage.filter(|_| self.is_armed) else {
+            let Some(damage) = damages.first().filter(|_| self.is_armed) else {
                 continue;
             };
             // A wipe that goes key by key has already passed through other classes.
             let declines = self.classes.values().filter_map(|class| class.decline(at));
             // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
-            let is_overwrite =
-                matches!((&damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
+            let is_overwrite = matches!((damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
             let overwrites = self
                 .overwrites
                 .first(at)
@@ -176,6 +192,7 @@ impl Brake {
                 .map(|(since, _)| since)
                 .chain(overwrites)
                 .fold(at, Micros::min);
+            let through = reach(batch);
             batch.truncate_before(
                 deletions
                     .iter()
@@ -183,12 +200,23 @@ impl Brake {
                     .map_or(index, |(first, _)| *first),
             );
             let before = commit_time(began.saturating_sub(1));
-            return Some(Hold {
+            let hold = Hold::naming(damages, commit_time(now).unwrap_or_default());
+            return hold.map(|hold| Hold {
                 before,
-                ..Hold::new(damage, commit_time(now).unwrap_or_default())
+                through,
+                ..hold
             });
         }
         None
+    }
+
+    /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.
+    pub fn survey(&mut self, batch: &Batch, from: &Position, backlog: &mut Backlog) {
+        for row in batch.rows_after(from) {
+            let (_, damages) = self.apply(row, false, Some(row.at), None);
+            damages.into_iter().for_each(|damage| backlog.note(damage));
+        }
+        backlog.through.merge(&reach(batch));
     }
 
     /// Returns a brake with the same threshold, for an empty replica.
@@ -223,51 +251,69 @@ impl Brake {
         }
     }
 
-    /// Judges a resync by what it would remove; see [`Brake::strike`].
-    pub fn judge_resync(&self, removed: &Self) -> Option<Damage> {
+    /// Judges a resync by what it would remove; see [`Brake::strike`]. Returns each damage that goes too far beyond
+    /// what was accepted.
+    pub fn judge_resync(&self, removed: &Self) -> Vec<Damage> {
         let vital = removed
             .vital
             .iter()
-            .find_map(|(key, old)| self.converter.loss(key, old, None));
-        vital.map(Damage::Source).or_else(|| {
-            self.classes
-                .iter()
-                .zip(removed.classes.values())
-                .find_map(|((name, all), removed)| {
-                    self.threshold.judge(
-                        name,
-                        all.items(removed.keys.len()),
-                        all.items(all.keys.len()),
-                    )
-                })
-        })
+            .filter_map(|(key, old)| self.converter.loss(key, old, None));
+        let classes = self.classes.iter().zip(removed.classes.values());
+        let deletions = classes.filter_map(|((name, all), removed)| {
+            self.threshold.judge(
+                name,
+                all.items(removed.keys.len()),
+                all.items(all.keys.len()),
+            )
+        });
+        let mut damages: Vec<_> = vital.map(Damage::Source).chain(deletions).collect();
+        if let Some(hold) = &self.accepted {
+            damages.retain(|damage| match hold.uncovered_removal(damage) {
+                Some(Damage::Deletions { class, deleted, of }) => {
+                    self.threshold.judge(&class, deleted, of).is_some()
+                }
+                rest => rest.is_some(),
+            });
+        }
+        damages
     }
 
-    /// Updates the census. Deletions count only if they have a time `at`. Returns whether any did, and the damage.
+    /// Updates the census. Deletions count only if they have a time `at`, and no acceptance `covers` them. Returns
+    /// whether any did, and the damage.
     fn apply(
         &mut self,
         row: Row<'_>,
         from_sink: bool,
         at: Option<Micros>,
-    ) -> (bool, Option<Damage>) {
+        covers: Option<&dyn Fn(&Damage) -> bool>,
+    ) -> (bool, Vec<Damage>) {
         let stays = match row.op {
             Op::Put | Op::Patch => self.converter.is_permanent(row, from_sink),
             Op::Delete | Op::Clear => Some(false),
         };
-        let mut damage = self
-            .apply_vital(row, from_sink, stays != Some(false))
-            .map(Damage::Source);
+        let mut damages = self.apply_vital(row, from_sink, stays != Some(false));
+        if let Some(covers) = covers {
+            damages.retain(|damage| !covers(damage));
+        }
         let (mut deletes, threshold) = (false, self.threshold);
         let mut count = |name: &str, class: &mut ClassCensus, size: usize| {
-            let Some(at) = at.filter(|_| class.keys.len() < size) else {
+            if class.keys.len() == size {
                 return;
+            }
+            let is_accepted = covers.is_some_and(|covers| {
+                covers(&Damage::Deletions {
+                    class: name.to_owned(),
+                    deleted: class.items(size - class.keys.len()),
+                    of: class.items(size),
+                })
+            });
+            let Some(at) = at.filter(|_| !is_accepted) else {
+                return class.excuse(size);
             };
             deletes = true;
             class.shrunk(size, at);
             let lost = class.decline(at).map_or(0, |(_, lost)| lost);
-            damage = damage
-                .take()
-                .or_else(|| threshold.judge(name, lost, lost + class.items(class.keys.len())));
+            damages.extend(threshold.judge(name, lost, lost + class.items(class.keys.len())));
         };
         // The census does not know the keys that have no class.
         let mut overwrites = stays != Some(false);
@@ -308,22 +354,25 @@ impl Brake {
                 self.garbled.note(at);
             }
         }
-        (deletes, damage)
+        (deletes, damages)
     }
 
     /// Updates the vital items. Returns what the cluster has lost.
-    fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Option<String> {
+    fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Vec<Damage> {
         let converter = &self.converter;
         if row.op == Op::Clear {
             return std::mem::take(&mut self.vital)
                 .iter()
-                .find_map(|(key, old)| converter.loss(key, old, None));
+                .filter_map(|(key, old)| converter.loss(key, old, None))
+                .map(Damage::Source)
+                .collect();
         }
-        let new = if stays {
-            Some(converter.vital_value(row, from_sink)?)
-        } else {
-            None
-        };
+        let new = stays
+            .then(|| converter.vital_value(row, from_sink))
+            .flatten();
+        if stays && new.is_none() {
+            return Vec::new();
+        }
         let loss = self
             .vital
             .remove(row.key)
@@ -331,8 +380,19 @@ impl Brake {
         let is_vital = |value: &Vec<u8>| converter.loss(row.key, value, None).is_some();
         self.vital
             .extend(new.filter(is_vital).map(|value| (row.key.to_vec(), value)));
-        loss
+        Vec::from_iter(loss.map(Damage::Source))
     }
+}
+
+/// Returns a bound for the positions of all transactions that have begun in `batch`.
+fn reach(batch: &Batch) -> Checkpoint {
+    let last = batch.upto();
+    let bound = if batch.is_open() {
+        last.plus(u64::MAX - last.ordinal())
+    } else {
+        last.clone()
+    };
+    Checkpoint::from_iter([(batch.partition.clone(), bound)])
 }
 
 impl Threshold {

@@ -49,6 +49,8 @@ pub(crate) struct ClaimedLanes<'a> {
     pub(crate) foreign: bool,
     pub(crate) gauges: report::Gauges,
     pub(crate) ended: EndedPartitions,
+    /// The epoch under which each lane was claimed.
+    pub(crate) epochs: Vec<u64>,
     /// Detects a running cluster on the destination.
     watch: Watch,
     /// Number of changes that earlier sessions committed.
@@ -146,11 +148,8 @@ impl<'a> ClaimedLanes<'a> {
             .map(|(record, _)| record.checkpoint.clone())
             .collect();
         let ended = EndedPartitions::recover(&mut checkpoints);
-        let epoch = claimed
-            .iter()
-            .map(|(record, _)| record.epoch)
-            .max()
-            .unwrap_or(0);
+        let epochs: Vec<_> = claimed.iter().map(|(record, _)| record.epoch).collect();
+        let epoch = epochs.iter().copied().max().unwrap_or(0);
         report::claimed(settings.id.as_str(), epoch);
         let before = record
             .iter()
@@ -193,6 +192,7 @@ impl<'a> ClaimedLanes<'a> {
             foreign,
             gauges: report::Gauges::new(settings.id.as_str()),
             ended,
+            epochs,
             watch: Watch::new(
                 pipeline.guard.clone(),
                 Arc::clone(&pipeline.clock),

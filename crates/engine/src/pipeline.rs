@@ -7,7 +7,7 @@ use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Acceptance, Batch, Owner, PipelineId, Scope};
+use driftless_core::model::{Batch, Hold, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Feed, Fut, Source, Way};
 use driftless_core::store::Store;
@@ -115,15 +115,19 @@ impl Pipeline {
         self.settings.timing.limits.silence + stream.map(Feed::delay).unwrap_or_default()
     }
 
+    /// Whether the operator has started this process to replace the replica, and it has not done so yet.
+    pub(crate) fn is_told_to_replace(&self) -> bool {
+        self.settings.permissions.replace_copy && !self.status.update(|status| status.is_settled)
+    }
+
     /// Returns what the operator allows at this moment.
     pub(crate) fn permissions(&self) -> Permissions {
-        let (given, status) = (self.settings.permissions, self.status.get());
-        let accepted = status.hold.and_then(|hold| hold.accepted);
-        let replace_copy =
-            (given.replace_copy && !status.is_settled) || accepted == Some(Acceptance::Replacement);
+        let given = self.settings.permissions;
+        let hold = self.status.get().hold;
         Permissions {
-            replace_copy,
-            accept_held: replace_copy || accepted.is_some(),
+            replace_copy: self.is_told_to_replace()
+                || hold.as_ref().is_some_and(Hold::covers_replacement),
+            accept_held: hold.as_ref().is_some_and(Hold::covers_rollback),
             ..given
         }
     }

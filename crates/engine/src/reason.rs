@@ -1,6 +1,6 @@
 //! Why a pipeline is in its state. A program decides by these values, and never by the sentences made from them.
 
-use driftless_core::model::Hold;
+use driftless_core::model::{Damage, Hold};
 use serde::{Deserialize, Serialize};
 
 /// One fact that explains the state of a pipeline.
@@ -21,6 +21,10 @@ pub enum Reason {
     StoppedTables(Vec<String>, String),
     /// The brake holds the changes.
     Held(Box<Hold>),
+    /// The held changes would do this damage to the replica.
+    HeldDamage(Vec<Damage>),
+    /// More damage may wait than is named, because of this error.
+    HeldUnread(String),
     /// Changes are lost; holds the cause.
     Gap(String),
     /// The last attempt ended with this error.

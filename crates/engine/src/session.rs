@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Hold, PipelineRecord, Position, Table, WalkId};
+use driftless_core::model::{Checkpoint, Damage, Hold, PipelineRecord, Position, Table, WalkId};
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::transform::{Transform, Transformed};
@@ -106,9 +106,7 @@ pub(crate) async fn run(
     let mut result = claimed.shut_down(result).await;
     if result.is_ok() && tripped.is_some() {
         // Also after a request to stop: the next process would not count the deletions that the replica already has.
-        result = hold::edit(pipeline, |_| tripped.clone())
-            .await
-            .map(|_| *tripped = None);
+        result = hold::record(pipeline, &claimed.epochs, tripped).await;
     }
     result.map_err(|error| {
         claimed.dispatcher.advance();
@@ -254,9 +252,8 @@ async fn run_phases(
             .iter()
             .any(|table| before.iter().all(|known| known.name != table.name));
         if resync
-            && has_more
             && repairs.is_empty()
-            && let Some(hold) = Box::pin(hold::judge_again(claimed, lanes)).await?
+            && let Some(hold) = Box::pin(hold::judge_again(claimed, lanes, has_more)).await?
         {
             return Ok(hold);
         }
@@ -366,7 +363,14 @@ async fn check_resync(
     is_requested: bool,
 ) -> Result<Option<Hold>> {
     let fact = preflight::untrusted_source(claimed.pipeline).await?;
-    let hold = hold::on_harm(claimed, lanes, fact, !is_requested)?;
+    let mut hold = hold::on_harm(claimed, lanes, fact, !is_requested)?;
+    // A rollback is held even if its cost cannot be read. That is then judged after the acceptance.
+    if let Some(hold) = &mut hold
+        && matches!(hold.damage, Damage::RolledBack(_))
+        && let Ok(Some(cost)) = hold::judge_resync(claimed).await
+    {
+        hold.also.extend(cost.named().cloned());
+    }
     if hold.is_some() || is_requested {
         return Ok(hold);
     }
@@ -379,7 +383,7 @@ pub(crate) async fn run_once(
     pipeline: &Pipeline,
     record: Option<PipelineRecord>,
 ) -> Result<Copied> {
-    if let Some(hold) = hold::edit(pipeline, |known| known).await? {
+    if let Some(hold) = hold::pending(pipeline).await? {
         pipeline.admit(preflight::UPDATE, Fact::Held(hold.to_string()))?;
     }
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;

@@ -249,7 +249,8 @@ Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.
     Promote(Promote),
     /// Accept the changes that the brake holds
     #[command(after_help = "\
-`promote --dry-run` shows what waits. A running process applies it at once, on whichever machine it runs.")]
+Shows all damage that waits, and asks. Without a terminal, accepts only what the hold names. A running process \
+applies that at once, on whichever machine it runs, and holds again for any other damage.")]
     Resume(Resume),
     /// After `promote`: make the old backend the replica
     #[command(after_help = "\

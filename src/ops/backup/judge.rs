@@ -79,9 +79,9 @@ impl Judge {
                     }),
                     Some([next, removed]),
                 ) => {
-                    let found = self.brake.judge_resync(removed).zip(commit_time(at));
+                    let found = self.brake.judge_resync(removed);
                     self.trips
-                        .extend(found.map(|(damage, at)| Hold::new(damage, at)));
+                        .extend(commit_time(at).and_then(|at| Hold::naming(found, at)));
                     (self.brake, self.resync) = (next.clone(), None);
                 }
                 (Fetched::Page(_) | Fetched::Note(_), _) => {}

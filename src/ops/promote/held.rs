@@ -2,7 +2,7 @@
 
 use driftless_core::control::ControlRecord;
 use driftless_core::error::Result;
-use driftless_core::model::{Acceptance, Damage, Hold, Slice};
+use driftless_core::model::{Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
 use jiff::Timestamp;
 
@@ -75,7 +75,12 @@ impl Replica {
             return Box::pin(earlier.write(config, &self.slices[0])).await;
         }
         for pipeline in self.slices.iter().filter(|_| self.receipt.awaits_choice()) {
-            hold::accept(&Route::open(config, pipeline)?, Acceptance::Changes).await?;
+            hold::accept_all(
+                config,
+                &Route::open(config, pipeline)?,
+                self.receipt.source_used,
+            )
+            .await?;
         }
         Ok(())
     }

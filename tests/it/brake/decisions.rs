@@ -338,7 +338,7 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
         source.rows().take(kept).for_each(|row| removed.strike(row));
         assert_eq!(
             matches!(
-                brake.judge_resync(&removed),
+                brake.judge_resync(&removed).pop(),
                 Some(Damage::Deletions {
                     of: 29_000..31_000,
                     ..

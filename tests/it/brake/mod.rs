@@ -1,5 +1,6 @@
 //! A disaster is not replicated (P13): the brake, `resume`, `promote --at`, and the watch over the replica.
 
+mod consent;
 mod decisions;
 
 use driftless_testkit::etcd::Release;

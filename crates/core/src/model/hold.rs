@@ -1,10 +1,16 @@
 //! The record that the brake leaves at a destination. Until an operator decides, no process applies the pipeline's
 //! changes there.
+//!
+//! Consent has an object: an [`Acceptance`] lists damage that the operator has seen, and the brake judges all else. It
+//! ends at a position *and* at a number of items. A resync has no positions, and a source may deliver a backlog as one
+//! transaction, whose changes all count from its beginning.
 
 use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+
+use crate::model::{Checkpoint, PartitionId, Position};
 
 /// Says why the changes of a pipeline are held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,12 +19,18 @@ pub struct Hold {
     pub since: Timestamp,
     /// What has tripped it.
     pub damage: Damage,
+    /// What else the same change, or the same resync, destroys.
+    pub also: Vec<Damage>,
+    /// How far the change stream was known when the brake tripped.
+    pub through: Checkpoint,
     /// The last moment before the damage began, if the change stream has shown that.
     pub before: Option<Timestamp>,
     /// Set if the change stream cannot continue this generation of the replica, so that it needs a resync.
     pub gap_in: Option<u64>,
     /// Set once an operator has accepted the changes. The hold ends when the replica has caught up.
-    pub accepted: Option<Acceptance>,
+    pub accepted: Option<Box<Acceptance>>,
+    /// What was accepted before, and may not have reached the replica: one transaction can trip the brake twice.
+    pub earlier: Vec<Acceptance>,
 }
 
 /// What trips the brake. No text has a secret.
@@ -36,18 +48,83 @@ pub enum Damage {
     },
     /// The source is no longer what the replica was made from. The text follows "the source".
     Source(String),
+    /// The source has gone back in time. The text has the sign.
+    RolledBack(String),
     /// A promotion has begun to set the replica back to [`Hold::before`].
     Rewind,
 }
 
+/// The damage that waits behind a hold, as a command has found it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backlog {
+    /// The worst damage of each kind, even if the source has recovered from it.
+    pub damages: Vec<Damage>,
+    /// What a resync would destroy now. `None` if the sides were not compared.
+    pub removals: Option<Vec<Damage>>,
+    /// The position up to which the command has looked.
+    pub through: Checkpoint,
+}
+
+/// How much an operator agrees to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consent {
+    /// Only the damage that the hold names.
+    Named,
+    /// Also the damage that was shown to wait behind it.
+    Shown,
+}
+
 /// What an operator has accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Acceptance {
-    /// The changes, as long as the source is still the same cluster.
-    Changes,
-    /// Whatever the source holds.
-    Replacement,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acceptance {
+    /// What the change stream may destroy.
+    pub damages: Vec<Damage>,
+    /// The position up to which it may.
+    pub through: Checkpoint,
+    /// What a resync may destroy.
+    pub removals: Vec<Damage>,
+    /// The end of the backlog that was shown. The next hold reaches at least so far.
+    pub shown_through: Checkpoint,
+    /// Whether the source may be empty, or another cluster.
+    pub replaces: bool,
+}
+
+impl Damage {
+    /// Whether both are about the same class, or are the same loss.
+    pub fn is_same_kind(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Deletions { class, .. }, Self::Deletions { class: other, .. }) => class == other,
+            _ => self == other,
+        }
+    }
+
+    /// Returns how many items it deletes, and how many of their class it leaves. Zeros, unless it is a deletion.
+    fn counts(&self) -> (u64, u64) {
+        match self {
+            Self::Deletions { deleted, of, .. } => (*deleted, of.saturating_sub(*deleted)),
+            _ => (0, 0),
+        }
+    }
+
+    /// Whether `other` is of the same kind, and leaves at least as many items.
+    fn includes(&self, other: &Self) -> bool {
+        self.is_same_kind(other) && self.counts().1 <= other.counts().1
+    }
+}
+
+impl Backlog {
+    /// Adds `damage`, unless as bad a one of its kind is known.
+    pub fn note(&mut self, damage: Damage) {
+        match self
+            .damages
+            .iter_mut()
+            .find(|known| known.is_same_kind(&damage))
+        {
+            Some(known) if known.includes(&damage) => {}
+            Some(known) => *known = damage,
+            None => self.damages.push(damage),
+        }
+    }
 }
 
 impl Hold {
@@ -59,7 +136,160 @@ impl Hold {
             before: None,
             gap_in: None,
             accepted: None,
+            also: Vec::new(),
+            through: Checkpoint::default(),
+            earlier: Vec::new(),
         }
+    }
+
+    /// Creates one hold for all `damages`; `None` if there are none.
+    pub fn naming(damages: Vec<Damage>, since: Timestamp) -> Option<Self> {
+        let mut damages = damages.into_iter();
+        let first = Self::new(damages.next()?, since);
+        Some(Self {
+            also: damages.collect(),
+            ..first
+        })
+    }
+
+    /// Returns all damage that the hold names.
+    pub fn named(&self) -> impl Iterator<Item = &Damage> {
+        std::iter::once(&self.damage).chain(&self.also)
+    }
+
+    /// Whether both record the same trip of the brake, whatever was learned or decided since.
+    pub fn is_same_trip(&self, other: &Self) -> bool {
+        self.since == other.since && self.damage == other.damage
+    }
+
+    /// Returns what an operator accepts who has seen this hold and its `backlog`.
+    pub fn acceptance(&self, backlog: &Backlog, consent: Consent) -> Acceptance {
+        let named: Vec<_> = self.named().cloned().collect();
+        let has_kind = |all: &[Damage], one: &Damage| all.iter().any(|any| any.is_same_kind(one));
+
+        // The stream trips the brake at its threshold. Only the backlog says how large that deletion was.
+        let is_agreed = |damage: &&Damage| match consent {
+            Consent::Named => self.gap_in.is_none() && has_kind(&named, damage),
+            Consent::Shown => true,
+        };
+        let mut damages = named.clone();
+        damages.extend(backlog.damages.iter().filter(is_agreed).cloned());
+
+        let mut through = self.through.clone();
+        if self.gap_in.is_some() {
+            // A source that went back uses its old positions again.
+            through = backlog.through.clone();
+        } else if consent == Consent::Shown {
+            through.merge(&backlog.through);
+        }
+
+        let removals = match (&backlog.removals, consent) {
+            (Some(found), Consent::Shown) => found.clone(),
+            (Some(found), Consent::Named) => named
+                .into_iter()
+                .filter(|one| has_kind(found, one))
+                .collect(),
+            (None, _) => named,
+        };
+        Acceptance {
+            damages,
+            through,
+            removals,
+            shown_through: backlog.through.clone(),
+            replaces: false,
+        }
+    }
+
+    /// Returns this recorded hold with `acceptance`, if it is the one that was `shown`. Otherwise returns it unchanged.
+    #[must_use]
+    pub fn accept(mut self, shown: &Self, acceptance: &Acceptance) -> Self {
+        if self.is_same_trip(shown) {
+            let previous = self.accepted.replace(Box::new(acceptance.clone()));
+            self.earlier
+                .extend(previous.map(|one| *one).filter(|one| one != acceptance));
+        }
+        self
+    }
+
+    /// Returns the hold to record for this trip, if the destination has the hold `known`. One that still waits stays.
+    #[must_use]
+    pub fn succeeding(mut self, known: Option<Self>) -> Self {
+        let Some(known) = known else { return self };
+        let Some(accepted) = known
+            .accepted
+            .as_ref()
+            .filter(|_| !known.is_same_trip(&self))
+        else {
+            return known;
+        };
+        self.through.merge(&accepted.shown_through);
+        self.earlier = known.acceptances().cloned().collect();
+        if self.gap_in.is_some() {
+            for acceptance in &mut self.earlier {
+                acceptance.through = Checkpoint::default();
+            }
+        }
+        self
+    }
+
+    /// Returns the acceptances in force: none while the hold waits.
+    fn acceptances(&self) -> impl Iterator<Item = &Acceptance> {
+        self.accepted
+            .iter()
+            .flat_map(|last| self.earlier.iter().chain([&**last]))
+    }
+
+    /// Whether an operator has accepted the `damage` that the change at `position` of `partition` does.
+    pub fn covers(&self, damage: &Damage, partition: &PartitionId, position: &Position) -> bool {
+        self.acceptances()
+            .filter(|acceptance| position <= acceptance.through.get(partition))
+            .flat_map(|acceptance| &acceptance.damages)
+            .any(|accepted| accepted.includes(damage))
+    }
+
+    /// Returns the part of a resync's `damage` that no operator has accepted.
+    pub fn uncovered_removal(&self, damage: &Damage) -> Option<Damage> {
+        let (deleted, left) = damage.counts();
+        let beyond = |accepted: &Damage| {
+            let (most_deleted, least_left) = accepted.counts();
+            // After an interrupted resync, the replica already lacks some of the accepted items.
+            let missing = least_left.saturating_sub(left).min(deleted);
+            missing.max(deleted.saturating_sub(most_deleted))
+        };
+        let accepted = self
+            .acceptances()
+            .flat_map(|acceptance| &acceptance.removals);
+        let unseen = accepted
+            .filter(|one| one.is_same_kind(damage))
+            .map(beyond)
+            .min();
+        match (unseen, damage) {
+            (Some(0), _) => None,
+            (Some(deleted), Damage::Deletions { class, .. }) => Some(Damage::Deletions {
+                class: class.clone(),
+                deleted,
+                of: left + deleted,
+            }),
+            _ => Some(damage.clone()),
+        }
+    }
+
+    /// Whether an operator has accepted that the source went back in time.
+    pub fn covers_rollback(&self) -> bool {
+        self.acceptances()
+            .flat_map(|acceptance| &acceptance.damages)
+            .any(|damage| matches!(damage, Damage::RolledBack(_)))
+    }
+
+    /// Whether an operator has accepted a source that is empty, or another cluster.
+    pub fn covers_replacement(&self) -> bool {
+        self.acceptances().any(|acceptance| acceptance.replaces)
+    }
+
+    /// Returns the named damage, in words that follow "because".
+    pub fn cause(&self) -> String {
+        let all: Vec<_> = self.named().map(Damage::to_string).collect();
+        all.join(", and ")
     }
 
     /// Returns the option of `promote` that chooses the state before the damage.
@@ -86,6 +316,7 @@ impl fmt::Display for Damage {
                 )
             }
             Self::Source(what) => write!(f, "the source {what}"),
+            Self::RolledBack(sign) => write!(f, "the source was rolled back: {sign}"),
             Self::Rewind => f.write_str("`promote --at` has not finished setting the replica back"),
         }
     }
@@ -94,7 +325,7 @@ impl fmt::Display for Damage {
 /// Writes what is held, and the two choices.
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (since, damage, back) = (self.since, &self.damage, self.way_back());
+        let (since, damage, back) = (self.since, self.cause(), self.way_back());
         // Without the stream, driftless has only seen that the sides differ.
         let doubt = if self.before.is_none() {
             " (unless someone has changed the replica)"
@@ -110,5 +341,57 @@ impl fmt::Display for Hold {
             "to fail over to the state before that, run `driftless promote {back}`. "
         )?;
         write!(f, "Only if the source is right, run `driftless resume`")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lost(class: &str, deleted: u64, of: u64) -> Damage {
+        Damage::Deletions {
+            class: class.into(),
+            deleted,
+            of,
+        }
+    }
+
+    fn hold(damage: Damage) -> Hold {
+        Hold::new(damage, Timestamp::UNIX_EPOCH)
+    }
+
+    #[test]
+    fn only_the_hold_that_was_shown_is_accepted() {
+        let shown = hold(lost("users", 30, 100));
+        let acceptance = shown.acceptance(&Backlog::default(), Consent::Shown);
+        assert!(shown.clone().accept(&shown, &acceptance).accepted.is_some());
+        assert!(
+            hold(lost("roles", 30, 30))
+                .accept(&shown, &acceptance)
+                .accepted
+                .is_none()
+        );
+    }
+
+    #[test]
+    fn a_trip_never_replaces_a_hold_that_waits() {
+        let rewind = hold(Damage::Rewind);
+        assert_eq!(
+            hold(lost("users", 30, 100)).succeeding(Some(rewind.clone())),
+            rewind
+        );
+    }
+
+    #[test]
+    fn an_interrupted_resync_does_not_get_its_allowance_twice() {
+        let shown = hold(lost("users", 30, 100));
+        let acceptance = shown.acceptance(&Backlog::default(), Consent::Named);
+        let accepted = shown.clone().accept(&shown, &acceptance);
+        assert_eq!(accepted.uncovered_removal(&lost("users", 10, 80)), None);
+        assert_eq!(
+            accepted.uncovered_removal(&lost("users", 30, 80)),
+            Some(lost("users", 20, 70))
+        );
+        assert!(!accepted.covers_rollback() && !accepted.covers_replacement());
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A trip ends the session, so that the lanes give up what they have staged. It records the hold, and the next
 //! session waits. So a restart and a takeover hold in the same way as the process that has seen the damage.
+//! The brake stays armed after an acceptance, and only the owner of the lanes sets or ends a hold.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use driftless_core::control::ControlRecord;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Acceptance, Checkpoint, CheckpointEntry, Damage, Hold, commit_time};
+use driftless_core::model::{Acceptance, Backlog, Checkpoint, Consent, Damage, Hold, commit_time};
 use driftless_core::pages::each_row;
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
@@ -17,12 +18,14 @@ use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
 use crate::admit::Fact;
-use crate::brake::Brake;
+use crate::brake::{Brake, Threshold};
 use crate::claimed_lanes::ClaimedLanes;
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::reason::Reason;
 use crate::status::Phase;
 use crate::{plan, preflight, report};
+
+const HOLD: &str = "the destination to say whether it is held";
 
 /// Records a hold that is still only `tripped`, and waits while the destination has one that is not accepted.
 /// Returns whether the accepted changes need a resync.
@@ -33,16 +36,26 @@ pub(crate) async fn wait(
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<bool> {
     let (pipeline, pool) = (claimed.pipeline, claimed.pool.clone());
-    let replaces = pipeline
-        .permissions()
-        .replace_copy
-        .then_some(Acceptance::Replacement);
-    let decided = |hold: Hold| Hold {
-        accepted: replaces.or(hold.accepted),
-        ..hold
+    let epochs = claimed.epochs.clone();
+    if let (Some(control), Some(_)) = (&pipeline.control, pipeline.settings.brake) {
+        waiting(HOLD, ControlRecord::fence_holds(&**control)).await?;
+    }
+    record(pipeline, &epochs, tripped).await?;
+
+    let decided = |hold: Hold| {
+        if !pipeline.is_told_to_replace() {
+            return hold;
+        }
+        let named = hold.acceptance(&Backlog::default(), Consent::Named);
+        hold.clone().accept(
+            &hold,
+            &Acceptance {
+                replaces: true,
+                ..named
+            },
+        )
     };
-    let known = edit(pipeline, |known| tripped.clone().or(known.map(decided))).await?;
-    *tripped = None;
+    let known = edit(pipeline, &epochs, |known| known.map(decided)).await?;
     if let Some(hold) = known.filter(|hold| hold.accepted.is_none()) {
         report::held(pipeline.settings.id.as_str(), &hold);
         pipeline.status.forget_lag();
@@ -50,7 +63,7 @@ pub(crate) async fn wait(
             tokio::select! {
                 biased;
                 accepted = until_accepted(pipeline, repairs) => accepted,
-                Err(error) = keep_capturing(pipeline, &hold, lanes, &pool) => Err(error),
+                Err(error) = keep_capturing(pipeline, &epochs, &hold, lanes, &pool) => Err(error),
             }
         };
         claimed.idle(Box::pin(held)).await??;
@@ -67,16 +80,64 @@ pub(crate) async fn wait(
     }))
 }
 
-/// Changes the pipeline's hold at the destination, and shows the result in the status.
-pub(crate) async fn edit(
+/// Moves the hold that has `tripped`, if any, into the destination's record.
+pub(crate) async fn record(
     pipeline: &Pipeline,
+    epochs: &[u64],
+    tripped: &mut Option<Hold>,
+) -> Result<()> {
+    if let Some(hold) = &*tripped {
+        edit(pipeline, epochs, |known| {
+            Some(hold.clone().succeeding(known))
+        })
+        .await?;
+    }
+    *tripped = None;
+    Ok(())
+}
+
+/// Reads the pipeline's hold into the status. Returns it if it waits for a decision.
+pub(crate) async fn pending(pipeline: &Pipeline) -> Result<Option<Hold>> {
+    let Some(control) = &pipeline.control else {
+        return Ok(None);
+    };
+    let mut record = waiting(HOLD, ControlRecord::read(&**control)).await?;
+    let hold = record.holds.remove(pipeline.settings.id.as_str());
+    pipeline
+        .status
+        .update(|status| status.hold.clone_from(&hold));
+    Ok(hold.filter(|hold| hold.accepted.is_none()))
+}
+
+/// Fails unless this process still owns the lanes that it has claimed under `epochs`.
+async fn check_claim(pipeline: &Pipeline, epochs: &[u64]) -> Result<()> {
+    let id = &pipeline.settings.id;
+    // Epochs begin anew after `forget`, so the owner counts too.
+    let is_ours = pipeline.sink.inspect(id).await?.is_some_and(|record| {
+        record.owner == pipeline.settings.owner
+            && record.lanes.iter().map(|lane| &lane.epoch).eq(epochs)
+    });
+    if is_ours {
+        return Ok(());
+    }
+    Err(Error::fenced(format!(
+        "cannot change the hold of {id}: another process has claimed the pipeline"
+    )))
+}
+
+/// Changes the pipeline's hold under the claim with these `epochs`, and shows the result in the status.
+async fn edit(
+    pipeline: &Pipeline,
+    epochs: &[u64],
     edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
 ) -> Result<Option<Hold>> {
     let Some(control) = &pipeline.control else {
         return Ok(None);
     };
-    let edited = ControlRecord::edit_hold(&**control, pipeline.settings.id.as_str(), edit);
-    let hold = waiting("the destination to say whether it is held", edited).await?;
+    let name = pipeline.settings.id.as_str();
+    let edited =
+        ControlRecord::edit_hold_as_owner(&**control, name, || check_claim(pipeline, epochs), edit);
+    let hold = waiting(HOLD, Box::pin(edited)).await?;
     pipeline
         .status
         .update(|status| status.hold.clone_from(&hold));
@@ -88,10 +149,7 @@ async fn until_accepted(
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<()> {
     let gauges = report::Gauges::new(pipeline.settings.id.as_str());
-    while let Some(hold) = edit(pipeline, |known| known)
-        .await?
-        .filter(|hold| hold.accepted.is_none())
-    {
+    while let Some(hold) = pending(pipeline).await? {
         let age = pipeline
             .clock
             .wall()
@@ -119,6 +177,7 @@ async fn until_accepted(
 /// retained history in force. Fails only if a gap cannot be recorded.
 async fn keep_capturing(
     pipeline: &Pipeline,
+    epochs: &[u64],
     hold: &Hold,
     lanes: &[Checkpoint],
     pool: &Pool,
@@ -135,7 +194,7 @@ async fn keep_capturing(
         if error.fault() == Fault::PositionLost {
             // Remember it: a source that went back in time soon accepts the position again.
             gap_in = Some(plan::generation(lanes));
-            edit(pipeline, |known| {
+            edit(pipeline, epochs, |known| {
                 known.map(|known| Hold { gap_in, ..known })
             })
             .await?;
@@ -178,39 +237,46 @@ pub(crate) async fn take_census(
     ) else {
         return Ok(());
     };
-    let mut brake = Brake::new(Arc::clone(&pipeline.converter), threshold);
-    waiting(
-        "the destination to list its items",
-        each_row(&*pipeline.sink_store, |row| brake.note(row, true)),
-    )
-    .await?;
-    // The operator means to remove what a new filter leaves out.
-    let scope = plan::scope(&pipeline.settings.scope.extent);
-    let is_rescoped = lanes
-        .iter()
-        .flat_map(Checkpoint::entries)
-        .any(|(entry, _)| matches!(entry, CheckpointEntry::Scope(_)) && entry.id() != scope);
-    brake.is_armed = has_followed(lanes) && !is_rescoped && !pipeline.permissions().accept_held;
+    let mut brake = census(pipeline, threshold).await?;
+    brake.is_armed = has_followed(lanes) && !pipeline.is_told_to_replace();
+    brake.accepted = pipeline.status.get().hold.map(Arc::new);
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }
 
+/// Reads the replica into a new brake. The store hides what the pipeline's filter leaves out, so exactly those keys
+/// never count.
+///
+/// # Errors
+/// When the destination does not answer.
+pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> {
+    let mut brake = Brake::new(Arc::clone(&pipeline.converter), threshold);
+    let listed = each_row(&*pipeline.sink_store, |row| brake.note(row, true));
+    waiting("the destination to list its items", listed).await?;
+    Ok(brake)
+}
+
+/// Reads the source, and returns the damage for which `brake` would hold a resync.
+///
+/// # Errors
+/// When the source does not answer.
+pub async fn removals(pipeline: &Pipeline, brake: &Brake) -> Result<Vec<Damage>> {
+    let mut removed = brake.clone();
+    let listed = each_row(&*pipeline.source_store, |row| removed.strike(row));
+    waiting("the source to list its items", listed).await?;
+    Ok(brake.judge_resync(&removed))
+}
+
 /// Arms the brake of a replica that has become consistent, and ends the hold whose changes it now has.
 pub(crate) async fn arm(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
-    claimed
-        .dispatcher
-        .brake
-        .iter_mut()
-        .for_each(|brake| brake.is_armed = true);
-    if claimed
-        .pipeline
-        .status
-        .update(|status| status.hold.is_some())
-    {
-        edit(claimed.pipeline, |known| {
-            known.filter(|hold| hold.accepted.is_none())
-        })
-        .await?;
+    if let Some(brake) = &mut claimed.dispatcher.brake {
+        brake.is_armed = true;
+        brake.accepted = None;
+    }
+    let hold = claimed.pipeline.status.update(|status| status.hold.clone());
+    if let Some(applied) = hold.filter(|hold| hold.accepted.is_some()) {
+        let end = |known: Option<Hold>| known.filter(|hold| !hold.is_same_trip(&applied));
+        edit(claimed.pipeline, &claimed.epochs, end).await?;
     }
     Ok(())
 }
@@ -230,7 +296,11 @@ pub(crate) fn on_harm(
     let is_mistake =
         matches!(fact, Fact::OtherCluster | Fact::OtherSource) && !pipeline.status.get().is_settled;
     if may_hold && !is_mistake && claimed.dispatcher.brake.is_some() && has_followed(lanes) {
-        return Ok(Some(hold_now(pipeline, Damage::Source(fact.harm()))));
+        let damage = match fact {
+            Fact::RolledBack(sign) => Damage::RolledBack(sign),
+            fact => Damage::Source(fact.harm()),
+        };
+        return Ok(hold_now(pipeline, vec![damage]));
     }
     pipeline.admit(preflight::UPDATE, fact).map(|()| None)
 }
@@ -244,27 +314,24 @@ pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hol
     )));
     Box::pin(async move {
         let Some(brake) = brake else { return Ok(None) };
-        let mut removed = brake.clone();
-        waiting(
-            "the source to list its items",
-            each_row(&*pipeline.source_store, |row| removed.strike(row)),
-        )
-        .await?;
-        Ok(brake.judge_resync(&removed).map(|damage| Hold {
-            gap_in,
-            ..hold_now(pipeline, damage)
-        }))
+        let damages = removals(pipeline, &brake).await?;
+        Ok(hold_now(pipeline, damages).map(|hold| Hold { gap_in, ..hold }))
     })
 }
 
-/// Judges a resync again, after its snapshot position has added tables to the stream. Neither store showed them before,
-/// and the replica may have rows of an earlier table of the same name.
+/// Judges a resync again after its snapshot position: the stream does not bring what was deleted just before that.
+///
+/// If that position has added tables to the stream, neither store showed them before, and the replica may have rows of
+/// an earlier table of the same name.
 pub(crate) async fn judge_again(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
+    has_more_tables: bool,
 ) -> Result<Option<Hold>> {
-    claimed.dispatcher.brake = None;
-    take_census(claimed, lanes).await?;
+    if has_more_tables {
+        claimed.dispatcher.brake = None;
+        take_census(claimed, lanes).await?;
+    }
     judge_resync(claimed).await
 }
 
@@ -278,9 +345,9 @@ pub(crate) fn brake_for_resync<'c>(claimed: &'c ClaimedLanes<'_>) -> Option<&'c 
         .filter(|brake| brake.is_armed && removes)
 }
 
-fn hold_now(pipeline: &Pipeline, damage: Damage) -> Hold {
-    Hold::new(
-        damage,
+fn hold_now(pipeline: &Pipeline, damages: Vec<Damage>) -> Option<Hold> {
+    Hold::naming(
+        damages,
         commit_time(pipeline.clock.wall()).unwrap_or_default(),
     )
 }

@@ -5,7 +5,7 @@ pub mod copy_once;
 pub(crate) mod covered_tables;
 pub(crate) mod follow;
 pub(crate) mod gap;
-pub(crate) mod hold;
+pub mod hold;
 pub(crate) mod resync;
 pub(crate) mod snapshot;
 pub(crate) mod stale_tables;

@@ -303,7 +303,7 @@ async fn judge(
     each_row_of(&*pipeline.sink_store, tables, |row| brake.note(row, true)).await?;
     let mut removed = brake.clone();
     each_row_of(&*pipeline.source_store, tables, |row| removed.strike(row)).await?;
-    Ok(brake.judge_resync(&removed))
+    Ok(brake.judge_resync(&removed).into_iter().next())
 }
 
 async fn try_refit(
