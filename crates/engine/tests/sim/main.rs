@@ -6,6 +6,7 @@
 //! - Partitions split, merge and are pruned.
 //! - The source loses its history, or the source or the sink is restored from a backup.
 //! - Another writer changes the sink (`run.rs`).
+//! - Disasters trip the brake, an operator answers, and an application starts on the sink (`safeguards.rs`).
 //!
 //! `oracle.rs` checks what must hold. A failing seed prints the command that replays it. With `DRIFTLESS_TRACE=1`, that
 //! command also prints what happened.
@@ -13,10 +14,12 @@
 
 mod faults;
 mod forgetting;
+mod holds;
 mod machine;
 mod oracle;
 mod rng;
 mod run;
+mod safeguards;
 mod stories;
 mod writer;
 
@@ -30,6 +33,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// LIMIT: seeds of the gate. They find each way to break the engine in `tests/mutants`.
 const GATE: u64 = 100;
+/// LIMIT: seeds of the gate that also run with the brake, the guard and the control record.
+const GUARDED: u64 = 40;
 /// LIMIT: fixed seeds of the long tier, those of the gate included.
 const LONG: u64 = 300;
 /// LIMIT: more seeds of the long tier, which are new with every commit.
@@ -55,45 +60,59 @@ fn seeds_of_the_commit() -> impl Iterator<Item = u64> {
     (0..OF_THE_COMMIT).map(move |n| base.wrapping_add(n))
 }
 
-fn one(seed: u64, trace: bool) -> Result<Report, String> {
-    std::panic::catch_unwind(|| Run::new(seed, trace).all()).unwrap_or_else(|panic| {
+fn one(prepare: fn(u64, bool) -> Run, seed: u64, trace: bool) -> Result<Report, String> {
+    std::panic::catch_unwind(|| prepare(seed, trace).all()).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Err(format!("panicked: {}", text.unwrap_or_default()))
     })
 }
 
+/// The seeds that the environment asks for, or else the first `count`.
+fn chosen_seeds(count: u64) -> Vec<u64> {
+    match number("DRIFTLESS_SEED") {
+        Some(seed) => vec![seed],
+        None => Vec::from_iter(1..=number("DRIFTLESS_SEEDS").unwrap_or(count)),
+    }
+}
+
 #[test]
 fn every_seed_keeps_the_promises() {
-    match number("DRIFTLESS_SEED") {
-        Some(seed) => simulate(&[seed]),
-        None => simulate(&Vec::from_iter(
-            1..=number("DRIFTLESS_SEEDS").unwrap_or(GATE),
-        )),
-    }
+    simulate(Run::new, &chosen_seeds(GATE));
+}
+
+#[test]
+fn every_seed_keeps_the_promises_of_the_safeguards() {
+    simulate(Run::guarded, &chosen_seeds(GUARDED));
 }
 
 /// In these, the source goes away during a repair, and the session runs its phases again.
 #[test]
 fn seeds_that_once_failed_keep_the_promises() {
-    simulate(&[5594, 9722, 10701]);
+    simulate(Run::new, &[5594, 9722, 10701]);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn more_seeds_and_those_of_the_commit_keep_the_promises() {
-    simulate(&Vec::from_iter(
-        (GATE + 1..=LONG).chain(seeds_of_the_commit()),
-    ));
+    simulate(
+        Run::guarded,
+        &Vec::from_iter((GUARDED + 1..=LONG).chain(seeds_of_the_commit())),
+    );
+    simulate(
+        Run::new,
+        &Vec::from_iter((GATE + 1..=LONG).chain(seeds_of_the_commit())),
+    );
 }
 
-fn simulate(seeds: &[u64]) {
+fn simulate(prepare: fn(u64, bool) -> Run, seeds: &[u64]) {
     let trace = std::env::var_os("DRIFTLESS_TRACE").is_some();
     if trace {
         let subscriber = tracing_subscriber::fmt()
             .with_max_level(tracing::Level::TRACE)
             .without_time();
-        subscriber.with_writer(std::io::stderr).init();
+        // Another test may have installed it.
+        drop(subscriber.with_writer(std::io::stderr).try_init());
     }
     let next = AtomicUsize::new(0);
     let failed = Mutex::new(Vec::new());
@@ -110,7 +129,7 @@ fn simulate(seeds: &[u64]) {
                 while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
                     && failed.lock().unwrap().len() < FAILURES
                 {
-                    match one(seed, trace) {
+                    match one(prepare, seed, trace) {
                         Ok(report) => total.lock().unwrap().add(&report),
                         Err(why) => {
                             println!("DRIFTLESS_SEED={seed} cargo test --test sim -- --nocapture  # {why}");

@@ -16,6 +16,8 @@ use driftless_engine::lane::route::Router;
 use driftless_engine::plan::{self, Plan};
 use driftless_testkit::memory::{Body, Landed, MemorySink, Version, World};
 
+use crate::safeguards::Safeguards;
+
 /// The index of a table in the source, and a key.
 pub type Row = (u16, Vec<u8>);
 
@@ -62,6 +64,7 @@ pub struct Oracle {
     stale: Option<u64>,
     /// Whether the lanes' checkpoints show a complete replica. `None` after one of them has changed.
     is_whole: Option<bool>,
+    pub safeguards: Option<Safeguards>,
     pub trace: bool,
     /// Whether rows change their keys. Then a lane may read a row ahead of the tail, and only the engine knows which
     /// head proves that the tail has caught up. So the oracle trusts the engine's mark.
@@ -95,6 +98,7 @@ impl Oracle {
             durable: Checkpoint::default(),
             stale: None,
             is_whole: None,
+            safeguards: None,
             trace: false,
             moves: false,
             looks: 0,
@@ -213,7 +217,13 @@ impl Oracle {
     pub fn look(&mut self) -> Result<(), String> {
         for landed in self.sink.landed() {
             self.landed(&landed)?;
+            if let Some(safeguards) = &self.safeguards {
+                safeguards.check_commit(&landed)?;
+            }
         }
+        self.safeguards
+            .iter()
+            .try_for_each(Safeguards::check_holds)?;
         if !self.is_consistent() {
             self.settle();
         }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::error::{Fault, Result as Outcome};
-use driftless_core::model::{Checkpoint, Owner, PipelineId, Scope};
+use driftless_core::model::{Checkpoint, Consent, Owner, PipelineId, Scope};
 use driftless_core::sink::Limits;
 use driftless_core::timing::Timing;
 use driftless_engine::admit::Permissions;
@@ -25,6 +25,7 @@ use crate::faults::Swarm;
 use crate::machine::{Machine, Pid};
 use crate::oracle::{Meddled, Oracle};
 use crate::rng::Rng;
+use crate::safeguards::{PROTECTED, Safeguards};
 use crate::writer::Writer;
 
 /// The parameters of a run, drawn from its seed.
@@ -62,6 +63,8 @@ pub struct Rates {
     pub source_back: usize,
     pub write_directly: usize,
     pub stop: usize,
+    /// Disasters, answers of the operator, and applications on the sink.
+    pub safeguards: usize,
 }
 
 impl Shape {
@@ -79,6 +82,7 @@ impl Shape {
             source_back: rate(&[0, 5]),
             write_directly: rate(&[0, 10]),
             stop: rate(&[0, 10]),
+            safeguards: 0,
             write: rng.pick(&[50, 300, 1200]),
             drift: rng.pick(&[20, 200, 800]),
             late: rng.pick(&[50, 300]),
@@ -141,6 +145,8 @@ pub struct Report {
     pub gaps: u64,
     pub late_refused: u64,
     pub repairs: u64,
+    pub holds: u64,
+    pub guard_refusals: u64,
 }
 
 impl Report {
@@ -152,6 +158,8 @@ impl Report {
         self.gaps += other.gaps;
         self.late_refused += other.late_refused;
         self.repairs += other.repairs;
+        self.holds += other.holds;
+        self.guard_refusals += other.guard_refusals;
     }
 }
 
@@ -161,6 +169,8 @@ pub struct Run {
     pub sink: MemorySink,
     pub machine: Machine,
     pub oracle: Oracle,
+    /// Set if the source has the protected tables.
+    pub safeguards: Option<Safeguards>,
     pub shape: Shape,
     pub rng: Rng,
     id: PipelineId,
@@ -182,7 +192,47 @@ pub struct Run {
 const EXTENT: &str = "everything";
 
 impl Run {
+    /// Prepares a run without a brake, a guard or a control record.
     pub fn new(seed: u64, trace: bool) -> Self {
+        let (shape, writer, rng) = Self::parameters(seed);
+        Self::with(shape, writer, rng, trace)
+    }
+
+    /// Prepares a run with all three.
+    pub fn guarded(seed: u64, trace: bool) -> Self {
+        let (mut shape, writer, mut rng) = Self::parameters(seed);
+        // To clear the table without a name would mean to clear all.
+        shape.tables[0] = "a";
+        shape.tables.extend(PROTECTED);
+        shape.steps = 1500;
+        shape.preload = shape.preload.min(5);
+        // The oracle follows each protected row, which a restore would bring back. A requested repair is not judged.
+        shape.rates = Rates {
+            safeguards: rng.pick(&[200, 600]),
+            write: shape.rates.write.min(300),
+            sink_back: 0,
+            source_back: 0,
+            write_directly: 0,
+            ..shape.rates
+        };
+        Self::with(shape, writer, rng, trace)
+    }
+
+    pub fn guarded_story() -> Self {
+        let Self {
+            mut shape,
+            writer,
+            rng,
+            trace,
+            ..
+        } = Self::story(1, 1);
+        shape.tables.extend(PROTECTED);
+        let run = Self::with(shape, writer, rng, trace);
+        run.faults_on.store(false, Ordering::Relaxed);
+        run
+    }
+
+    fn parameters(seed: u64) -> (Shape, Writer, Rng) {
         let mut rng = Rng::new(seed);
         let mut shape = Shape::draw(&mut rng);
         let writer = Writer::new(&mut rng, shape.tables.len(), shape.shards == 1);
@@ -190,7 +240,7 @@ impl Run {
             // Patches and clears need one order of all changes, so use one lane and split no shard.
             (shape.lanes, shape.rates.split) = (1, 0);
         }
-        Self::with(shape, writer, rng, trace)
+        (shape, writer, rng)
     }
 
     /// Prepares a run for a story, in which only scripted events happen.
@@ -236,7 +286,17 @@ impl Run {
         sink.plan(Swarm::new(&mut rng, &faults_on));
         let id = PipelineId::new("simulated");
         let oracle = Oracle::new(&world, &sink, &id, shape.lanes, EXTENT, &shape.tables);
+        let safeguards = shape.tables.strip_suffix(&PROTECTED).map(|others| {
+            Safeguards::new(
+                &world,
+                &sink,
+                &id,
+                others.len(),
+                Swarm::new(&mut rng, &faults_on),
+            )
+        });
         let mut run = Self {
+            safeguards,
             world,
             sink,
             machine: Machine::new(),
@@ -256,6 +316,7 @@ impl Run {
             trace,
             report: Report::default(),
         };
+        run.oracle.safeguards = run.safeguards.clone();
         run.oracle.trace = trace;
         run.oracle.moves = run.writer.is_partial();
         run.say(|run| format!("{:?}", run.shape));
@@ -289,11 +350,24 @@ impl Run {
         self.report.looks = self.oracle.looks;
         self.report.consistent_looks = self.oracle.consistent_looks;
         self.report.late_refused = self.sink.refused();
+        if let Some(safeguards) = &self.safeguards {
+            self.report.holds = safeguards.holds();
+            self.report.guard_refusals = safeguards.refusals();
+        }
         Ok(self.report)
     }
 
     pub fn chaos(&mut self) -> Result<(), String> {
-        self.start("first", false);
+        let pid = self.start("first", false);
+        if self.safeguards.is_some() {
+            // The brake is armed only once the replica is consistent.
+            self.faults_on.store(false, Ordering::Relaxed);
+            self.world.settle();
+            self.until("the replica is consistent", |run| {
+                run.status(pid).unwrap().consistent
+            });
+            self.faults_on.store(true, Ordering::Relaxed);
+        }
         for _ in 0..self.shape.steps {
             self.step()?;
         }
@@ -378,6 +452,7 @@ impl Run {
                 Ok(()) if told => {}
                 Ok(()) => return Err(format!("process {pid} has ended, but was not told to stop")),
                 Err(error) if error.fault() == Fault::Fenced && self.next_pid > 2 => {}
+                Err(error) if error.fault() == Fault::Live && self.safeguards.is_some() => {}
                 Err(error) => return Err(format!("process {pid} gave up: {error:?}")),
             }
         }
@@ -416,7 +491,7 @@ impl Run {
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
         let status = StatusHandle::new(self.id.as_str());
-        let pipeline = Pipeline {
+        let mut pipeline = Pipeline {
             settings: Settings {
                 id: self.id.clone(),
                 owner: Owner(owner.into()),
@@ -447,6 +522,9 @@ impl Run {
             status: status.clone(),
             stop: stop.clone(),
         };
+        if let Some(safeguards) = &self.safeguards {
+            safeguards.equip(&mut pipeline);
+        }
         let exit = Arc::new(Mutex::new(None));
         let told = Arc::clone(&exit);
         self.machine.spawn(pid, async move {
@@ -581,6 +659,7 @@ enum Event {
     SourceBack,
     Meddle,
     Stop,
+    Safeguards,
 }
 
 impl Run {
@@ -602,6 +681,7 @@ impl Run {
             (rates.source_back, Event::SourceBack),
             (rates.write_directly, Event::Meddle),
             (rates.stop, Event::Stop),
+            (rates.safeguards, Event::Safeguards),
         ];
         let mut draw = self.rng.below(10_000);
         for (rate, event) in all {
@@ -637,6 +717,7 @@ impl Run {
                     self.kill(pid);
                 }
             }
+            Event::Safeguards => self.try_safeguards(),
             Event::Freeze => self.freeze(),
             Event::Second => self.second(),
             Event::Gap => self.trim(),
@@ -649,6 +730,19 @@ impl Run {
                 }
             }
         }
+    }
+
+    fn try_safeguards(&mut self) {
+        let Some(safeguards) = &self.safeguards else {
+            return;
+        };
+        match self.rng.below(4) {
+            0 => safeguards.disaster(self.rng.pick(&PROTECTED), self.rng.between(1, 3)),
+            1 => safeguards.show(self.rng.pick(&[Consent::Named, Consent::Shown])),
+            2 => safeguards.accept(),
+            _ => safeguards.set_live(self.rng.chance(100)),
+        }
+        self.say(|_| format!("the hold is {:?}", safeguards.hold()));
     }
 
     fn any_process(&mut self) -> Option<Pid> {
@@ -775,7 +869,14 @@ impl Run {
         self.world.settle();
         self.world.release_held();
         self.sink.release_held();
+        self.safeguards
+            .iter()
+            .for_each(|safeguards| safeguards.set_live(false));
         while self.machine.polls < polls {
+            // Even the narrowest answer, if it is repeated, must lead to an equal sink.
+            self.safeguards
+                .iter()
+                .for_each(|safeguards| safeguards.resume(Consent::Named));
             if self.rng.chance(20) {
                 let pick = self.rng.next() as usize;
                 self.sink.land_late(pick);
