@@ -72,7 +72,7 @@ impl Case {
             .site
             .until("the brake has decided", PATIENCE, |status| {
                 let damage = &status["reasons"][0]["detail"]["damage"]["deletions"];
-                (damage["class"] == class && damage["of"] != 100) || status["consistent"] == true
+                (damage["class"] == class && damage["of"] != 100) || status["state"] == "following"
             });
         assert_eq!(status["state"], "held", "{status}");
     }
@@ -132,8 +132,8 @@ fn damage_behind_a_hold_is_named_and_held_again() {
         let (case, _running) = held_for_some_users("behind", "sqlite");
         case.delete(prefix);
         case.site
-            .until("the status names all that waits", PATIENCE, |status| {
-                status["reason"].to_string().contains(named)
+            .wait("the status names all that waits", PATIENCE, || {
+                case.site.status()["reason"].to_string().contains(named)
             });
         assert_says(&case.site.run("resume", &[]), 0, &[named, "holds again"]);
         case.assert_held_for(class);
