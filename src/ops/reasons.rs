@@ -64,6 +64,11 @@ fn sentence(reason: &Reason) -> String {
         Reason::Tampered(alarm) => {
             format!("{alarm}; find out who changed the log, then run `driftless resume`")
         }
+        Reason::HeldDamage(damages) => {
+            let all: Vec<_> = damages.iter().map(ToString::to_string).collect();
+            format!("in the changes that wait, {}", all.join(", and "))
+        }
+        Reason::HeldUnread(error) => format!("more damage may wait: {error}"),
         Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
         Reason::Preparing => "preparing the source".into(),
         Reason::Copying => "copying all rows".into(),

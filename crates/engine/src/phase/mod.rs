@@ -5,7 +5,7 @@ pub mod copy_once;
 pub(crate) mod covered_tables;
 pub(crate) mod follow;
 pub(crate) mod gap;
-pub(crate) mod hold;
+pub mod hold;
 mod lineage_watch;
 pub(crate) mod resync;
 pub(crate) mod snapshot;
