@@ -90,8 +90,8 @@ groups:
         annotations:
           summary: No process keeps replica {{ $labels.pipeline }} up to date
           description: >-
-            driftless on {{ $labels.instance }} does not answer, and no passive process has taken over. Start it, unless you
-            have promoted the replica; if it ends again, the last line of its log says why.
+            driftless on {{ $labels.instance }} does not answer, and no passive process has taken over. Start it;
+            if it ends again, the last line of its log says why.
           document: docs/how-to/troubleshooting.md#exit-codes
 
       - alert: DriftlessNotScraped

@@ -15,14 +15,16 @@
 #[doc(hidden)] // Only for `main.rs`.
 pub mod cli;
 pub mod config;
+mod daemon;
 mod ops;
+mod recovery;
 mod registry;
 mod replicator;
+mod state_dir;
 
 pub use driftless_core::endpoint::Side;
-pub use driftless_core::error::{Error, Fault, Result};
-pub use driftless_core::model::Consent;
-pub use driftless_core::model::Level;
+pub use driftless_core::error::{Error, Fault, Remedy, Result};
+pub use driftless_core::model::{Consent, Level};
 #[cfg(feature = "dynamodb")]
 pub use driftless_dynamodb as dynamodb;
 pub use driftless_engine::admit::Permissions;
@@ -41,14 +43,18 @@ pub use driftless_sqlite as sqlite;
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Pipeline};
+pub use self::ops::backup::BackedUp;
 pub use self::ops::failback::FailedBack;
-pub use self::ops::failover::{Failover, FailoverOptions};
+pub use self::ops::failover::Failover;
+pub use self::ops::gate::Gate;
 pub use self::ops::hold::{Held, HoldPreview, Resumption};
 pub use self::ops::job::{Job, VerifyOptions};
+pub use self::ops::outcome::Restored;
 pub use self::ops::outcome::{CheckResult, Copied, Verified};
-pub use self::ops::promote::{Objects, Receipt, Source, StopServers};
+pub use self::ops::promote::{FailoverOptions, Objects, Receipt, Source, StopServers};
 pub use self::ops::reasons::Reasons;
 pub use self::ops::replaced::LostItems;
+pub use self::ops::restore_site::{RestoreOptions, RestoredSite};
 pub use self::ops::standby::{Confirmed, Promoted, Step};
 pub use self::ops::view::{State, View};
 pub use self::registry::Registry;

@@ -1,24 +1,38 @@
 //! The front of the library.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::endpoint::Side;
+use driftless_core::error::Fault;
 use driftless_core::error::Result;
 use driftless_core::model::Consent;
 use driftless_core::model::Slice;
+use driftless_engine::status::StatusHandle;
+use driftless_lifecycle::Command;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::daemon::controller::Controller;
+use crate::daemon::protect;
+use crate::ops::backup::BackedUp;
 use crate::ops::failback::{self, FailedBack};
-use crate::ops::failover::{Failover, FailoverOptions};
+use crate::ops::failover::Failover;
+use crate::ops::gate::{self, Gate};
 use crate::ops::hold::{Held, Resumption};
 use crate::ops::job::{Job, VerifyOptions};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
+use crate::ops::promote::FailoverOptions;
+use crate::ops::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
 use crate::ops::run::Pipelines;
+use crate::ops::shared;
 use crate::ops::view::View;
-use crate::ops::{check, direction};
+use crate::ops::{backup, check};
+use crate::ops::{control, forget};
+use crate::recovery::direction::{self, Directions};
+use crate::recovery::observe::ClusterView;
+use crate::recovery::sites::ClusterSites;
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
@@ -47,12 +61,44 @@ impl Replicator {
     }
 
     /// Asks the backends which way the pipelines run, and returns them in that direction. It differs from the
-    /// configuration's after [`Replicator::failback`]. Call it before you check, copy, run or verify.
+    /// configuration's after [`Replicator::failback`]. Call it before you check, copy, verify or ask for the status.
     ///
     /// # Errors
-    /// Config, if a reversed pipeline has got rules that rename, mask or leave out items.
+    /// Config, if a pipeline that applies a topic is reversed, and the file lacks the capture.
     pub async fn oriented(&self) -> Result<Self> {
-        let directions = Box::pin(direction::read(&self.written, false)).await;
+        self.orient(|sites| async move { sites.observe_briefly().await })
+            .await
+    }
+
+    /// The same before a write: asks both sites and the backup, and waits for a silent one.
+    pub(crate) async fn oriented_to_write(&self) -> Result<Self> {
+        self.orient(|sites| async move { sites.observe().await })
+            .await
+    }
+
+    async fn orient<F: Future<Output = ClusterView>>(
+        &self,
+        observe: impl Fn(ClusterSites) -> F + Copy,
+    ) -> Result<Self> {
+        // The command itself says why a side cannot be opened, or does not answer.
+        let clusters = self
+            .written
+            .leaders()
+            .into_iter()
+            .filter_map(|leader| ClusterSites::open(&self.written, leader).ok());
+        let directions = join_all(clusters.map(|sites| {
+            Box::pin(async move {
+                if control::is_listening(&sites.state_dir).await {
+                    return (sites.name().to_owned(), sites.cached_direction());
+                }
+                let view = observe(sites.clone()).await;
+                view.try_to_remember();
+                (sites.name().to_owned(), view.direction())
+            })
+        }))
+        .await;
+        let directions = Directions::from_iter(directions);
+
         Ok(Self {
             written: Arc::clone(&self.written),
             config: Arc::new(direction::apply(&self.written, &directions)?),
@@ -100,19 +146,49 @@ impl Replicator {
     /// The first of [`Job::copy`].
     pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<Copied>> {
         let mut all = Vec::new();
-        for job in self.replicas()? {
+        for job in self.oriented_to_write().await?.replicas()? {
             all.push(job.copy(stop).await?);
         }
         Ok(all)
     }
 
     /// Copies each source and follows its changes, until `stop` is cancelled. Then finishes the writes in progress.
-    /// Outages are retried, and a pipeline that fails stops only itself.
+    /// Outages and failed pipelines are retried. After a promotion it backs up the new primary, and after
+    /// the failback it replicates the other way.
     ///
     /// # Errors
-    /// The first error that ended a pipeline, once all have ended. Transient, if a promotion has stopped one.
+    /// The first error that ended a pipeline, once all have failed.
     pub async fn run(&self, stop: &CancellationToken) -> Result<()> {
-        Box::pin(self.open()?.run(stop.clone())).await
+        self.control(self.controller()?, stop).await
+    }
+
+    pub(crate) fn controller(&self) -> Result<Controller> {
+        Controller::open(&self.written)
+    }
+
+    /// Runs `controller`. It overwrites no primary, so a copy does that first, if the operator allows it.
+    pub(crate) async fn control(
+        &self,
+        controller: Controller,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        if self.written.permissions.overwrite_live_cluster {
+            let oriented = self.oriented_to_write().await?;
+            for (pipeline, job) in oriented.config.pipelines.iter().zip(oriented.jobs()) {
+                let view = ClusterSites::open(&oriented.config, pipeline)?
+                    .observe()
+                    .await;
+                view.remember()?;
+                if view
+                    .decide(Command::Follow(pipeline.destination()))
+                    .await
+                    .is_err_and(|error| error.fault() == Fault::Live)
+                {
+                    job.copy(stop).await?;
+                }
+            }
+        }
+        Box::pin(controller.run(stop)).await
     }
 
     /// Returns the status of each of [`Replicator::jobs`], whichever process runs it.
@@ -142,19 +218,7 @@ impl Replicator {
             "asking both sides; a silent source takes {} s",
             self.config.timing.limits.answer.as_secs_f64()
         );
-        let mut directions = Box::pin(direction::read(&self.written, true)).await;
-        match options.to {
-            Some(Side::Source) => directions = direction::all_reversed(&self.written),
-            Some(Side::Sink) => directions
-                .values_mut()
-                .for_each(|is_reversed| *is_reversed = false),
-            None => {}
-        }
-        Box::pin(Failover::prepare(
-            &direction::apply(&self.written, &directions)?,
-            options,
-        ))
-        .await
+        Box::pin(Failover::prepare(&self.written, options)).await
     }
 
     /// Clears the alarms about changed or removed audit events, and returns them by pipeline. The events stay.
@@ -169,8 +233,8 @@ impl Replicator {
     ///
     /// # Errors
     /// If a replica does not answer.
-    pub async fn prepare_resume(&self) -> Result<Resumption<'_>> {
-        Box::pin(Resumption::prepare(&self.config)).await
+    pub async fn prepare_resume(&self) -> Result<Resumption> {
+        Box::pin(Resumption::prepare(self.with_readers_of_primaries().await?)).await
     }
 
     /// Accepts the damage that the holds name. Returns the name of each held pipeline, and what was held. A backup
@@ -192,8 +256,82 @@ impl Replicator {
         Box::pin(failback::failback(&self.written.with_replicas()?)).await
     }
 
+    /// Says whether auth servers may start on `dst`, whichever way the pipelines point.
+    ///
+    /// # Errors
+    /// If `dst` does not answer. Config, if it is the primary and has lost the cluster.
+    pub async fn gate(&self) -> Result<Gate> {
+        Box::pin(gate::gate(&self.written)).await
+    }
+
+    /// Adds a snapshot of the primary to each backup.
+    ///
+    /// # Errors
+    /// Config, if no pipeline has a backup. Live, in a split brain. Those of the primary and of the bucket.
+    pub async fn back_up(&self) -> Result<Vec<BackedUp>> {
+        let mut all = Vec::new();
+        for (pipeline, backup) in backup::configured(&self.written)? {
+            all.push(Box::pin(backup::back_up(&self.written, &pipeline, &backup)).await?);
+        }
+        Ok(all)
+    }
+
+    /// Gives one side an earlier state of the cluster, and makes it the primary of a new timeline. The
+    /// other side keeps what it has until [`Replicator::failback`]. It may be cancelled, and repeated.
+    ///
+    /// # Errors
+    /// Config, if the history lacks that state, or if a permission is missing.
+    pub async fn restore(&self, options: RestoreOptions) -> Result<RestoredSite> {
+        Box::pin(restore_cluster(&self.written, options)).await
+    }
+
+    /// Removes the checkpoints, slots and journals of the pipelines. First calls `confirm` with the folders
+    /// of these journals, if there are any. Returns each pipeline's name with what was removed.
+    ///
+    /// # Errors
+    /// Those of `confirm`. Config, while a process runs a pipeline or the brake holds one.
+    pub async fn forget(
+        &self,
+        confirm: impl FnOnce(&[PathBuf]) -> Result<()>,
+    ) -> Result<Vec<(String, String)>> {
+        Box::pin(forget::forget(
+            &self.with_readers_of_primaries().await?,
+            confirm,
+        ))
+        .await
+    }
+
+    /// Returns the pipelines as they point now, and those that read a primary without a replica.
+    async fn with_readers_of_primaries(&self) -> Result<Config> {
+        let mut directions = Directions::new();
+        let mut readers = Vec::new();
+        for sites in ClusterSites::all(&self.written)? {
+            let view = sites.observe_briefly().await;
+            view.try_to_remember();
+            directions.insert(sites.name().to_owned(), view.direction());
+
+            if let Some(primary) = view
+                .topology
+                .primary()
+                .filter(|site| !view.topology.is_replica(site.other()))
+            {
+                readers.extend(protect::readers(
+                    &self.written,
+                    sites.name(),
+                    view.topology.direction_from(primary),
+                ));
+            }
+        }
+
+        let mut config = direction::apply(&self.written, &directions)?;
+        // Such a reader has left something only where it has run.
+        readers.retain(|reader| shared::folder(&config, reader).is_dir());
+        config.backup_pipelines.extend(readers);
+        Ok(config)
+    }
+
     /// Opens all pipelines, ready to run.
     pub(crate) fn open(&self) -> Result<Pipelines> {
-        Pipelines::open(&self.config, &[])
+        Pipelines::open(&self.config, &[], &mut StatusHandle::new)
     }
 }

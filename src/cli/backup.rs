@@ -44,7 +44,7 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
 }
 
 async fn now(replicator: &Replicator, printer: Printer) -> Result<Exit> {
-    let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
+    let mut exit = Exit::Done;
     for (pipeline, backup) in backup::configured(replicator.config())? {
         let begun = Instant::now();
         let BackedUp {

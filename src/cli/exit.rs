@@ -7,6 +7,7 @@
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
+use driftless_core::error::Remedy;
 use driftless_core::error::{Error, Fault};
 use driftless_core::yaml::write::printable;
 
@@ -51,32 +52,45 @@ impl From<&Error> for Exit {
     }
 }
 
-/// Writes an error to stderr as the last line of output, and returns the exit code.
+/// Writes an error to stderr as the last output, with a line for each remedy, and returns the exit code.
 pub(crate) fn report(error: &Error, json: bool) -> Exit {
     let exit = Exit::from(error);
     if exit != Exit::Done {
-        write_line(&error.to_string(), exit, json);
+        write_line(&format!("{error:#}"), error.remedies(), exit, json);
     }
     exit
 }
 
-fn write_line(sentence: &str, exit: Exit, json: bool) {
+fn write_line(sentence: &str, remedies: &[Remedy], exit: Exit, json: bool) {
     // A server's message may contain line breaks, but one error must stay one line.
     let sentence = sentence.split_whitespace().collect::<Vec<_>>().join(" ");
     let line = if json {
-        serde_json::json!({ "event": "error", "exit": exit as u8, "message": sentence }).to_string()
+        serde_json::json!({ "event": "error", "exit": exit as u8, "message": sentence, "remedies": remedies }).to_string()
     } else {
         format!("driftless: {sentence}")
     };
     // If stderr is closed, only the exit code can still report the error.
     drop(writeln!(std::io::stderr(), "{}", printable(&line)));
+
+    if !json && !remedies.is_empty() {
+        let width = remedies
+            .iter()
+            .map(|remedy| remedy.purpose.len())
+            .max()
+            .unwrap_or_default();
+        let lines: String = remedies
+            .iter()
+            .map(|Remedy { purpose, command }| format!("\n  {purpose:width$}    {command}"))
+            .collect();
+        drop(writeln!(std::io::stderr(), "{lines}"));
+    }
 }
 
 /// Makes any panic end the process with exit code 1 and one line of output. The line contains the panic's message only
 /// if that is a constant.
 pub(crate) fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
-        write_line(&describe(info), Exit::Failed, json);
+        write_line(&describe(info), &[], Exit::Failed, json);
         std::process::exit(i32::from(Exit::Failed as u8));
     }));
 }

@@ -7,11 +7,10 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Consent, Slice};
-use futures_util::future::join_all;
+use driftless_core::model::Consent;
 use serde_json::json;
 
-#[cfg(feature = "sqlite")]
+use crate::FailoverOptions;
 use crate::cli::args::Drill;
 use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
@@ -20,13 +19,13 @@ use crate::cli::receipt;
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
 use crate::config::{Config, Keyring};
-use crate::ops::direction;
 #[cfg(feature = "sqlite")]
 use crate::ops::drill::{self, Program, Rehearsal};
-use crate::ops::failover::FailoverOptions;
+#[cfg(feature = "sqlite")]
+use crate::ops::gate;
 use crate::ops::hold::Held;
-use crate::ops::promote::{self, Receipt, Source};
-use crate::ops::route::Route;
+use crate::ops::promote::{Receipt, Source};
+use crate::recovery::direction;
 use crate::{Failover, Permissions, Replicator, ops};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
@@ -53,15 +52,15 @@ pub(super) async fn promote(
         accept_held,
         ..Permissions::default()
     };
-    let mut failover = replicator
-        .prepare_failover(FailoverOptions {
-            to,
-            source_lost,
-            at,
-            identity,
-            planned,
-        })
-        .await?;
+    let wanted = FailoverOptions {
+        to,
+        source_lost,
+        at,
+        identity,
+        planned,
+        accept_held,
+    };
+    let mut failover = replicator.prepare_failover(wanted.clone()).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
         failover.previews().try_for_each(print)?;
@@ -94,7 +93,15 @@ pub(super) async fn promote(
             )
             .await?
     } else {
-        choose_state(replicator, options, &mut failover, &mut given, print).await?;
+        choose_state(
+            replicator,
+            options,
+            wanted,
+            &mut failover,
+            &mut given,
+            print,
+        )
+        .await?;
         let confirmed = confirm(&failover, given)?;
         failover.promote(confirmed, print).await?
     };
@@ -139,7 +146,7 @@ async fn ask_to_stop(
         .map(|server| line(format!("  {server}")))
         .collect::<String>()
         + &line(
-            "This process replicates meanwhile. If it ends without a promotion, start `driftless run` again.",
+            "This process replicates meanwhile. If it ends without a promotion, `driftless run` goes on.",
         );
     printer.event(
         "stop_servers",
@@ -179,13 +186,22 @@ fn ask(question: &str) -> std::io::Result<String> {
 async fn choose_state(
     replicator: &Replicator,
     options: &Promote,
+    wanted: FailoverOptions,
     failover: &mut Failover,
     given: &mut Permissions,
     print: impl Fn(&Receipt) -> Result<()>,
 ) -> Result<()> {
     let undecided = failover
         .previews()
-        .find(|receipt| receipt.awaits_choice() && !given.accept_held)
+        .find(|receipt| {
+            (receipt.awaits_choice()
+                || (receipt.held.is_some()
+                    && !receipt.promoted
+                    && receipt.at.is_none()
+                    && !given.source_lost
+                    && receipt.held_left_out))
+                && !given.accept_held
+        })
         .cloned();
     if let Some(
         preview @ Receipt {
@@ -204,13 +220,12 @@ async fn choose_state(
             given.source_lost = true;
             *failover = replicator
                 .prepare_failover(FailoverOptions {
-                    to: options.to,
                     source_lost: true,
-                    at: hold.before,
-                    ..FailoverOptions::default()
+                    at: hold.before.filter(|_| preview.awaits_choice()),
+                    ..wanted
                 })
                 .await?;
-        } else {
+        } else if preview.awaits_choice() {
             given.accept_held = ask_yes_no(
                 "--accept-held",
                 "Apply all held changes, and promote that state?",
@@ -340,8 +355,8 @@ pub(super) async fn failback(
 ) -> Result<Exit> {
     if print_iam {
         let config = replicator.config();
-        let all = direction::all_reversed(config);
-        ops::check::policies(&[config, &direction::apply(config, &all)?])?
+
+        ops::check::policies(&[config, &direction::all_reversed(config)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
@@ -372,7 +387,8 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
 
 #[cfg(feature = "sqlite")]
 pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) -> Result<Exit> {
-    let config = &direction::apply(config, &direction::read(config, false).await)?;
+    let oriented = Replicator::new(config.clone())?.oriented().await?;
+    let config = oriented.config();
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
     let program = Program {
         teleport: &options.teleport,
@@ -439,61 +455,47 @@ fn drill_text(rehearsal: &Rehearsal) -> String {
 pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> Result<Exit> {
     let mut has_logged = false;
     loop {
-        let mut closed = None;
-        let read = |pipeline| async move {
-            let route = Route::open(config, pipeline)?;
-            let promotion = promote::promotion::read(&route).await?;
-            if promotion.is_some() {
-                promote::refuse_harmed_since(&route).await?;
+        match Box::pin(gate::gate(config)).await {
+            Ok(gate::Gate::Open { is_confirmed }) => {
+                let state = if is_confirmed {
+                    "open"
+                } else {
+                    "open (unconfirmed)"
+                };
+                printer.event(
+                    "gate",
+                    &json!({ "open": true, "confirmed": is_confirmed }),
+                    &line(format!("{state}: an auth server may start here")),
+                )?;
+                return Ok(Exit::Done);
             }
-            Ok::<_, Error>(promotion)
-        };
-        let firsts = || config.replicas().into_iter().map(|slices| &slices[0]);
-        for (pipeline, promotion) in firsts().zip(join_all(firsts().map(read)).await) {
-            match promotion {
-                Ok(Some(_)) => {}
-                Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
-                Ok(None) | Err(_) => closed = Some(Slice::pipeline(&pipeline.name)),
+            Ok(gate::Gate::Closed { pipeline, reason }) if !options.wait => {
+                let value = json!({ "open": false, "pipeline": pipeline, "reason": format!("{reason:#}"), "remedies": reason.remedies() });
+                printer.event("gate", &value, &line(format!("closed: {reason}")))?;
+                return Ok(Exit::Failed);
+            }
+            Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
+            Ok(gate::Gate::Closed { reason, .. }) | Err(reason) => {
+                if !std::mem::replace(&mut has_logged, true) {
+                    tracing::info!(
+                        "waiting until `driftless promote` has made this the live backend: {reason:#}"
+                    );
+                }
             }
         }
-        let Some(name) = closed else {
-            printer.event(
-                "gate",
-                &json!({ "open": true }),
-                "open: an auth server may start here\n",
-            )?;
-            return Ok(Exit::Done);
-        };
-        if !options.wait {
-            let what = format!(
-                "closed: {name} is still a replica; `driftless promote` makes it the live backend\n"
-            );
-            printer.event("gate", &json!({ "open": false, "pipeline": name }), &what)?;
-            return Ok(Exit::Failed);
-        }
-        if !std::mem::replace(&mut has_logged, true) {
-            tracing::info!("waiting until `driftless promote` has made {name} the live backend");
-        }
-        tokio::time::sleep(config.timing.periods.gate).await;
+        Box::pin(gate::wait_for_news(config)).await?;
     }
 }
 
 /// Fails unless every destination is the live backend.
 pub(super) async fn refuse_replicas(config: &Config) -> Result<Exit> {
-    for pipeline in &config.pipelines {
-        // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
-        if promote::promotion::read(&Route::open(config, pipeline)?)
-            .await?
-            .is_none()
-        {
-            return Err(Error::config(format!(
-                "cannot reverse {}: the destination is still a replica; make it the live backend first, with \
-                 `driftless promote`",
-                pipeline.name
-            )));
+    // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
+    match Box::pin(gate::gate(config)).await? {
+        gate::Gate::Open { .. } => Ok(Exit::Done),
+        gate::Gate::Closed { pipeline, reason } => {
+            Err(reason.during(format!("reverse {pipeline}")))
         }
     }
-    Ok(Exit::Done)
 }
 
 /// Writes `text` to the new file `output`, or else prints it. The file, or the one that stdout is redirected to, gets
@@ -526,8 +528,24 @@ fn protect_like(original: &Path, output: &File) {
     }
 }
 
-pub(super) async fn forget(config: &Config, printer: Printer) -> Result<Exit> {
-    for (name, what) in ops::forget::forget(&direction::both(config).await?).await? {
+pub(super) async fn forget(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+    let confirm = |journals: &[std::path::PathBuf]| {
+        let listed: String = journals
+            .iter()
+            .map(|folder| line(format!("  {}", folder.display())))
+            .collect();
+        let question = format!(
+            "{listed}These journals have the history for `show`, `restore` and `promote --at`. Delete them?"
+        );
+        if std::io::stdin().is_terminal() && !ask_yes_no("</dev/null", &question)? {
+            return Err(Error::config(
+                "nothing was removed, because the answer was no",
+            ));
+        }
+        Ok(())
+    };
+
+    for (name, what) in replicator.forget(confirm).await? {
         printer.event(
             "forgotten",
             &json!({ "name": name, "what": what }),

@@ -5,6 +5,7 @@
 //! pipeline that is not ready. Requests change nothing, and answers hold no secrets. Even so, the server listens on the
 //! loopback address by default.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,18 +20,18 @@ use axum::{Json, Router, middleware};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
-use driftless_engine::status::StatusHandle;
 use driftless_journal::relay::blocking;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
 use crate::cli::page::history::History;
 use crate::cli::page::{PipelineInfo, page};
-use crate::config::Config;
 use crate::ops::overview::{Overview, RecentChanges};
+use crate::ops::run::{Roster, RosterEntry};
 use crate::ops::serve::serve;
 use crate::ops::view::{State, View, Views, unready};
 
@@ -43,15 +44,12 @@ const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src data:; scr
 
 /// The data that the server shows.
 pub(crate) struct Dashboard {
-    /// Each pipeline with its `lag_budget`.
-    pub pipelines: Vec<(StatusHandle, Duration)>,
-    /// The names of both sides of each pipeline.
-    pub sides: Vec<[String; 2]>,
+    /// The pipelines of the current term.
+    roster: watch::Receiver<Roster>,
     /// The recorded metrics.
     pub metrics: PrometheusHandle,
     /// What each pipeline did in the last hours.
-    histories: Mutex<Vec<History>>,
-    config: Config,
+    histories: Mutex<BTreeMap<String, History>>,
     overviews: Mutex<Vec<Overview>>,
     /// When the page was last requested.
     viewed: Mutex<Option<Instant>>,
@@ -59,57 +57,63 @@ pub(crate) struct Dashboard {
 
 impl Dashboard {
     /// Creates the dashboard, with an empty history for each pipeline.
-    pub(crate) fn new(
-        config: &Config,
-        pipelines: Vec<(StatusHandle, Duration)>,
-        sides: Vec<[String; 2]>,
-        metrics: PrometheusHandle,
-    ) -> Self {
-        let histories = Mutex::new(pipelines.iter().map(|_| History::default()).collect());
+    pub(crate) fn new(roster: watch::Receiver<Roster>, metrics: PrometheusHandle) -> Self {
+        let config = Arc::clone(&roster.borrow().config);
         let overviews = Mutex::new(
             config
                 .sources()
-                .map(|one| Overview::read(config, one))
+                .map(|one| Overview::read(&config, one))
                 .collect(),
         );
         Self {
-            pipelines,
-            sides,
+            roster,
             metrics,
-            histories,
-            config: config.clone(),
+            histories: Mutex::default(),
             overviews,
             viewed: Mutex::default(),
         }
     }
 
+    fn pipelines(&self) -> Vec<RosterEntry> {
+        self.roster.borrow().entries.clone()
+    }
+
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
     pub(crate) fn unready(&self) -> Vec<String> {
-        let reason = |(shared, budget): &(StatusHandle, Duration)| {
-            let status = shared.get();
-            unready(&status, *budget).map(|why| printable(&format!("{}: {why}", status.name)))
+        let reason = |entry: &RosterEntry| {
+            let status = entry.status.get();
+            unready(&status, entry.lag_budget)
+                .map(|why| printable(&format!("{}: {why}", status.name)))
         };
-        self.pipelines.iter().filter_map(reason).collect()
+        self.pipelines().iter().filter_map(reason).collect()
     }
 
     /// Returns the page at `/`, for a person with a browser.
     fn page(&self) -> String {
         *self.viewed.lock() = Some(Instant::now());
         let (histories, overviews) = (self.histories.lock(), self.overviews.lock());
-        let parts = self.pipelines.iter().zip(&self.sides).zip(histories.iter());
-        let shown = parts.map(|(((shared, budget), sides), history)| {
-            let status = shared.get();
-            let overview = overviews
-                .iter()
-                .find(|one| one.pipeline.name == status.name);
-            PipelineInfo {
-                budget: *budget,
-                overview,
-                status,
-                sides,
-                history,
-            }
-        });
+        let entries = self.pipelines();
+        let none = History::default();
+        let shown = entries.iter().map(
+            |RosterEntry {
+                 status,
+                 lag_budget: budget,
+                 sides,
+             }| {
+                let status = status.get();
+                let history = histories.get(&status.name).unwrap_or(&none);
+                let overview = overviews
+                    .iter()
+                    .find(|one| one.pipeline.name == status.name);
+                PipelineInfo {
+                    budget: *budget,
+                    overview,
+                    status,
+                    sides,
+                    history,
+                }
+            },
+        );
         page(&shown.collect::<Vec<_>>(), wall_clock())
     }
 
@@ -117,10 +121,13 @@ impl Dashboard {
     async fn record_history(&self) {
         loop {
             let now = wall_clock();
-            for ((shared, _), history) in
-                self.pipelines.iter().zip(self.histories.lock().iter_mut())
-            {
-                history.note(shared.get(), now);
+            for entry in self.pipelines() {
+                let status = entry.status.get();
+                self.histories
+                    .lock()
+                    .entry(status.name.clone())
+                    .or_default()
+                    .note(status, now);
             }
             tokio::time::sleep(HISTORY_INTERVAL).await;
         }
@@ -128,13 +135,22 @@ impl Dashboard {
 
     /// Keeps the overviews current, on a thread where a slow disk delays no request.
     async fn read_overviews(self: &Arc<Self>) -> Result<()> {
-        let mut journals: Vec<Option<RecentChanges>> =
-            self.config.sources().map(|_| None).collect();
+        let mut journals: Vec<Option<RecentChanges>> = Vec::new();
+        let mut roster = self.roster.clone();
+        roster.mark_changed();
         loop {
+            let config = {
+                let current = roster.borrow_and_update();
+                if current.has_changed() {
+                    journals = current.config.sources().map(|_| None).collect();
+                }
+                Arc::clone(&current.config)
+            };
+
             let own = Arc::clone(self);
             journals = blocking("read the local state", move || {
                 let (config, is_viewed) = (
-                    &own.config,
+                    &*config,
                     own.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE),
                 );
                 let read = |(pipeline, known): (_, Option<RecentChanges>)| {
@@ -160,9 +176,9 @@ impl Dashboard {
     }
 
     fn metrics(&self) -> String {
-        for (shared, budget) in &self.pipelines {
-            let status = shared.get();
-            let is_ready = unready(&status, *budget).is_none();
+        for entry in self.pipelines() {
+            let status = entry.status.get();
+            let is_ready = unready(&status, entry.lag_budget).is_none();
             telemetry::pipeline(
                 &status.name,
                 &State::from(&status).to_string(),
@@ -272,9 +288,9 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
     let status = |data: Data| async move {
         Json(Views {
             pipelines: data
-                .pipelines
+                .pipelines()
                 .iter()
-                .map(|(shared, _)| View::from(&shared.get()))
+                .map(|entry| View::from(&entry.status.get()))
                 .collect(),
         })
     };
@@ -332,7 +348,7 @@ async fn refuse_other_hosts(request: Request) -> Result<Request, (StatusCode, &'
 mod tests {
     use std::io::{Read as _, Write as _};
 
-    use driftless_engine::status::Phase;
+    use driftless_engine::status::{Phase, StatusHandle};
 
     use super::*;
 
@@ -345,13 +361,17 @@ mod tests {
             status.epoch = 3;
         });
         let metrics = telemetry::start_metrics().unwrap();
-        let sides = vec![["sqlite /a".to_owned(), "sqlite /b".to_owned()]];
-        Arc::new(Dashboard::new(
-            &Config::new([]),
-            vec![(shared, Duration::from_secs(5))],
+        let sides = ["sqlite /a".to_owned(), "sqlite /b".to_owned()];
+        let entries = vec![RosterEntry {
+            status: shared,
+            lag_budget: Duration::from_secs(5),
             sides,
-            metrics,
-        ))
+        }];
+        let roster = Roster {
+            config: Arc::new(crate::Config::new([])),
+            entries,
+        };
+        Arc::new(Dashboard::new(watch::channel(roster).1, metrics))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {

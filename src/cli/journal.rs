@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cli::args::{Journal, Target};
 use crate::cli::exit::Exit;
-use crate::cli::load_as_named;
+use crate::cli::load;
 use crate::cli::print::{Printer, columns, line, number, size};
 use crate::ops::journal::{self, Checked, Listing};
 use crate::ops::shared::Log;
@@ -19,7 +19,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
     match what {
         Journal::Ls(target) => {
             let logs = match target.pipelines.is_empty() {
-                true => journal::journals_and_unread(&load_as_named(target)?)?,
+                true => journal::journals_and_unread(&load(target)?)?,
                 false => logs(target)?,
             };
             for log in logs {
@@ -42,7 +42,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
 
 fn logs(target: &Target) -> Result<Vec<Log>> {
     journal::journals(
-        &super::require_rows(load_as_named(target)?)?,
+        &super::require_rows(load(target)?)?,
         !target.pipelines.is_empty(),
     )
 }

@@ -33,7 +33,7 @@ use std::time::Duration;
 use archive::Archive;
 use args::{ArchiveArgs, Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Level, Slice};
+use driftless_core::model::Level;
 use driftless_core::telemetry::waits;
 use driftless_engine::admit::Permissions;
 use driftless_engine::reason::Reason;
@@ -45,9 +45,9 @@ use watch::Screen;
 use self::telemetry::Format;
 use crate::cli::args::Reverse;
 use crate::config::{self, Config};
-use crate::ops::direction;
-use crate::ops::local::Local;
 use crate::ops::view::Views;
+use crate::recovery::direction;
+use crate::state_dir::StateDir;
 use crate::{Replicator, State, View, ops};
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
@@ -189,9 +189,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             printer,
         )),
         Command::Reverse(options) => reverse(options, printer),
-        Command::Forget(target) => block_on(failover::forget(&load(target)?, printer)),
+        Command::Forget(target) => {
+            block_on(failover::forget(&Replicator::new(load(target)?)?, printer))
+        }
         Command::DropSlot(target) => block_on(drop_slot(
-            &require_rows(load_as_named(target)?)?,
+            &require_rows(direction::as_cached(&load(target)?)?)?,
             target,
             printer,
         )),
@@ -284,6 +286,9 @@ async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Re
 /// Returns the status of every pipeline. If a status cannot be read, its row shows the error. The first such error is
 /// also returned.
 async fn status(replicator: &Replicator) -> (Views, Result<()>) {
+    // A failback may turn the pipelines between two looks.
+    let oriented = replicator.oriented().await;
+    let replicator = oriented.as_ref().unwrap_or(replicator);
     let results = replicator.status().await;
     let row = |(name, result): (&str, &Result<View>)| match result {
         Ok(view) => view.clone(),
@@ -306,7 +311,6 @@ async fn status(replicator: &Replicator) -> (Views, Result<()>) {
 
 /// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
 async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result<Exit> {
-    let replicator = &replicator.oriented().await?;
     if !again {
         let (views, known) = status(replicator).await;
         printer.status(&views)?;
@@ -365,21 +369,10 @@ fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
     })
 }
 
-/// Reads the configuration of `restore` or `replay`. These never reverse a pipeline: they would write to its `src`.
+/// Reads the configuration of `restore` or `replay`.
 fn load_for_history(args: &ArchiveArgs, overwrite: Overwrite) -> Result<Archive> {
     let mut archive = Archive::load(args, |target| require_rows(load(target)?))?;
     archive.config.permissions.overwrite_live_cluster = overwrite.overwrite_live_cluster;
-    for back in direction::remembered(&archive.config)
-        .keys()
-        .filter(|_| args.identity.is_none())
-        .map(|name| direction::back_name(name))
-    {
-        tracing::warn!(
-            "this journal lacks the time after a failover; for that, use a file with `name: {back}`, whose `src` is \
-             the backend that was live then"
-        );
-    }
-    archive.config.select(&args.target.pipelines)?;
     Ok(archive)
 }
 
@@ -405,14 +398,6 @@ fn load(target: &Target) -> Result<Config> {
     enter(read(target)?, target)
 }
 
-/// Calls [`load`] for a command that asks no backend for the direction. `-p NAME-back` chooses the reversed pipeline.
-fn load_as_named(target: &Target) -> Result<Config> {
-    let config = load(target)?;
-    let mut directions = direction::all_reversed(&config);
-    directions.retain(|name, _| !target.pipelines.is_empty() && !target.pipelines.contains(name));
-    direction::apply(&config, &directions)
-}
-
 /// Reads the configuration of all pipelines.
 fn read(target: &Target) -> Result<Config> {
     if target.config.given.is_none() && matches!(target.config.path().try_exists(), Ok(false)) {
@@ -430,20 +415,7 @@ fn read(target: &Target) -> Result<Config> {
 
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
 fn enter(mut config: Config, target: &Target) -> Result<Config> {
-    // After a failback, `status` shows the name of the reversed pipeline.
-    let is_known = |name: &str| {
-        config
-            .names()
-            .into_iter()
-            .any(|known| Slice::pipeline(known) == name)
-    };
-    let written = |name: &String| {
-        Some(direction::back_name(name))
-            .filter(|back| !is_known(name) && is_known(back))
-            .unwrap_or_else(|| name.clone())
-    };
-    let chosen: Vec<_> = target.pipelines.iter().map(written).collect();
-    config.select(&chosen)?;
+    config.select(&target.pipelines)?;
     // A pipeline may read the journal in the folder of another one.
     let shared: Vec<_> = config
         .sources()
@@ -454,12 +426,12 @@ fn enter(mut config: Config, target: &Target) -> Result<Config> {
         .into_iter()
         .chain(shared.iter().map(String::as_str));
     let folders: Vec<_> = names
-        .map(|name| Local::new(&config.state_dir, name))
+        .map(|name| StateDir::new(&config.state_dir, name))
         .collect();
     user::become_owner(&config.state_dir, &folders, target.config.path())?;
     user::warn_of_other_writers(target.config.path());
     // A change of the user resets this setting.
     keep_memory_private();
-    folders.iter().try_for_each(Local::refuse_links)?;
+    folders.iter().try_for_each(StateDir::refuse_links)?;
     Ok(config)
 }

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Hold;
 use driftless_core::model::{Layout, commit_time};
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Download;
@@ -14,17 +16,22 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::Permissions;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach};
+use crate::cli::receipt;
 use crate::cli::{progress, signals, test_cluster};
+use crate::config::AnyPipeline;
+use crate::config::destination;
 use crate::config::{Config, Pipeline, aimed};
 use crate::ops::backup::{files, read};
 use crate::ops::journal::Bound;
 use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
 use crate::ops::replay::{self, ReplayOptions, dry_run};
 use crate::ops::restore;
+use crate::ops::restore_site::{RestoreSource, RestoredSite, SiteRestore};
 use crate::ops::shared::Log;
 use crate::registry::codec;
 
@@ -52,12 +59,14 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
             "the replay ends early, at a gap in the backup; that goes on with a snapshot of {next}"
         );
     }
-    let (config, logs) = aim(
+    let histories = histories(
         &archive,
         download,
         options.to.as_deref(),
+        wanted.since.time(),
         options.test_cluster,
     )?;
+    let (config, logs) = aim(&archive, histories)?;
     let config = if options.test_cluster {
         test_cluster::configure(config, options.pseudonyms.as_deref())?
     } else {
@@ -96,7 +105,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
 }
 
 pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
-    let (at, download) = match (
+    let (mut at, download) = match (
         options.at.as_deref().map(str::parse).transpose()?,
         archive.backup()?,
     ) {
@@ -107,18 +116,8 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
         }
         (None, Some(backup)) => {
             let (download, hold) = read::download_good(&backup).await?;
-            if let Some(hold) = &hold {
-                let text = format!(
-                    "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
-                     `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
-                    hold.damage,
-                    hold.before.or(download.last.complete).unwrap_or(hold.since)
-                );
-                printer.event("held", hold, &line(text))?;
-            }
             (
-                hold.and_then(|hold| hold.before)
-                    .map_or(Bound::End, |at| Bound::Time(at.as_microsecond())),
+                before_damage(hold, download.last.complete, printer)?,
                 Some(download),
             )
         }
@@ -137,10 +136,54 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
             )?;
         }
     }
-    let ((config, logs), stop) = (
-        aim(&archive, download, options.to.as_deref(), false)?,
-        signals::listen()?,
-    );
+    let stop = signals::listen()?;
+    let mut copies = Vec::new();
+    for (source, dst) in histories(&archive, download, options.to.as_deref(), at.time(), false)? {
+        if options.at.is_none() && source.backup.is_none() {
+            at = before_damage(
+                source.unaccepted_damage(&archive.config).await?,
+                None,
+                printer,
+            )?;
+        }
+
+        let is_named = matches!(options.to.as_deref(), Some("src" | "dst"));
+        let Some(site) =
+            Box::pin(SiteRestore::find(&archive.config, &source, &dst, is_named)).await?
+        else {
+            copies.push((source, dst));
+            continue;
+        };
+
+        let config = Config {
+            pipelines: vec![site.pipeline.clone()],
+            ..archive.config.clone()
+        };
+        let logs = Logs::from([(site.pipeline.name.clone(), source.log.clone())]);
+        let allowed = Permissions {
+            force: options.force,
+            servers_stopped: options.servers_stopped,
+            ..Permissions::default()
+        };
+        each(
+            &config,
+            &logs,
+            "restore",
+            printer,
+            restored_site,
+            async |pipeline, _, status| {
+                let restored =
+                    Box::pin(site.run(&source, &at, allowed, status, stop.clone())).await?;
+                if restored.is_some() {
+                    describe_cluster(&config, pipeline, printer).await?;
+                }
+                Ok(restored)
+            },
+        )
+        .await?;
+    }
+
+    let (config, logs) = aim(&archive, copies)?;
     each(
         &config,
         &logs,
@@ -169,6 +212,27 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
         },
     )
     .await
+}
+
+/// Returns the moment that a restore chooses by itself, and says so if that is before the `hold`'s damage.
+fn before_damage(
+    hold: Option<Hold>,
+    complete: Option<Timestamp>,
+    printer: Printer,
+) -> Result<Bound> {
+    let Some(hold) = hold else {
+        return Ok(Bound::End);
+    };
+    let text = format!(
+        "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
+         `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
+        hold.damage,
+        hold.before.or(complete).unwrap_or(hold.since)
+    );
+    printer.event("held", &hold, &line(text))?;
+    Ok(hold
+        .before
+        .map_or(Bound::End, |at| Bound::Time(at.as_microsecond())))
 }
 
 fn restore_files(download: &Download, folder: Option<&Path>, printer: Printer) -> Result<()> {
@@ -217,41 +281,59 @@ async fn describe_cluster(config: &Config, pipeline: &Pipeline, printer: Printer
 /// The history of each pipeline, by its name.
 type Logs = BTreeMap<String, Log>;
 
-/// Returns the pipelines that write their history to their destinations. For a `test_cluster`, only those of a
-/// cluster's state.
-fn aim(
+/// Each history, with the destination that it is written to.
+type Histories = Vec<(RestoreSource, Arc<dyn Settings>)>;
+
+/// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
+fn histories(
     archive: &Archive,
     download: Option<Arc<Download>>,
     to: Option<&str>,
+    time: Option<Timestamp>,
     test_cluster: bool,
-) -> Result<(Config, Logs)> {
-    let (sources, backup) = match download
-        .map(|download| archive.reader_of(download))
-        .transpose()?
-    {
-        Some((pipeline, log)) => (vec![pipeline], Some(log)),
-        None if to.is_some() => (archive.one_source()?, None),
-        None => (archive.config.sources().collect(), None),
+) -> Result<Histories> {
+    let config = &archive.config;
+    let is_wanted = |one: &AnyPipeline| !test_cluster || one.src.layout() == Layout::Cluster;
+
+    if let Some(download) = download {
+        let (reader, log) = archive.reader_of(download)?;
+        if !is_wanted(&reader) {
+            return Ok(Vec::new());
+        }
+        let written = archive.one_source()?.pop().filter(|_| to == Some("src"));
+        let dst = destination(written.as_ref().unwrap_or(&reader), to, config.timing)?;
+        return Ok(vec![(
+            RestoreSource {
+                reader,
+                log,
+                backup: archive.backup()?,
+            },
+            dst,
+        )]);
+    }
+
+    let sources = if to.is_some() {
+        archive.one_source()?
+    } else {
+        config.sources().collect()
     };
-    let (mut config, mut logs) = (
-        Config {
-            pipelines: Vec::new(),
-            ..archive.config.clone()
-        },
-        Logs::new(),
-    );
-    for source in sources
-        .iter()
-        .filter(|one| !test_cluster || one.src.layout() == Layout::Cluster)
-    {
-        config
-            .pipelines
-            .push(aimed(source.clone(), to, config.timing)?);
-        let log = match &backup {
-            Some(backup) => backup.clone(),
-            None => Log::history_of(&archive.config, source)?,
-        };
-        logs.insert(source.name.clone(), log);
+    let open = |written: AnyPipeline| {
+        let dst = destination(&written, to, config.timing)?;
+        Ok((RestoreSource::journal(config, &written, time)?, dst))
+    };
+    sources.into_iter().filter(is_wanted).map(open).collect()
+}
+
+/// Returns the pipelines that write `histories` to their destinations.
+fn aim(archive: &Archive, histories: Histories) -> Result<(Config, Logs)> {
+    let mut config = Config {
+        pipelines: Vec::new(),
+        ..archive.config.clone()
+    };
+    let mut logs = Logs::new();
+    for (RestoreSource { reader, log, .. }, dst) in histories {
+        logs.insert(reader.name.clone(), log);
+        config.pipelines.push(aimed(reader, dst)?);
     }
     Ok((config, logs))
 }
@@ -351,6 +433,17 @@ fn restored(done: &Restored, seconds: f64) -> String {
         "{name}: restored the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
          and {changes} changes, in {seconds:.1} s\n{left_out}{dropped}{altered}"
     )
+}
+
+fn restored_site(done: &RestoredSite, seconds: f64) -> String {
+    let RestoredSite {
+        primary, timeline, ..
+    } = done;
+    let mut text = restored(&done.restored, seconds);
+    text.extend(receipt::rewind_lines(&done.rewind).iter().map(line));
+    text + &line(format!(
+        "{primary} is the primary now, on timeline {timeline}. Run auth servers only there."
+    )) + "\n  Make the other side its replica    driftless failback\n"
 }
 
 fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {

@@ -210,10 +210,12 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
             };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
-        Phase::Starting | Phase::Passive | Phase::Held | Phase::Stopped => match reasons(status) {
-            why if why.is_empty() => State::from(status).to_string(),
-            why => format!("{}: {why}", State::from(status)),
-        },
+        Phase::Starting | Phase::Passive | Phase::Held | Phase::Promoted | Phase::Stopped => {
+            match reasons(status) {
+                why if why.is_empty() => State::from(status).to_string(),
+                why => format!("{}: {why}", State::from(status)),
+            }
+        }
     }
 }
 

@@ -63,40 +63,15 @@ pub(super) fn text(receipt: &Receipt) -> String {
                 .then(|| "                  these changes are left out".to_owned()),
         );
     }
-    if let Some(Consequences {
-        revived,
-        kept_locks,
-        bots,
-    }) = &receipt.rewind
-    {
+    if let Some(consequences) = &receipt.rewind {
         lines.push("  SET BACK        this is an earlier state, from the history".to_owned());
-        for (label, names, advice) in [
-            (
-                "REVIVED",
-                revived,
-                "; remove again what was removed on purpose",
-            ),
-            ("newer locks", kept_locks, "; they are kept"),
-            (
-                "BOTS",
-                bots,
-                "; Teleport will lock those that joined with a token, so join them again",
-            ),
-        ] {
-            // LIMIT: after a wipe, every user is among them.
-            let (first, more) = names.split_at(names.len().min(20));
-            let more = if more.is_empty() {
-                String::new()
-            } else {
-                format!(" and {} more, see `driftless history`", more.len())
-            };
-            lines.extend(
-                (!names.is_empty())
-                    .then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))),
-            );
-        }
+        lines.extend(rewind_lines(consequences));
     }
     lines.extend(contents_lines(&receipt.contents));
+    if !receipt.promoted && !receipt.actions.is_empty() {
+        lines.push(format!("  plan            {}", receipt.actions.join("; ")));
+    }
+
     let servers = if receipt.promoted {
         "must be stopped"
     } else {
@@ -335,10 +310,45 @@ pub(super) fn failed_back(
 
 pub(super) fn after_failback(is_reversed: bool) -> &'static str {
     if !is_reversed {
-        return "\nStart `driftless run` again (systemctl restart driftless), and all is as before the failover.\n";
+        return "\nAll is as before the failover. A running `driftless run` goes on by itself.\n";
     }
     "\nTo go back now, stop the live auth servers, and run `driftless promote --wait` with the same file.\n\
-     To go back later, start `driftless run` again (systemctl restart driftless).\n\
+     Until then, `driftless run` keeps that replica current. It needs no restart.\n\
      WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
      other one.\n"
+}
+
+/// Formats what it means to go back to an earlier state.
+pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
+    let Consequences {
+        revived,
+        kept_locks,
+        bots,
+    } = consequences;
+    let mut lines = Vec::new();
+    for (label, names, advice) in [
+        (
+            "REVIVED",
+            revived,
+            "; remove again what was removed on purpose",
+        ),
+        ("newer locks", kept_locks, "; they are kept"),
+        (
+            "BOTS",
+            bots,
+            "; Teleport will lock those that joined with a token, so join them again",
+        ),
+    ] {
+        // LIMIT: after a wipe, every user is among them.
+        let (first, more) = names.split_at(names.len().min(20));
+        let more = if more.is_empty() {
+            String::new()
+        } else {
+            format!(" and {} more, see `driftless history`", more.len())
+        };
+        lines.extend(
+            (!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))),
+        );
+    }
+    lines
 }

@@ -116,7 +116,7 @@ pub(crate) fn start_metrics() -> Result<PrometheusHandle> {
 }
 
 /// All values of the label `state` of `driftless_state`.
-const STATES: [&str; 10] = [
+const STATES: [&str; 11] = [
     "starting",
     "source_silent",
     "destination_stalled",
@@ -126,6 +126,7 @@ const STATES: [&str; 10] = [
     "following",
     "gap",
     "held",
+    "promoted",
     "stopped",
 ];
 

@@ -3,7 +3,6 @@
 
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Slice;
 use driftless_journal::backup::Window;
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
@@ -13,34 +12,31 @@ use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, json_line, line, number, write};
-use crate::cli::{block_on, load_as_named, require_rows};
+use crate::cli::{block_on, require_rows};
 use crate::config::AnyPipeline;
 use crate::ops::backup::read;
-use crate::ops::direction;
 use crate::ops::history::show::{Deletion, Shown};
 use crate::ops::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::ops::journal::Bound;
-use crate::ops::shared::{FOLDER, Log};
+use crate::ops::journal::journaled_readers;
+use crate::ops::shared::Log;
+use crate::recovery::direction;
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {
-    Archive::load(args, |target| require_rows(load_as_named(target)?))
+    Archive::load(args, |target| require_rows(super::load(target)?))
 }
 
-/// Opens the journals of one source: one, or one for each partition of a topic.
-fn journals(archive: &Archive, args: &ArchiveArgs) -> Result<Vec<(AnyPipeline, Log)>> {
-    let (config, chosen) = (&archive.config, archive.one_source()?);
-    for back in chosen
+/// Opens the journals of one source, for the readers that `choose` names: one, or one for each partition of a topic.
+fn journals(
+    archive: &Archive,
+    choose: impl Fn(&AnyPipeline) -> Vec<AnyPipeline>,
+) -> Result<Vec<(AnyPipeline, Log)>> {
+    let open = |reader| Log::history_of(&archive.config, &reader).map(|log| (reader, log));
+    archive
+        .one_source()?
         .iter()
-        .take(1)
-        .map(|one| direction::back_name(Slice::pipeline(&one.name)))
-    {
-        if args.target.pipelines.is_empty() && config.state_dir.join(&back).join(FOLDER).is_dir() {
-            tracing::warn!("this history lacks the time after a failover; for that, add -p {back}");
-        }
-    }
-    chosen
-        .into_iter()
-        .map(|one| Log::history_of(config, &one).map(|log| (one, log)))
+        .flat_map(choose)
+        .map(open)
         .collect()
 }
 
@@ -88,10 +84,14 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
         )
     };
     let Some(backup) = archive.backup()? else {
-        return journals(&archive, &options.archive)?
-            .into_iter()
-            .try_for_each(list)
-            .map(|()| Exit::Done);
+        let [since, until] =
+            [&query.since, &query.until].map(|bound| bound.as_ref().and_then(Bound::time));
+        return journals(&archive, |written| {
+            journaled_readers(&archive.config, written, since, until)
+        })?
+        .into_iter()
+        .try_for_each(list)
+        .map(|()| Exit::Done);
     };
     let mut window = window(query.since.as_ref(), query.until.as_ref())?;
     if window.since.is_none() {
@@ -181,11 +181,11 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     block_on(async {
         let find = |logs: &[_]| find(logs, at.as_ref(), options);
         let Some(backup) = archive.backup()? else {
-            return print_items(
-                &find(&journals(&archive, &options.archive)?)?,
-                options,
-                printer,
-            );
+            let time = at.as_ref().and_then(Bound::time);
+            let logs = journals(&archive, |written| {
+                vec![direction::reader_at(&archive.config, written, time)]
+            })?;
+            return print_items(&find(&logs)?, options, printer);
         };
         let window = window(at.as_ref(), at.as_ref())?;
         let mut found = find(&[archive.reader_of(read::download(&backup, window, false).await?)?])?;

@@ -14,7 +14,7 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::ops::local::Local;
+use crate::state_dir::StateDir;
 
 /// Linux's overflow group, `nogroup`, which has no rights.
 const NO_GROUP: u32 = 65_534;
@@ -26,7 +26,7 @@ const NO_GROUP: u32 = 65_534;
 ///
 /// # Errors
 /// Config, if the folders have several owners, or if the process may not change its user.
-pub(super) fn become_owner(state_dir: &Path, folders: &[Local], config: &Path) -> Result<()> {
+pub(super) fn become_owner(state_dir: &Path, folders: &[StateDir], config: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }
@@ -131,7 +131,7 @@ pub(super) fn name(uid: u32) -> String {
 
 /// Returns those of `folders`, of `state_dir` and of the symbolic links on the way to it that are not root's. If there
 /// are none, returns the nearest folder above that is not root's: its owner can replace everything below it.
-fn owned_by_others(state_dir: &Path, folders: &[Local]) -> Vec<(PathBuf, Metadata)> {
+fn owned_by_others(state_dir: &Path, folders: &[StateDir]) -> Vec<(PathBuf, Metadata)> {
     let itself = |path: &Path| Some((path.to_owned(), path.symlink_metadata().ok()?));
     let folders = folders.iter().filter_map(|folder| itself(folder.dir()));
     let state = state_dir

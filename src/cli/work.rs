@@ -21,27 +21,18 @@ pub(super) async fn run(
     printer: Printer,
 ) -> Result<Exit> {
     let stopped = signals::listen()?;
-    let Some(replicator) = stopped
-        .run_until_cancelled(replicator.oriented())
-        .await
-        .transpose()?
-    else {
-        return Ok(Exit::Done);
-    };
-    let (config, work) = (replicator.config(), replicator.open()?);
-    let shown: Vec<StatusHandle> = work
-        .statuses()
+    let config = replicator.config();
+    let controller = replicator.controller()?;
+    let shown: Vec<StatusHandle> = controller
+        .roster()
+        .borrow()
+        .entries
         .iter()
-        .map(|(shared, _)| shared.clone())
+        .map(|entry| entry.status.clone())
         .collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let dashboard = Arc::new(Dashboard::new(
-        config,
-        work.statuses(),
-        work.sides(),
-        metrics,
-    ));
+    let dashboard = Arc::new(Dashboard::new(controller.roster(), metrics));
     // Keep the status server until this function ends: after a stop signal, the last writes may take long.
     let over = CancellationToken::new();
     let _serving = over.clone().drop_guard();
@@ -55,7 +46,7 @@ pub(super) async fn run(
     if options.target.pipelines.is_empty() {
         crate::ops::journal::warn_of_unread(config).await;
     }
-    let running = Box::pin(work.run(stopped));
+    let running = Box::pin(replicator.control(controller, &stopped));
     progress::during(shown, !printer.json, running)
         .await
         .map(|()| Exit::Done)
@@ -63,7 +54,12 @@ pub(super) async fn run(
 
 pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<Exit> {
     let stop = signals::listen()?;
-    let replicator = replicator.oriented().await?;
+    // After a signal, the first copy says that it was stopped.
+    let oriented = stop
+        .run_until_cancelled(replicator.oriented_to_write())
+        .await
+        .transpose()?;
+    let replicator = oriented.as_ref().unwrap_or(replicator);
     // Open all pipelines first, so that a mistake in any of them fails before the first copy starts.
     replicator.open()?;
     for job in replicator.replicas()? {
@@ -80,7 +76,12 @@ pub(super) async fn compare(
     options: &Verify,
     printer: Printer,
 ) -> Result<Exit> {
-    let (replicator, mut exit) = (replicator.oriented().await?, Exit::Done);
+    let replicator = if options.repair {
+        replicator.oriented_to_write().await?
+    } else {
+        replicator.oriented().await?
+    };
+    let mut exit = Exit::Done;
     let options = VerifyOptions {
         repair: options.repair,
         contents: options.contents,

@@ -6,6 +6,7 @@
 //! describes every key.
 
 mod backup;
+mod endpoints;
 mod objects;
 mod pipeline;
 mod rules;
@@ -18,10 +19,13 @@ mod standby;
 mod timing;
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub use backup::Backup;
+use driftless_core::endpoint::Settings;
 use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Slice;
@@ -96,6 +100,7 @@ impl Config {
         let all = [&self.pipelines[..], &self.unselected].concat();
         sharing::check_journals(&all)?;
         sharing::fill_shares(&mut self.pipelines, &all);
+        sharing::fill_leaders(&mut self.pipelines, &all);
         let names = self.names();
         if let Some(name) = names
             .iter()
@@ -184,6 +189,64 @@ impl Config {
             .collect()
     }
 
+    /// Returns the pipelines that copy rows, whether or not they are chosen.
+    pub(crate) fn all_pipelines(&self) -> impl Iterator<Item = &Pipeline> {
+        self.pipelines.iter().chain(&self.unselected)
+    }
+
+    /// Returns one pipeline for each cluster that a chosen pipeline belongs to: the one whose sites
+    /// decide. Other data counts as a cluster of its own.
+    pub(crate) fn leaders(&self) -> Vec<&Pipeline> {
+        let of_rows = self
+            .pipelines
+            .iter()
+            .filter(|one| !one.dst.is_topic())
+            .map(Pipeline::cluster_name);
+        let of_objects = self
+            .object_pipelines
+            .iter()
+            .filter_map(|one| self.cluster_of_objects(one));
+        let mut clusters: BTreeSet<_> = of_rows.chain(of_objects).collect();
+
+        self.all_pipelines()
+            .filter(|one| clusters.remove(Slice::pipeline(&one.name)))
+            .collect()
+    }
+
+    /// Returns the cluster whose direction the objects of `pipeline` follow: a bucket holds no record.
+    pub(crate) fn cluster_of_objects(&self, pipeline: &ObjectPipeline) -> Option<&str> {
+        let replicas = || self.all_pipelines().filter(|one| !one.dst.is_topic());
+        let announcer = replicas().find(|one| Some(&one.name) == pipeline.announced_by.as_ref());
+
+        sharing::only_standby(replicas())
+            .or(announcer)
+            .or_else(|| replicas().next())
+            .map(Pipeline::cluster_name)
+    }
+
+    /// Returns the pipeline that reads the first backend: `pipeline` itself, or the capture of its
+    /// topic, if the file has that.
+    pub(crate) fn origin_of<'c>(&'c self, pipeline: &'c Pipeline) -> Option<&'c Pipeline> {
+        if !pipeline.src.is_topic() {
+            return Some(pipeline);
+        }
+        self.all_pipelines()
+            .find(|other| other.dst.same_store(&*pipeline.src).is_some())
+    }
+
+    /// Returns the pipeline that keeps a replica of what `pipeline` reads: itself, or one that applies
+    /// its topic.
+    pub(crate) fn replica_of(&self, pipeline: &AnyPipeline) -> Option<&Pipeline> {
+        self.all_pipelines()
+            .filter(|one| !one.dst.is_topic())
+            .find(|one| {
+                Slice::pipeline(&one.name) == Slice::pipeline(&pipeline.name)
+                    || self
+                        .origin_of(one)
+                        .is_some_and(|origin| origin.name == pipeline.name)
+            })
+    }
+
     /// Returns this configuration with the permission to take over.
     pub(crate) fn taking_over(&self) -> Self {
         Self {
@@ -219,6 +282,34 @@ impl Config {
             self.memory / (self.pipelines.len() + self.backup_pipelines.len()).max(1) as u64,
         )
         .unwrap_or(usize::MAX)
+    }
+}
+
+/// One pipeline of a [`Config`], whatever it copies.
+#[derive(Clone, Copy)]
+pub(crate) enum PipelineRef<'c> {
+    Rows(&'c Pipeline),
+    Objects(&'c ObjectPipeline),
+    /// A pipeline without a destination.
+    Backup(&'c AnyPipeline),
+}
+
+impl<'c> PipelineRef<'c> {
+    /// Returns all, in the order of [`Config::names`].
+    pub(crate) fn all(config: &'c Config) -> Vec<Self> {
+        let rows = config.pipelines.iter().map(Self::Rows);
+        let objects = config.object_pipelines.iter().map(Self::Objects);
+        rows.chain(objects)
+            .chain(config.backup_pipelines.iter().map(Self::Backup))
+            .collect()
+    }
+
+    pub(crate) fn name(self) -> &'c str {
+        match self {
+            Self::Rows(pipeline) => &pipeline.name,
+            Self::Objects(pipeline) => &pipeline.name,
+            Self::Backup(pipeline) => &pipeline.name,
+        }
     }
 }
 
@@ -309,26 +400,33 @@ pub(crate) fn empty() -> Result<Config> {
     })
 }
 
-/// Returns `pipeline` with the destination that the URI `to` names, or else with its own.
-pub(crate) fn aimed(pipeline: AnyPipeline, to: Option<&str>, timing: Timing) -> Result<Pipeline> {
-    let dst = match (to, pipeline.dst.clone()) {
-        (None, None) => {
-            return Err(Error::config(
-                "cannot find a destination; add one, such as `--to sqlite:///DIR`",
-            ));
-        }
-        (None, Some(own)) => own,
-        (Some(uri), _) => {
-            let tree = driftless_teleport::init::side_of(uri, pipeline.src.dataset())
+/// Returns the destination that `--to` names for the `written` pipeline: a side of it, or a URI. By
+/// default, its own.
+pub(crate) fn destination(
+    written: &AnyPipeline,
+    to: Option<&str>,
+    timing: Timing,
+) -> Result<Arc<dyn Settings>> {
+    match to {
+        Some("src") => Ok(Arc::clone(&written.src)),
+        None | Some("dst") => written.dst.clone().ok_or_else(|| {
+            Error::config("cannot find a destination; add one, such as `--to sqlite:///DIR`")
+        }),
+        Some(uri) => {
+            let tree = driftless_teleport::init::side_of(uri, written.src.dataset())
                 .map_err(|error| error.during("read `--to`"))?;
             let context = generated("the destination of `--to`", timing);
             side::read(
                 &Section::new(&context, "", &tree)?,
                 Side::Sink,
                 &Registry::default(),
-            )?
+            )
         }
-    };
+    }
+}
+
+/// Returns `pipeline` with the destination `dst`, if both sides fit together.
+pub(crate) fn aimed(pipeline: AnyPipeline, dst: Arc<dyn Settings>) -> Result<Pipeline> {
     let aimed = pipeline.with_dst(dst);
     aimed
         .check()

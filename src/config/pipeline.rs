@@ -8,6 +8,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Retention, Slice};
 use driftless_core::yaml::{Secret, Section};
 use driftless_engine::brake::Threshold;
+use driftless_lifecycle::{Direction, Site};
 use driftless_teleport::filter::rules::Rules;
 
 use crate::config::backup::{self, Backup};
@@ -29,8 +30,11 @@ pub struct Pipeline<D = Arc<dyn Settings>> {
 
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
-    /// Whether a failback has swapped the `src` and `dst` of the file.
-    pub(crate) is_reversed: bool,
+    /// Which side of the file `src` is, and on which timeline.
+    pub(crate) direction: Direction,
+    /// For audit events: the pipeline of their cluster's state, as it is written. Its sites decide
+    /// for this pipeline, too.
+    pub(crate) leader: Option<Arc<Pipeline>>,
     /// The name of the source's reader, after which its slot and its journal are named. By default the pipeline's name.
     /// Pipelines with the same source must have the same reader, unless their journals are off.
     pub reader: String,
@@ -283,7 +287,8 @@ impl<D: Destination> Pipeline<D> {
             src: self.src,
             backup: self.backup,
             shares: self.shares,
-            is_reversed: self.is_reversed,
+            direction: self.direction,
+            leader: self.leader,
             reader: self.reader,
             parallel: self.parallel,
             force: self.force,
@@ -323,7 +328,8 @@ impl<D: Destination> Pipeline<D> {
             dst,
             backup: None,
             shares: Vec::new(),
-            is_reversed: false,
+            direction: Direction::INITIAL,
+            leader: None,
             reader: name.to_owned(),
             parallel: 4,
             force: false,
@@ -394,6 +400,25 @@ impl<D: Destination> Pipeline<D> {
             _ if self.parallel == 0 => wrong("parallel", "must be at least 1"),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the pipeline runs from the `dst` of the file to its `src`.
+    pub(crate) fn is_reversed(&self) -> bool {
+        self.direction.source == Site::Dst
+    }
+
+    /// Returns the side of the file to which the pipeline writes.
+    pub(crate) fn destination(&self) -> Site {
+        self.direction.source.other()
+    }
+
+    /// Returns the name of the pipeline whose sites decide for this one.
+    pub(crate) fn cluster_name(&self) -> &str {
+        Slice::pipeline(
+            self.leader
+                .as_ref()
+                .map_or(&self.name, |leader| &leader.name),
+        )
     }
 
     /// Whether the pipeline copies Teleport's audit events (`layout: audit`). Both sides then have the raw layout.

@@ -1,5 +1,7 @@
 //! Checks that the pipelines of a file do not contradict each other.
 
+use std::sync::Arc;
+
 use driftless_core::error::{Error, Result};
 
 use crate::config::pipeline::{AnyPipeline, Pipeline};
@@ -13,6 +15,23 @@ pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
             .map(|other| other.name.clone())
             .collect();
     }
+}
+
+/// Lets audit events follow the state of their cluster, if the file leaves no doubt which that is.
+pub(super) fn fill_leaders(pipelines: &mut [Pipeline], all: &[Pipeline]) {
+    let leader = only_standby(all.iter()).cloned().map(Arc::new);
+    for pipeline in pipelines
+        .iter_mut()
+        .filter(|one| one.is_audit() && !one.dst.is_topic())
+    {
+        pipeline.leader.clone_from(&leader);
+    }
+}
+
+/// Returns the pipeline that copies a cluster's state to its standby, if there is exactly one.
+pub(super) fn only_standby<'p>(all: impl Iterator<Item = &'p Pipeline>) -> Option<&'p Pipeline> {
+    let mut standbys = all.filter(|one| one.is_standby());
+    standbys.next().filter(|_| standbys.next().is_none())
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.

@@ -425,7 +425,7 @@ impl Findings {
 
     /// Reports an error if a cluster runs on the destination.
     async fn check_live_cluster(&mut self, route: &Route, record: Option<&PipelineRecord>) {
-        let Some(guard) = route.guard() else { return };
+        let guard = route.guard();
         if let Err(error) = guard.before_claim(record).await
             && error.fault() == Fault::Live
         {

@@ -8,27 +8,19 @@ use driftless_engine::status::StatusHandle;
 
 use crate::ops::route::Route;
 
-/// Name of the file with the time at which the pipeline ran last.
-const SEEN: &str = "clock";
-/// Name of the file that exists while a repair is due.
-const DUE: &str = "clock-repair";
 const WAS_AHEAD: &str =
     "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
 pub(super) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
-    let mut seen = route
-        .local
-        .read(SEEN)
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(0);
-    let (mut saved, mut is_due) = (0, route.local.read(DUE).is_some());
+    let mut seen = route.local.progress().clock;
+    let (mut saved, mut is_due) = (0, route.local.state().has_clock_stepped);
     loop {
         let now = wall_clock();
         if is_due || went_back(seen, now) {
             tracing::warn!(pipeline = %route.id, "{WAS_AHEAD}; driftless compares both sides");
-            route.local.write(DUE, "");
+            route.local.note(|state| state.has_clock_stepped = true);
             route
                 .local
                 .save_differences(&route.sides(), Some(WAS_AHEAD));
@@ -41,13 +33,13 @@ pub(super) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
                 tick().await;
             }
             route.local.save_differences(&route.sides(), None);
-            drop(std::fs::remove_file(route.local.file(DUE)));
+            route.local.note(|state| state.has_clock_stepped = false);
         }
         (seen, is_due) = (now, false);
         // A smaller difference would not count as a step.
         if went_back(now.max(saved), now.min(saved)) {
             saved = now;
-            route.local.write(SEEN, &now.to_string());
+            route.local.note_progress(|progress| progress.clock = now);
         }
         tick().await;
     }

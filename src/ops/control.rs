@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, StatusCode};
-use axum::routing::{get, post};
+use axum::routing::get;
 use axum::{Json, Router};
 use driftless_core::error::{Error, Result};
 use driftless_engine::status::StatusHandle;
@@ -21,9 +21,9 @@ use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::ops::local::{Local, unusable};
 use crate::ops::serve::serve;
 use crate::ops::view::View;
+use crate::state_dir::{StateDir, unusable};
 
 const SOCKET: &str = "control.sock";
 /// LIMIT: largest answer in bytes. A status has at most a few hundred partitions.
@@ -38,8 +38,6 @@ pub(crate) enum Request {
     Status,
     /// Compare both sides and write the differences. The answer comes when that is done.
     Repair,
-    /// Finish the writes in progress and stop the pipeline. The answer comes at once.
-    Stop,
     /// Return the source's head: the newest position of each partition that the running process knows.
     Head,
 }
@@ -53,7 +51,7 @@ impl Request {
         match self {
             Self::Status => "/status",
             Self::Repair => "/repair",
-            Self::Stop => "/stop",
+
             Self::Head => "/head",
         }
     }
@@ -66,18 +64,12 @@ pub(crate) fn answer(result: Result<Value>) -> Answer {
         .map_err(|error| (StatusCode::CONFLICT, error.to_string()))
 }
 
-/// Returns the routes that every pipeline has. [`Request::Stop`] cancels `halt`.
-pub(crate) fn router(status: StatusHandle, halt: CancellationToken) -> Router {
-    let stop = move || async move {
-        halt.cancel();
-        Json(())
-    };
-    Router::new()
-        .route(
-            Request::Status.path(),
-            get(move || async move { Json(View::from(&status.get())) }),
-        )
-        .route(Request::Stop.path(), post(stop))
+/// Returns the routes that every pipeline has.
+pub(crate) fn router(status: StatusHandle) -> Router {
+    Router::new().route(
+        Request::Status.path(),
+        get(move || async move { Json(View::from(&status.get())) }),
+    )
 }
 
 /// The listening socket of a running process. When this value is dropped, the socket's file is removed.
@@ -98,7 +90,7 @@ impl Server {
     ///
     /// # Errors
     /// Config, if the socket cannot be created.
-    pub(crate) fn bind(local: &Local) -> Result<Self> {
+    pub(crate) fn bind(local: &StateDir) -> Result<Self> {
         let path = local.file(SOCKET);
         let failed = |error| unusable("listen on", &path, error);
         match std::fs::remove_file(&path) {
@@ -136,7 +128,7 @@ impl Server {
 /// Transient, if the process went away or did not answer in time. Rejected, with the process's own message, if the
 /// request failed. Corrupt, if the process runs another version of driftless.
 pub(crate) async fn ask(
-    local: &Local,
+    local: &StateDir,
     request: Request,
     timeout: Duration,
 ) -> Result<Option<Value>> {
@@ -149,7 +141,7 @@ pub(crate) async fn ask(
 }
 
 /// Returns whether a process of this machine runs the pipeline. Asks it nothing.
-pub(crate) async fn is_listening(local: &Local) -> bool {
+pub(crate) async fn is_listening(local: &StateDir) -> bool {
     let Ok(reached) = SocketPath::new(local) else {
         return false;
     };
@@ -170,7 +162,7 @@ pub(crate) enum Process {
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub(crate) async fn status(local: &Local, timeout: Duration) -> Result<Process> {
+pub(crate) async fn status(local: &StateDir, timeout: Duration) -> Result<Process> {
     match tokio::time::timeout(timeout, exchange(local, Request::Status)).await {
         Err(_) => Ok(Process::Unresponsive),
         Ok(Ok(Some(view))) => serde_json::from_value(view)
@@ -181,7 +173,7 @@ pub(crate) async fn status(local: &Local, timeout: Duration) -> Result<Process> 
     }
 }
 
-async fn exchange(local: &Local, request: Request) -> Result<Option<Value>> {
+async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
     let Ok(reached) = SocketPath::new(local) else {
         return Ok(None);
     };
@@ -231,11 +223,11 @@ async fn exchange(local: &Local, request: Request) -> Result<Option<Value>> {
     tokio::join!(answer, connection).0
 }
 
-fn attempt(local: &Local) -> String {
+fn attempt(local: &StateDir) -> String {
     format!("ask the process that uses {}", local.dir().display())
 }
 
-fn other_version(local: &Local) -> Error {
+fn other_version(local: &StateDir) -> Error {
     Error::corrupt("the process runs another version of driftless; restart it")
         .during(attempt(local))
 }
@@ -248,7 +240,7 @@ struct SocketPath {
 }
 
 impl SocketPath {
-    fn new(local: &Local) -> std::io::Result<Self> {
+    fn new(local: &StateDir) -> std::io::Result<Self> {
         let path = local.file(SOCKET);
         if path.as_os_str().len() <= MAX_PATH {
             return Ok(Self { path, _dir: None });
@@ -271,7 +263,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(180);
 
     async fn exchange(dir: &Path) {
-        let local = Local::new(dir, "stream");
+        let local = StateDir::new(dir, "stream");
         assert_eq!(
             ask(&local, Request::Status, TIMEOUT).await.unwrap(),
             None,
@@ -284,10 +276,10 @@ mod tests {
             local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777,
             0o600
         );
-        let halt = CancellationToken::new();
-        let away = post(|| async { answer(Err(Error::transient("the source is away"))) });
-        let router =
-            router(StatusHandle::new("stream"), halt.clone()).route(Request::Repair.path(), away);
+
+        let away =
+            axum::routing::post(|| async { answer(Err(Error::transient("the source is away"))) });
+        let router = router(StatusHandle::new("stream")).route(Request::Repair.path(), away);
         let client = async {
             assert!(
                 matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream")
@@ -306,8 +298,6 @@ mod tests {
                     .to_string()
                     .contains("another version")
             );
-            ask(&local, Request::Stop, TIMEOUT).await.unwrap();
-            assert!(halt.is_cancelled());
         };
         server.during(router, client).await;
         assert!(

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::outcome::Copied;
-use crate::ops::promote::promotion;
 use crate::ops::route::Route;
 use crate::ops::schema;
 use crate::ops::{hold, owner, pair, pins, work};
@@ -58,11 +57,7 @@ pub(crate) async fn copy(
         () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
-    let demotion = promotion::demotion(&route);
-    let work = Work {
-        demotion,
-        ..work::pipeline(&route, config, owner, status, stop.clone())
-    };
+    let work = work::pipeline(&route, config, owner, status, stop.clone());
     let overridden = hold::edit(&route, |known| known).await?;
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);

@@ -32,12 +32,13 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::config::{Config, Pipeline};
 use crate::ops::copy::copy;
-use crate::ops::local::Local;
 use crate::ops::pins;
 use crate::ops::promote::{self, Receipt};
 use crate::ops::route::Route;
 use crate::ops::scratch::Scratch;
 use crate::ops::standby::isolated;
+use crate::state_dir;
+use crate::state_dir::StateDir;
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
@@ -93,7 +94,7 @@ pub(crate) async fn drill(
     stop: CancellationToken,
 ) -> Result<Rehearsal> {
     let (begun, pipeline) = (Instant::now(), &slices[0]);
-    let state = Local::new(&config.state_dir, &pipeline.name);
+    let state = StateDir::new(&config.state_dir, &pipeline.name);
     let refused = |why: String| {
         Error::config(format!(
             "cannot rehearse the failover of {}: {why}",
@@ -133,7 +134,7 @@ pub(crate) async fn drill(
                     .standby
                     .unreadable
                     .iter()
-                    .filter(|one| one.level != Level::Error || slices[0].is_reversed)
+                    .filter(|one| one.level != Level::Error || slices[0].is_reversed())
                     .map(|one| one.what.clone()),
             )
             .chain(unusable(&contents))
@@ -161,7 +162,7 @@ pub(crate) async fn drill(
     rehearsal.passed = rehearsal.problems.is_empty();
     if rehearsal.passed {
         pins::save(&state, &rehearsal.contents);
-        state.write(pins::DRILLED, &wall_clock().to_string());
+        state.note(|state| state.drilled = Some(wall_clock()));
     }
     rehearsal.seconds = begun.elapsed().as_secs_f64();
     Ok(rehearsal)
@@ -206,7 +207,7 @@ impl Scratch {
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;
         let guard = route
-            .guard()
+            .heartbeats()
             .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
         for is_restart in [false, true] {
             let (begun, before) = (Instant::now(), guard.sink_servers().await?);
@@ -404,13 +405,13 @@ fn unusable(contents: &Contents) -> Option<String> {
 }
 
 /// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
-fn other_pins(state: &Local, contents: &Contents) -> Option<String> {
+fn other_pins(state: &StateDir, contents: &Contents) -> Option<String> {
     let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
     (!kinds.is_empty()).then(|| {
         format!(
             "these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you \
              have replaced them on purpose, remove {}",
-            state.file(pins::PINS).display()
+            state.file(state_dir::STATE).display()
         )
     })
 }

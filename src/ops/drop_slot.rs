@@ -9,10 +9,12 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Level};
 
 use crate::config::{AnyPipeline, Config};
-use crate::ops::control::{self, Request};
-use crate::ops::local::Local;
+use crate::ops::control::Process;
+use crate::ops::control::{self};
 use crate::ops::outcome::Dropped;
 use crate::ops::unchosen_readers;
+use crate::ops::view::State;
+use crate::state_dir::StateDir;
 
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
 ///
@@ -39,11 +41,12 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
     for pipeline in &pipelines {
         refuse_shared(config, pipeline)?;
         let name = &pipeline.name;
-        let local = Local::new(&config.state_dir, name);
-        if matches!(
-            control::ask(&local, Request::Status, config.timing.limits.status).await,
-            Ok(Some(_))
-        ) {
+        let local = StateDir::new(&config.state_dir, name);
+        // After a promotion the process reads the other side.
+        if let Ok(Process::Answers(view)) =
+            control::status(&local, config.timing.limits.status).await
+            && view.state != State::Promoted
+        {
             let what = format!(
                 "cannot drop the slot of {name}: a process runs this pipeline; stop it first"
             );

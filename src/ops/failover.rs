@@ -4,29 +4,19 @@ use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Slice};
 use driftless_engine::admit::Permissions;
+use driftless_lifecycle::Site;
 use futures_util::future::{join_all, try_join_all};
-use jiff::Timestamp;
 
-use crate::config::{Config, Keyring, Pipeline};
+use crate::config::Config;
+use crate::config::Pipeline;
 use crate::ops::objects::{ObjectRoute, once};
+use crate::ops::promote::FailoverOptions;
 use crate::ops::promote::{self, Receipt, Replica, StopServers};
 use crate::ops::route::Route;
 use crate::ops::standby::Promoted;
-
-/// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
-#[derive(Clone, Debug, Default)]
-pub struct FailoverOptions {
-    /// The side of the configuration as it is written, whichever way the pipelines run now.
-    pub to: Option<Side>,
-    /// Use no source, whatever it answers.
-    pub source_lost: bool,
-    /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
-    pub at: Option<Timestamp>,
-    /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
-    pub identity: Option<Keyring>,
-    /// The auth servers still run, and [`Failover::promote_planned`] will have them stopped.
-    pub planned: bool,
-}
+use crate::recovery::direction::{self, Directions};
+use crate::recovery::observe::{ClusterView, own_record};
+use crate::recovery::sites::ClusterSites;
 
 /// A promotion that is checked, and has changed nothing yet.
 pub struct Failover {
@@ -39,8 +29,66 @@ pub struct Failover {
 }
 
 impl Failover {
-    pub(crate) async fn prepare(config: &Config, options: FailoverOptions) -> Result<Self> {
-        let source_lost = options.source_lost || options.at.is_some();
+    /// Observes the clusters of the `written` file, and previews their promotion.
+    pub(crate) async fn prepare(written: &Config, options: FailoverOptions) -> Result<Self> {
+        let clusters = ClusterSites::all(written)?;
+        let observe = || join_all(clusters.iter().map(|sites| Box::pin(sites.observe())));
+        if options.to.is_some() {
+            return Box::pin(Self::preview(written, observe().await, &options)).await;
+        }
+
+        // A lost region takes seconds to say nothing, so preview what is likely meanwhile.
+        let likely = join_all(
+            clusters
+                .iter()
+                .map(|sites| Box::pin(sites.observe_briefly())),
+        )
+        .await;
+        let (failover, views) = tokio::join!(
+            Box::pin(Self::preview(written, likely.clone(), &options)),
+            observe()
+        );
+        let outline = |view: &ClusterView| (view.topology.direction(), view.topology.primary());
+        if !likely.iter().map(outline).eq(views.iter().map(outline)) {
+            drop(failover);
+            return Box::pin(Self::preview(written, views, &options)).await;
+        }
+
+        let mut failover = failover?;
+        for replica in &mut failover.replicas {
+            replica.cluster = view_of(&views, &replica.slices[0]);
+            replica
+                .cluster
+                .insist_on(replica.slices[0].destination())
+                .await;
+            replica.decide().await?;
+        }
+        Ok(failover)
+    }
+
+    async fn preview(
+        written: &Config,
+        mut views: Vec<ClusterView>,
+        options: &FailoverOptions,
+    ) -> Result<Self> {
+        let mut directions = Directions::new();
+        for view in &mut views {
+            let to = match options.to {
+                Some(Side::Source) => Site::Src,
+                Some(Side::Sink) => Site::Dst,
+                None => view.replica_site().await?,
+            };
+            view.insist_on(to).await;
+            view.require_answer(to)?;
+            refuse_without_state(written, view, to)?;
+            directions.insert(
+                view.sites.name().to_owned(),
+                view.topology.direction_from(to.other()),
+            );
+        }
+
+        let config = direction::apply(written, &directions)?;
+        let source_lost = options.is_source_lost();
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
         let config = Config {
             permissions: Permissions::default(),
@@ -58,14 +106,7 @@ impl Failover {
         let (replicas, answers) =
             tokio::join!(
                 try_join_all(config.replicas().into_iter().map(|slices| Box::pin(
-                    Replica::preview(
-                        &config,
-                        slices,
-                        source_lost,
-                        options.at,
-                        options.identity.as_ref(),
-                        options.planned
-                    )
+                    Replica::preview(&config, slices, view_of(&views, &slices[0]), options)
                 ))),
                 join_all(routes.iter().map(|route| Box::pin(once::probe(route)))),
             );
@@ -122,7 +163,7 @@ impl Failover {
         .map(drop)
     }
 
-    /// Makes the destinations the live backends, and calls `done` with each receipt. Stops a process of this machine
+    /// Makes the destinations the live backends, and calls `done` with each receipt. Pauses a process of this machine
     /// that runs them. Objects come last, because auth servers can start without them.
     ///
     /// # Errors
@@ -170,7 +211,7 @@ impl Failover {
     ) -> Result<Promoted> {
         self.admit(confirmed)?;
         let confirmed = self.permissions(confirmed);
-        Box::pin(promote::promote(
+        let _lock = Box::pin(promote::promote(
             &self.config,
             &mut self.replicas,
             confirmed,
@@ -194,6 +235,33 @@ impl Failover {
         }))
         .await
     }
+}
+
+fn view_of(views: &[ClusterView], pipeline: &Pipeline) -> ClusterView {
+    let own = views
+        .iter()
+        .find(|view| view.sites.name() == pipeline.cluster_name());
+    own.expect("the cluster of each pipeline was observed")
+        .clone()
+}
+
+/// Fails if only audit events or recordings are chosen, and their cluster still runs elsewhere.
+fn refuse_without_state(written: &Config, view: &ClusterView, to: Site) -> Result<()> {
+    let state = view.sites.name();
+    if view.topology.is_promoted(to)
+        || written
+            .pipelines
+            .iter()
+            .any(|one| Slice::pipeline(&one.name) == state)
+    {
+        return Ok(());
+    }
+
+    let error = Error::config(format!(
+        "cannot promote {} alone: it follows {state}",
+        written.names().join(", ")
+    ));
+    Err(error.with_remedy("Fail over the cluster", "driftless promote"))
 }
 
 /// Fails if promoting the chosen pipelines would give one cluster two live stores. Also fails if a chosen pipeline
@@ -221,7 +289,8 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
     }
     let place = |route: &Route| (route.sink.place.clone(), route.sink.part.clone());
     for other in &config.unselected {
-        if other.dst.is_topic() {
+        // Audit events follow their cluster, chosen or not.
+        if other.dst.is_topic() || other.leader.is_some() {
             continue;
         }
 
@@ -238,7 +307,7 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
             }
             // If the other destination does not answer, assume that it was not promoted.
             let is_live = one.shares.contains(&other.name)
-                && matches!(promote::promotion::read(&there).await, Ok(Some(_)));
+                && matches!(own_record(&there.sink).await, Ok(Some(record)) if record.is_primary());
             if is_live && there.is_cluster() {
                 return refused("is another replica of the same cluster, and was promoted already");
             }

@@ -5,35 +5,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
+use std::path::PathBuf;
 
 use driftless_core::error::{Error, Result};
 use driftless_journal::{Cursor, Folder};
+use driftless_lifecycle::Command;
 
 use crate::config::Config;
-use crate::ops::local::Local;
 use crate::ops::owner::{self};
-use crate::ops::promote::seal::{drop_slot, release};
+use crate::ops::promote::seal::drop_slot;
 use crate::ops::route::Route;
 use crate::ops::{backup, hold, past, replaced, shared, status};
+use crate::recovery::execute::release;
+use crate::recovery::observe::CommandFacts;
+use crate::recovery::sites::ClusterSites;
+use crate::state_dir::StateDir;
 
 /// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
 struct LocalFolder<'c> {
     /// The pipeline that it is removed for.
     pipeline: &'c str,
-    local: Local,
+    local: StateDir,
     /// The pipelines that stay, and still need the slot and the journal of this name.
     others: Vec<String>,
     /// The lock of a journal that is removed. It keeps `run` from writing.
-    _journal: Option<File>,
+    _journal: Vec<File>,
 }
 
 /// Removes each pipeline's records at the destination, its slot, and its local folder, whose journal may hold the
 /// cluster's private keys. The copied data stays. Returns pairs of a pipeline's name and a sentence about what was
-/// removed.
+/// removed. First calls `confirm` with the journals that would go, if there are any.
 ///
 /// # Errors
 /// Config, while a process runs one of the pipelines.
-pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
+pub(crate) async fn forget(
+    config: &Config,
+    confirm: impl FnOnce(&[PathBuf]) -> Result<()>,
+) -> Result<Vec<(String, String)>> {
     let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
     let runs = |name| {
         Error::config(format!(
@@ -46,36 +54,46 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         if status::is_running(&route).await? {
             return Err(runs(&pipeline.name));
         }
-        if let (Ok(log), Ok(Some(_))) = (
-            shared::Log::of(config, pipeline),
-            hold::pending(&route).await,
-        ) {
-            return Err(held(&pipeline.name, &log, "`promote` or `resume`"));
+        if !pipeline.dst.is_topic() {
+            let facts = CommandFacts {
+                hold: hold::pending(&route).await?,
+                ..CommandFacts::default()
+            };
+            let mut view = ClusterSites::open(config, pipeline)?
+                .observe_briefly()
+                .await;
+            view.insist_on(pipeline.destination()).await;
+            view.decide_with(Command::Forget, facts)
+                .await
+                .map_err(|error| error.during(format!("forget {}", pipeline.name)))?;
         }
         routes.push((
             owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?,
             route,
         ));
     }
+    // The reader of a promoted primary has the name of its pipeline.
     let alone = config
         .backup_pipelines
         .iter()
-        .map(|pipeline| &pipeline.name);
+        .map(|pipeline| &pipeline.name)
+        .filter(|name| config.pipelines.iter().all(|one| one.name != **name));
     for name in config
         .object_pipelines
         .iter()
         .map(|pipeline| &pipeline.name)
         .chain(alone)
     {
-        owned
-            .push(owner::acquire(&Local::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?);
+        owned.push(
+            owner::acquire(&StateDir::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?,
+        );
     }
     let sources: Vec<_> = config.sources().collect();
     for pipeline in &sources {
         if let Ok(log) = shared::Log::of(config, pipeline)
             && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
         {
-            return Err(held(&pipeline.name, &log, "`restore` and then `resume`"));
+            return Err(held(&pipeline.name, &log));
         }
     }
     let readers = sources
@@ -91,10 +109,18 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
             folders.insert(name, lock(config, name, pipeline)?);
         }
     }
+    let unshared = folders.values().filter(|folder| folder.others.is_empty());
+    let journals: Vec<_> = unshared
+        .flat_map(|folder| folder.local.journals())
+        .collect();
+    if !journals.is_empty() {
+        confirm(&journals)?;
+    }
+
     let mut done = Vec::new();
     for (ownership, route) in &routes {
         let (pipeline, others) = (&route.pipeline, &folders[&*route.pipeline.reader].others);
-        release(route, ownership.owner()).await?;
+        release(&route.sink, &route.id, ownership.owner(), None).await?;
         let topics = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         let slot = if others.is_empty() {
             drop_slot(config, route, false).await
@@ -141,8 +167,7 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
         },
     ) in &folders
     {
-        let journal = local.file(shared::FOLDER);
-        if !others.is_empty() && journal.is_dir() {
+        for journal in local.journals().into_iter().filter(|_| !others.is_empty()) {
             cursors(config)
                 .try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
         }
@@ -153,24 +178,23 @@ pub(crate) async fn forget(config: &Config) -> Result<Vec<(String, String)>> {
     Ok(done)
 }
 
-fn held(name: &str, log: &shared::Log, commands: &str) -> Error {
+fn held(name: &str, log: &shared::Log) -> Error {
     Error::config(format!(
         "cannot forget {name}: the brake holds it, and its journal may have the only state from before the damage; \
-         first run {commands}, or move {} elsewhere",
+         first run `restore` and then `resume`, or move {} elsewhere",
         log.folder.display()
     ))
 }
 
 /// Finds out who else needs the folder `name`. If nobody does, locks its journal.
 fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolder<'c>> {
-    let local = Local::new(&config.state_dir, name);
+    let local = StateDir::new(&config.state_dir, name);
     let staying = config
         .unselected
         .iter()
         .filter(|other| other.reader == name || other.name == name);
     let mut others: BTreeSet<_> = staying.map(|other| other.name.clone()).collect();
-    let journal = local.file(shared::FOLDER);
-    if journal.is_dir() {
+    for journal in local.journals() {
         // The journal also knows the pipelines of other files.
         others.extend(
             Cursor::all(&Folder::at(&journal))?
@@ -185,9 +209,9 @@ fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolde
         ))
     };
     let _journal = if others.is_empty() {
-        local.lock_journal().map_err(is_written)?
+        local.lock_journals().map_err(is_written)?
     } else {
-        None
+        Vec::new()
     };
     Ok(LocalFolder {
         pipeline,
@@ -210,15 +234,17 @@ fn cursors(config: &Config) -> impl Iterator<Item = String> {
 
 /// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
 /// a sentence about what was removed.
-fn clear(local: &Local, keeps_journal: bool) -> Result<String> {
+fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
     let folder = local.dir();
     let failed = |error: io::Error| {
         Error::config(format!("cannot remove {}", folder.display())).because(error)
     };
-    let (mut kept, has_journal) = ("", local.file(shared::FOLDER).exists());
+    let journals = local.journals();
+    let has_journal = !journals.is_empty();
+    let mut kept = "";
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
-        if keeps_journal && entry.file_name() == shared::FOLDER {
+        if keeps_journal && journals.contains(&entry.path()) {
             continue;
         }
         if entry.file_name() == replaced::FILE {

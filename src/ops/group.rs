@@ -10,7 +10,7 @@ use driftless_core::error::{Fault, Result};
 use driftless_core::model::Assignment;
 use driftless_engine::reason::Reason;
 use driftless_engine::report;
-use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_engine::status::{Phase, StatusHandle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -120,26 +120,10 @@ impl<'a> Member<'a> {
     /// Sets the status of a stream that this process is not running. Resets all other fields except the name and the
     /// counters, because they go stale when another process runs the stream.
     fn show(&self, phase: Phase, reason: Reason) {
-        self.status.forget_lag();
+        self.status.reset();
         let status = self.status.update(|status| {
-            let Status {
-                changes,
-                gaps,
-                repaired,
-                left_out,
-                ..
-            } = *status;
-            let (name, reason) = (status.name.clone(), Some(reason));
-            *status = Status {
-                name,
-                phase,
-                reason,
-                changes,
-                gaps,
-                repaired,
-                left_out,
-                ..Status::default()
-            };
+            status.phase = phase;
+            status.reason = Some(reason);
             status.clone()
         });
         report::status(&report::Gauges::new(&status.name), &status);

@@ -15,6 +15,7 @@ use driftless_engine::phase::hold::{census, removals};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status};
 use driftless_journal::Reader;
+use driftless_lifecycle::{Action, Command};
 use driftless_teleport::cluster;
 use driftless_teleport::filter::{self, classes};
 use driftless_teleport::vital::Vitals;
@@ -27,6 +28,8 @@ use crate::ops::route::Route;
 use crate::ops::shared::Log;
 use crate::ops::view::View;
 use crate::ops::{backup, pins, status, work};
+use crate::recovery::observe::CommandFacts;
+use crate::recovery::sites::ClusterSites;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -357,19 +360,34 @@ impl HoldPreview {
 }
 
 /// A `resume` that has looked at the holds, and has changed nothing yet.
-pub struct Resumption<'a> {
-    config: &'a Config,
+pub struct Resumption {
+    config: Config,
     holds: Vec<(Route, HoldPreview)>,
 }
 
-impl<'a> Resumption<'a> {
-    pub(crate) async fn prepare(config: &'a Config) -> Result<Self> {
+impl Resumption {
+    pub(crate) async fn prepare(oriented: Config) -> Result<Self> {
+        let config = &oriented;
         let mut holds = Vec::new();
         for pipeline in &config.pipelines {
             let route = Route::open(config, pipeline)?;
             let Some(hold) = edit(&route, |known| known).await? else {
                 continue;
             };
+            let mut view = ClusterSites::open(config, pipeline)?.observe_sites().await;
+            view.insist_on(pipeline.destination()).await;
+            let facts = CommandFacts {
+                hold: Some(hold.clone()),
+                ..CommandFacts::default()
+            };
+            let actions = view
+                .decide_with(Command::Resume, facts)
+                .await
+                .map_err(|error| error.during(format!("resume {}", route.id)))?;
+            if actions != [Action::AcceptHold(pipeline.destination())] {
+                continue;
+            }
+
             // The review comes last, so that it knows of every loss in the backlog.
             let (backlog, unread) = Box::pin(survey(config, &route, &hold, true)).await?;
             let held = Box::pin(review(config, &route, hold, true)).await?;
@@ -384,7 +402,10 @@ impl<'a> Resumption<'a> {
                 },
             ));
         }
-        Ok(Self { config, holds })
+        Ok(Self {
+            config: oriented,
+            holds,
+        })
     }
 
     /// Returns what each held pipeline would apply.
@@ -435,7 +456,7 @@ impl<'a> Resumption<'a> {
             accepted.push((preview.name.clone(), Some(preview.held.clone())));
         }
         accepted.extend(
-            backup::resume(self.config)?
+            backup::resume(&self.config)?
                 .into_iter()
                 .map(|name| (name, None)),
         );

@@ -5,12 +5,13 @@ use driftless_core::telemetry::waits::of_pipeline;
 use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{AnyPipeline, Config, ObjectPipeline, Pipeline};
-use crate::ops::local::Local;
+use crate::config::PipelineRef;
+use crate::config::{Config, ObjectPipeline};
 use crate::ops::objects::{ObjectRoute, once};
 use crate::ops::outcome::{CheckResult, Copied, Verified};
 use crate::ops::view::View;
-use crate::ops::{backup, check, copy, hold, status, verify, watch};
+use crate::ops::{backup, check, copy, hold, status, verify};
+use crate::state_dir::StateDir;
 
 /// How to compare both sides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,37 +27,14 @@ pub struct VerifyOptions {
 /// One pipeline of a [`crate::Replicator`]. A pipeline that reads a topic has one job for each partition.
 pub struct Job<'c> {
     config: &'c Config,
-    pub(super) kind: Kind<'c>,
+    kind: PipelineRef<'c>,
     pub(crate) status: StatusHandle,
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum Kind<'c> {
-    Rows(&'c Pipeline),
-    Objects(&'c ObjectPipeline),
-    /// A pipeline without a destination.
-    Backup(&'c AnyPipeline),
-}
-
-impl<'c> Kind<'c> {
-    fn name(self) -> &'c str {
-        match self {
-            Self::Rows(pipeline) => &pipeline.name,
-            Self::Objects(pipeline) => &pipeline.name,
-            Self::Backup(pipeline) => &pipeline.name,
-        }
-    }
 }
 
 impl<'c> Job<'c> {
     pub(crate) fn all(config: &'c Config) -> Vec<Self> {
-        let kinds = config
-            .pipelines
-            .iter()
-            .map(Kind::Rows)
-            .chain(config.object_pipelines.iter().map(Kind::Objects));
-        let kinds = kinds.chain(config.backup_pipelines.iter().map(Kind::Backup));
-        kinds
+        PipelineRef::all(config)
+            .into_iter()
             .map(|kind| Self {
                 config,
                 kind,
@@ -73,9 +51,13 @@ impl<'c> Job<'c> {
     /// Looks for problems on both sides. Changes nothing.
     pub async fn check(&self) -> Vec<CheckResult> {
         match self.kind {
-            Kind::Rows(pipeline) => Box::pin(check::check_pipeline(self.config, pipeline)).await,
-            Kind::Backup(pipeline) => Box::pin(check::check_backup(self.config, pipeline)).await,
-            Kind::Objects(pipeline) => check::check_objects(self.config, pipeline).await,
+            PipelineRef::Rows(pipeline) => {
+                Box::pin(check::check_pipeline(self.config, pipeline)).await
+            }
+            PipelineRef::Backup(pipeline) => {
+                Box::pin(check::check_backup(self.config, pipeline)).await
+            }
+            PipelineRef::Objects(pipeline) => check::check_objects(self.config, pipeline).await,
         }
     }
 
@@ -85,8 +67,8 @@ impl<'c> Job<'c> {
     /// The error that ended the copy. Transient, if `stop` was cancelled first; the next call continues the copy.
     pub async fn copy(&self, stop: &CancellationToken) -> Result<Copied> {
         let copied = match self.kind {
-            Kind::Backup(_) => return Err(self.no_replica()),
-            Kind::Rows(pipeline) => {
+            PipelineRef::Backup(_) => return Err(self.no_replica()),
+            PipelineRef::Rows(pipeline) => {
                 Box::pin(copy::copy(
                     self.config,
                     pipeline,
@@ -95,7 +77,7 @@ impl<'c> Job<'c> {
                 ))
                 .await?
             }
-            Kind::Objects(pipeline) => stop
+            PipelineRef::Objects(pipeline) => stop
                 .run_until_cancelled(Box::pin(once::copy(&self.open(pipeline)?)))
                 .await
                 .transpose()?,
@@ -120,22 +102,20 @@ impl<'c> Job<'c> {
             samples,
         } = options;
         let mut verified = match self.kind {
-            Kind::Backup(_) => return Err(self.no_replica()),
-            Kind::Rows(pipeline) => {
+            PipelineRef::Backup(_) => return Err(self.no_replica()),
+            PipelineRef::Rows(pipeline) => {
                 of_pipeline(
                     self.name().into(),
                     Box::pin(verify::verify(self.config, pipeline, repair, samples)),
                 )
                 .await?
             }
-            Kind::Objects(pipeline) => {
+            PipelineRef::Objects(pipeline) => {
                 Box::pin(once::verify(&self.open(pipeline)?, repair, contents)).await?
             }
         };
         if verified.equal {
-            drop(std::fs::remove_file(
-                Local::new(&self.config.state_dir, self.name()).file(watch::FOUND),
-            ));
+            StateDir::new(&self.config.state_dir, self.name()).note(|state| state.found = None);
         }
         verified.samples.truncate(samples);
         Ok(verified)
@@ -147,12 +127,14 @@ impl<'c> Job<'c> {
     /// If neither answers.
     pub async fn status(&self) -> Result<View> {
         match self.kind {
-            Kind::Rows(pipeline) => {
+            PipelineRef::Rows(pipeline) => {
                 let view = Box::pin(status::of_pipeline(self.config, pipeline)).await?;
                 Box::pin(hold::name_backlog(self.config, pipeline, view)).await
             }
-            Kind::Backup(pipeline) => backup::capture::status(self.config, &pipeline.name).await,
-            Kind::Objects(pipeline) => once::status(&self.open(pipeline)?).await,
+            PipelineRef::Backup(pipeline) => {
+                backup::capture::status(self.config, &pipeline.name).await
+            }
+            PipelineRef::Objects(pipeline) => once::status(&self.open(pipeline)?).await,
         }
     }
 

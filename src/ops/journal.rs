@@ -17,11 +17,13 @@ use driftless_journal::{
 };
 use serde::Serialize;
 
+use crate::config::AnyPipeline;
 use crate::config::Config;
 use crate::ops::control::{self, Request};
-use crate::ops::direction;
-use crate::ops::local::Local;
+use crate::ops::shared;
 use crate::ops::shared::{Log, unread};
+use crate::recovery::direction;
+use crate::state_dir::StateDir;
 
 /// The contents of a journal.
 pub(crate) struct Listing {
@@ -152,6 +154,48 @@ impl std::str::FromStr for Bound {
     }
 }
 
+impl Bound {
+    /// Returns the time, if the bound is one.
+    pub(crate) fn time(&self) -> Option<jiff::Timestamp> {
+        match self {
+            Self::Time(time) => jiff::Timestamp::from_microsecond(*time).ok(),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the readers whose journals this machine has of a `written` pipeline, one for each
+/// timeline that reaches into a period, the oldest first. Without any, that of the newest timeline.
+pub(crate) fn journaled_readers(
+    config: &Config,
+    written: &AnyPipeline,
+    since: Option<jiff::Timestamp>,
+    until: Option<jiff::Timestamp>,
+) -> Vec<AnyPipeline> {
+    let all = direction::readers_by_timeline(config, written);
+    let first = all
+        .iter()
+        .rposition(|(began, _)| Some(*began) <= since)
+        .unwrap_or(0);
+
+    let mut folders = BTreeSet::new();
+    let within = all
+        .into_iter()
+        .skip(first)
+        .filter(|(began, _)| until.is_none_or(|until| *began <= until));
+    let mut readers: Vec<_> = within
+        .map(|(_, reader)| reader)
+        .filter(|reader| {
+            let folder = shared::folder(config, reader);
+            folder.is_dir() && folders.insert(folder)
+        })
+        .collect();
+    if readers.is_empty() {
+        readers.push(direction::reader_at(config, written, until));
+    }
+    readers
+}
+
 /// Returns the journals of the configured pipelines, each once. Skips pipelines without a journal, unless the user
 /// chose the pipelines by name (`named`).
 ///
@@ -165,9 +209,11 @@ pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
         .sources()
         .filter(|pipeline| named || !any || pipeline.is_journaled())
     {
-        let log = Log::of(config, &pipeline)?;
-        if seen.insert(log.name.clone()) {
-            found.push(log);
+        for reader in journaled_readers(config, &pipeline, None, None) {
+            let log = Log::of(config, &reader)?;
+            if seen.insert(log.folder.clone()) {
+                found.push(log);
+            }
         }
     }
     Ok(found)
@@ -189,19 +235,8 @@ pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
 /// Warns of journals that no pipeline reads any more. They hold all secrets of the cluster until an operator deletes
 /// them.
 pub(crate) async fn warn_of_unread(config: &Config) {
-    // The journal of the other direction has the history from before the last failback.
-    let is_history = |log: &Log| {
-        config
-            .pipelines
-            .iter()
-            .any(|one| direction::back_name(&one.name) == log.name)
-    };
-    for log in unread(config)
-        .into_iter()
-        .filter(|log| !is_history(log))
-        .collect::<Vec<_>>()
-    {
-        let local = Local::new(&config.state_dir, &log.name);
+    for log in unread(config) {
+        let local = StateDir::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
         if matches!(
             control::ask(&local, Request::Status, config.timing.limits.status).await,

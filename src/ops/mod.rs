@@ -6,20 +6,19 @@ mod clock;
 pub(crate) mod control;
 pub(crate) mod copy;
 pub(crate) mod cost;
-pub(crate) mod direction;
 #[cfg(feature = "sqlite")]
 pub(crate) mod drill;
 pub(crate) mod drop_slot;
 pub(crate) mod failback;
 pub(crate) mod failover;
 pub(crate) mod forget;
+pub(crate) mod gate;
 mod group;
 pub(crate) mod history;
 pub(crate) mod hold;
 pub(crate) mod init;
 pub(crate) mod job;
 pub(crate) mod journal;
-pub(crate) mod local;
 mod mismatch;
 pub(crate) mod objects;
 mod opposite;
@@ -35,6 +34,7 @@ mod remote_head;
 pub(crate) mod replaced;
 pub(crate) mod replay;
 pub(crate) mod restore;
+pub(crate) mod restore_site;
 pub(crate) mod reverse;
 pub(crate) mod route;
 pub(crate) mod run;
@@ -48,7 +48,7 @@ pub(crate) mod tamper_alarm;
 pub(crate) mod verify;
 pub(crate) mod view;
 mod watch;
-mod work;
+pub(crate) mod work;
 
 use tokio_util::sync::CancellationToken;
 
@@ -71,7 +71,7 @@ fn unchosen_readers<'p>(config: &Config, pipeline: &'p Pipeline<impl Destination
 
 /// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its
 /// value too.
-async fn halt_on<T, E>(
+pub(crate) async fn halt_on<T, E>(
     event: impl Future<Output = E>,
     halt: &CancellationToken,
     work: impl Future<Output = T>,

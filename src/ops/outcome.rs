@@ -140,7 +140,7 @@ pub(crate) struct PlannedChanges {
 
 /// The last line of `restore --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Restored {
+pub struct Restored {
     /// The pipeline whose source was restored.
     pub name: String,
     /// The time or position that the user asked for.

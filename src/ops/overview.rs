@@ -11,9 +11,8 @@ use driftless_teleport::filter::classes::{self, Class};
 use driftless_teleport::filter::rules::NEVER;
 
 use crate::config::{AnyPipeline, Config};
-use crate::ops::local::Local;
 use crate::ops::shared::Log;
-use crate::ops::{pins, watch};
+use crate::state_dir::StateDir;
 
 /// LIMIT: how far back the recent changes begin, and how many entries they have.
 const PERIOD: Micros = 3_600_000_000;
@@ -45,17 +44,13 @@ pub(crate) struct Changed {
 impl Overview {
     /// Reads all but the changes.
     pub(crate) fn read(config: &Config, pipeline: AnyPipeline) -> Self {
-        let local = Local::new(&config.state_dir, &pipeline.name);
-        let [verified, drilled] =
-            [watch::VERIFIED, pins::DRILLED].map(|file| local.read(file)?.parse().ok());
-        let watched = pipeline
-            .verify_every
-            .and_then(|_| serde_json::from_str(&local.read(pins::CURRENT)?).ok());
+        let state = StateDir::new(&config.state_dir, &pipeline.name).state();
+        let watched = pipeline.verify_every.and(state.authorities);
         Self {
             pipeline,
-            verified,
-            drilled,
-            cluster: watched.or_else(|| pins::known(&local)),
+            verified: state.verified,
+            drilled: state.drilled,
+            cluster: watched.or(state.first_authorities),
             changes: None,
         }
     }

@@ -10,12 +10,12 @@ use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Claim, LaneRecord, Owner, PipelineId, PipelineRecord};
+use driftless_core::model::Owner;
 use rustix::fs::Access;
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use crate::ops::local::{Local, unusable};
+use crate::state_dir::{StateDir, unusable};
 
 /// The right to act as the owner of a pipeline. It ends when this value is dropped.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Ownership {
 ///
 /// # Errors
 /// Config, if the directory cannot be used.
-pub(crate) fn acquire(local: &Local) -> Result<Option<Ownership>> {
+pub(crate) fn acquire(local: &StateDir) -> Result<Option<Ownership>> {
     local.make()?;
     let mut lock = local.open("owner")?;
     let path = local.file("owner");
@@ -75,7 +75,7 @@ pub(crate) fn acquire(local: &Local) -> Result<Option<Ownership>> {
 ///
 /// # Errors
 /// Those of [`acquire`].
-pub(crate) fn may_acquire(local: &Local) -> Result<()> {
+pub(crate) fn may_acquire(local: &StateDir) -> Result<()> {
     local.may_make()?;
     let path = local.file("owner");
     match rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK) {
@@ -88,7 +88,7 @@ pub(crate) fn may_acquire(local: &Local) -> Result<()> {
     }
 }
 
-fn parse(local: &Local, text: &str) -> Result<Uuid> {
+fn parse(local: &StateDir, text: &str) -> Result<Uuid> {
     let what = "it does not hold an owner's id; delete it and start again";
     text.parse().map_err(|_| {
         Error::config(format!(
@@ -102,7 +102,7 @@ fn parse(local: &Local, text: &str) -> Result<Uuid> {
 ///
 /// # Errors
 /// Config, if another process of this machine is the owner, or if the directory cannot be used.
-pub(crate) fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership> {
+pub(crate) fn acquire_or_fail(local: &StateDir, attempt: &str) -> Result<Ownership> {
     let why = || {
         format!(
             "another process of this machine runs a pipeline of this name; {}",
@@ -112,26 +112,20 @@ pub(crate) fn acquire_or_fail(local: &Local, attempt: &str) -> Result<Ownership>
     acquire(local)?.ok_or_else(|| Error::config(why()).during(attempt))
 }
 
-/// Returns one claim for each lane of `record`. With these claims, `owner` takes the pipeline over.
-pub(super) fn claims(pipeline: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
-    let claim = |(lane, known): (u16, &LaneRecord)| {
-        let (pipeline, owner, scope) = (pipeline.clone(), owner.clone(), record.scope.clone());
-        Claim {
-            pipeline,
-            lane,
-            owner,
-            scope,
-            seen_epoch: Some(known.epoch),
-            seen_commit: None,
-            foreign: record.foreign,
-        }
-    };
-    (0..).zip(&record.lanes).map(claim).collect()
+/// Returns the id under which this machine owns the directory `local`, and gives it one if it has none.
+///
+/// # Errors
+/// Those of [`acquire`].
+pub(crate) fn identify(local: &StateDir) -> Result<Owner> {
+    match peek(local) {
+        Some(owner) => Ok(owner),
+        None => Ok(acquire_or_fail(local, "name this machine")?.owner),
+    }
 }
 
 /// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an
 /// owner.
-pub(crate) fn peek(local: &Local) -> Option<Owner> {
+pub(crate) fn peek(local: &StateDir) -> Option<Owner> {
     let text = local.read("owner")?;
     text.trim().parse().ok().map(named)
 }
@@ -159,7 +153,7 @@ mod tests {
     #[test]
     fn owner_id_is_stable_and_has_one_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let local = Local::new(&dir.path().join("state"), "pipeline");
+        let local = StateDir::new(&dir.path().join("state"), "pipeline");
         let first = acquire(&local).unwrap().unwrap();
         assert!(
             acquire(&local).unwrap().is_none(),
@@ -169,7 +163,7 @@ mod tests {
         assert_eq!(peek(&local).as_ref(), Some(&id));
         drop(first);
         assert_eq!(*acquire(&local).unwrap().unwrap().owner(), id);
-        let other = Local::new(&dir.path().join("state"), "other");
+        let other = StateDir::new(&dir.path().join("state"), "other");
         assert_ne!(*acquire(&other).unwrap().unwrap().owner(), id);
         for (path, mode) in [
             (local.dir().to_owned(), 0o700),
@@ -182,7 +176,7 @@ mod tests {
     #[test]
     fn invalid_owner_file_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let local = Local::new(dir.path(), "pipeline");
+        let local = StateDir::new(dir.path(), "pipeline");
         local.make().unwrap();
         std::fs::write(local.file("owner"), "no id\n").unwrap();
         let error = acquire(&local).unwrap_err().to_string();

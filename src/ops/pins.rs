@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::convert::Bodies;
-use driftless_core::model::{Micros, Slice};
+use driftless_core::model::Slice;
 use driftless_core::store::Store;
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
@@ -15,33 +15,29 @@ use driftless_teleport::cluster;
 use driftless_teleport::cluster::Contents;
 use metrics::gauge;
 
-use crate::ops::local::Local;
 use crate::ops::route::Route;
+use crate::state_dir::StateDir;
 
-/// The file with the authorities' pins, as JSON. Pins are public.
-pub(super) const PINS: &str = "pins";
-/// The same as the replica has them now, if `run` watches it.
-pub(super) const CURRENT: &str = "authorities";
-/// The file with the time of the last drill that passed, in microseconds.
-pub(super) const DRILLED: &str = "drilled";
-
-pub(super) fn known(local: &Local) -> Option<Contents> {
-    serde_json::from_str(&local.read(PINS)?).ok()
+pub(super) fn known(local: &StateDir) -> Option<Contents> {
+    local.state().first_authorities
 }
 
-pub(super) fn save(local: &Local, contents: &Contents) {
-    local.write(PINS, &serde_json::json!(contents).to_string());
+pub(super) fn save(local: &StateDir, contents: &Contents) {
+    local.note(|state| state.first_authorities = Some(contents.clone()));
 }
 
 /// Call this when the replica may become another cluster on purpose.
-pub(super) fn forget(local: &Local) {
-    for file in [PINS, CURRENT, DRILLED, super::watch::VERIFIED] {
-        drop(std::fs::remove_file(local.file(file)));
-    }
+pub(super) fn forget(local: &StateDir) {
+    local.note(|state| {
+        state.first_authorities = None;
+        state.authorities = None;
+        state.drilled = None;
+        state.verified = None;
+    });
 }
 
 /// Saves the pins of the replica in `store`, unless some are known or it holds no cluster yet.
-pub(super) async fn note(local: &Local, store: &dyn Store, bodies: &dyn Bodies) {
+pub(super) async fn note(local: &StateDir, store: &dyn Store, bodies: &dyn Bodies) {
     if known(local).is_none()
         && let Ok(contents) = cluster::read_authorities(store, bodies).await
         && contents.refusals().is_empty()
@@ -69,7 +65,7 @@ pub(super) fn watch(
         };
         let mut next = Instant::now();
         loop {
-            let drilled = local.read(DRILLED).and_then(|at| at.parse::<Micros>().ok());
+            let drilled = local.state().drilled;
             gauge!(names::DRILL_AGE, "pipeline" => name.clone())
                 .set(drilled.map_or(f64::NAN, |at| wall_clock().saturating_sub(at) as f64 / 1e6));
             if Instant::now() >= next

@@ -78,6 +78,7 @@ fn sentence(reason: &Reason) -> String {
         Reason::Locked(remedy) => {
             format!("another process of this machine runs a pipeline of this name; {remedy}")
         }
+        Reason::Yielding => "paused while a command of this machine works on the cluster".into(),
         Reason::Assigned => "the consumer group has assigned this partition to this process".into(),
         Reason::AssignedElsewhere => "another process applies this partition".into(),
         Reason::SourceSilent(seconds) => format!("the source has not answered for {seconds} s"),

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::ops::control::{self, Request};
-use crate::ops::local::Local;
+use crate::state_dir::StateDir;
 
 /// LIMIT: how long to wait for the running process to report the head, which it knows only after catching up. One day
 /// is enough: DynamoDB Streams keep changes for a day, so a process that is further behind cannot catch up.
@@ -22,7 +22,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Asks the running process for the source's head. If the process is behind, the answer may come only after the process
 /// has caught up. Returns `None` if no process runs.
-async fn ask(local: &Local) -> Result<Option<Value>> {
+async fn ask(local: &StateDir) -> Result<Option<Value>> {
     loop {
         match waiting(
             "the running process to catch up with the source",
@@ -42,7 +42,7 @@ async fn ask(local: &Local) -> Result<Option<Value>> {
 /// neither knows the head.
 pub(super) async fn head(
     source: Arc<dyn Source>,
-    local: Local,
+    local: StateDir,
     frontier: Checkpoint,
 ) -> Result<Checkpoint> {
     let head = source.head().await?;
@@ -81,7 +81,7 @@ mod tests {
     #[tokio::test]
     async fn unanswered_request_is_repeated_while_the_process_runs() {
         let dir = tempfile::tempdir().unwrap();
-        let local = Local::new(dir.path(), "stream");
+        let local = StateDir::new(dir.path(), "stream");
         local.make().unwrap();
         let listener = UnixListener::bind(local.file("control.sock")).unwrap();
         let serving = tokio::spawn(async move {

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::ops::local::{Local, unusable};
+use crate::state_dir::{StateDir, unusable};
 
 /// The name of the file, in the pipeline's directory for local state.
 pub(crate) const FILE: &str = "replaced.jsonl";
@@ -32,7 +32,7 @@ const RESOURCES: &str = "only-old.yaml";
 
 /// Appends replaced items to a file that only its user may read.
 pub(crate) struct Replaced {
-    local: Local,
+    local: StateDir,
     bodies: [Arc<dyn Codec>; 2],
     file: Mutex<Option<File>>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Replaced {
 impl Replaced {
     /// Returns a writer that creates its file when the first item arrives. `bodies` decode the items of source and
     /// destination.
-    pub(crate) fn new(local: &Local, bodies: [Arc<dyn Codec>; 2]) -> Self {
+    pub(crate) fn new(local: &StateDir, bodies: [Arc<dyn Codec>; 2]) -> Self {
         Self {
             local: local.clone(),
             bodies,
@@ -140,7 +140,7 @@ pub struct LostItems {
 ///
 /// # Errors
 /// If that file cannot be written.
-pub(super) fn lost(folders: &[Local], since: Option<Timestamp>) -> Result<LostItems> {
+pub(super) fn lost(folders: &[StateDir], since: Option<Timestamp>) -> Result<LostItems> {
     let (mut lost, mut items) = (LostItems::default(), BTreeMap::new());
     let files = folders
         .iter()

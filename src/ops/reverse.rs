@@ -13,7 +13,7 @@ use driftless_core::yaml::tree::{Key, Node, Value, parse};
 use driftless_core::yaml::write::{line, map};
 
 use crate::config::{self, Config, ObjectPipeline, Pipeline};
-use crate::ops::direction;
+use crate::recovery::direction;
 
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
 const OF_SOURCE: [&str; 1] = ["tables"];
@@ -175,9 +175,16 @@ fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
     }
 }
 
-/// Returns the name of a pipeline's reverse.
+/// Returns the name of a pipeline's reverse. The new file has a journal and a slot of its own.
 fn back_name(name: &str) -> Value {
-    Value::Text(direction::back_name(name))
+    const BACK: &str = "-back";
+    /// LIMIT: a pipeline's name has at most 50 characters.
+    const KEPT: usize = 45;
+
+    Value::Text(
+        name.strip_suffix(BACK)
+            .map_or_else(|| format!("{name:.KEPT$}{BACK}"), str::to_owned),
+    )
 }
 
 /// Returns the settings that a reversed pipeline keeps, one per line. `keys` are those of a pipeline, or the defaults

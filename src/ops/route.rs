@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::{Codec, Converter};
-use driftless_core::endpoint::{
-    PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, are_mirrored,
-};
+use driftless_core::endpoint::{Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Layout, PipelineId, Retention, Scope, Slice, Unseen};
 use driftless_core::source::Source;
@@ -17,16 +15,19 @@ use driftless_core::store::Store;
 use driftless_core::timing::Timing;
 use driftless_core::transform::Transform;
 use driftless_engine::mode::Mode;
+use driftless_lifecycle::TimelineId;
 use driftless_teleport::audit::conversion::Conversion;
 use driftless_teleport::audit::retention::{AuditRetention, AuditSide};
 use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
 use driftless_teleport::{audit, filter};
 
-use crate::config::{Config, Destination, Enabled, Lanes, Pipeline};
-use crate::ops::local::Local;
+use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::ops::opposite;
+use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
+use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter, events};
+use crate::state_dir::StateDir;
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
 pub(crate) type Followed = (Arc<dyn Source>, Arc<dyn Store>);
@@ -41,15 +42,16 @@ pub(crate) struct Route {
     pub source: SourceEndpoint,
     /// The destination of the changes.
     pub sink: SinkEndpoint,
-    /// The source, opened as a destination so that its promotion mark can be read. `None` in three cases: the source is
-    /// lost, the source is a past state from a journal, or a side is a topic.
-    pub source_as_sink: Option<SinkEndpoint>,
+    /// Why the pipeline may write to its destination.
+    pub permit: WritePermit,
+    /// Whether a copy may end the promotion of its destination.
+    pub overwrites_primary: bool,
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
     /// all partitions. `None` if the source is a past state from a journal.
     pub whole_source: Option<Arc<dyn Store>>,
     /// The destination's rows, including those that the pipeline's filter hides.
     pub whole_sink: Arc<dyn Store>,
-    /// Whether the user lets driftless write over a live cluster.
+    /// Whether the user lets driftless write under running auth servers.
     pub overwrites: bool,
     /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
     pub codecs: Option<[Arc<dyn Codec>; 2]>,
@@ -61,7 +63,7 @@ pub(crate) struct Route {
     pub scope: Scope,
 
     /// The pipeline's directory for local state.
-    pub local: Local,
+    pub local: StateDir,
 
     /// Announces uploaded recordings, and converts events. Set only for an audit pipeline.
     audit: Option<Arc<audit::source::EventTransform>>,
@@ -100,6 +102,29 @@ impl Route {
         if is_lost {
             source.mark_lost();
         }
+        let sites = (!pipeline.dst.is_topic())
+            .then(|| ClusterSites::open(config, pipeline))
+            .transpose();
+        let mut sites = sites.map_err(|error| named(error, config, pipeline))?;
+        if let Some(sites) = &mut sites {
+            if is_lost
+                || pipeline
+                    .leader
+                    .as_deref()
+                    .unwrap_or(pipeline)
+                    .src
+                    .is_topic()
+                    && !pipeline.is_reversed()
+            {
+                sites.backends[pipeline.direction.source] = None;
+            } else if pipeline.leader.is_none() && !config.permissions.overwrite_live_cluster {
+                source.source = Arc::new(PrimarySource {
+                    source: source.source,
+                    sites: Arc::new(sites.clone()),
+                    direction: pipeline.direction,
+                });
+            }
+        }
         source.source = through((source.source, Arc::clone(&source.followed)))?;
         let whole_source = Some(
             source
@@ -107,16 +132,14 @@ impl Route {
                 .as_ref()
                 .map_or_else(|| Arc::clone(&source.store), |topic| topic.heartbeats()),
         );
-        // If either side is a topic, `promote` never marks the source.
-        let source_as_sink = (!pipeline.has_topic() && !is_lost)
-            .then(|| open_as_sink(config, pipeline))
-            .transpose();
-        let source_as_sink = source_as_sink.map_err(|error| named(error, config, pipeline))?;
         let conversion = conversion(pipeline)?;
         let route = Self::converted(config, pipeline, source, conversion.clone())?;
+        let permit = sites.map_or(WritePermit::Granted, |sites| {
+            WritePermit::Replica(sites.into(), pipeline.destination())
+        });
         let mut route = Self {
             whole_source,
-            source_as_sink,
+            permit,
             ..route
         };
         let is_converted = conversion.is_some();
@@ -216,10 +239,11 @@ impl Route {
             },
             scope: scope(pipeline),
 
-            local: Local::new(&config.state_dir, &pipeline.name),
+            local: StateDir::new(&config.state_dir, &pipeline.name),
+            permit: WritePermit::NoPrimary(sink.clone().into()),
+            overwrites_primary: config.permissions.overwrite_live_cluster,
             source,
             sink,
-            source_as_sink: None,
             whole_source: None,
             whole_sink,
             overwrites: config.permissions.overwrite_live_cluster,
@@ -294,9 +318,37 @@ impl Route {
         }
     }
 
-    /// Returns the guard that keeps the pipeline from writing over a live cluster. Returns `None` if the user lets
-    /// driftless write over one.
-    pub(crate) fn guard(&self) -> Option<ClusterGuard> {
+    /// Returns the guard that keeps the pipeline from writing over a live cluster, as far as the user
+    /// does not allow that.
+    pub(crate) fn guard(&self) -> DestinationGuard {
+        DestinationGuard {
+            pipeline: self.id.clone(),
+            permit: if self.overwrites_primary {
+                WritePermit::Granted
+            } else {
+                self.permit.clone()
+            },
+            servers: self.heartbeats(),
+        }
+    }
+
+    /// Returns what a copy asks before its first write.
+    pub(crate) fn enrollment(&self) -> Option<ReplicaEnrollment> {
+        let WritePermit::Replica(sites, to) = &self.permit else {
+            return None;
+        };
+        // The store of audit events has no record, and its guard asks that of the state.
+        self.pipeline.leader.is_none().then(|| ReplicaEnrollment {
+            pipeline: self.id.clone(),
+            sites: Arc::clone(sites),
+            to: *to,
+            overwrites_primary: self.overwrites_primary,
+        })
+    }
+
+    /// Returns the reader of the auth servers' heartbeats. Returns `None` if the user lets driftless
+    /// write under running ones.
+    pub(crate) fn heartbeats(&self) -> Option<ClusterGuard> {
         // No cluster can run on a topic.
         if self.overwrites || self.sink.topic.is_some() {
             return None;
@@ -314,8 +366,8 @@ impl Route {
         };
         let watched = Watched {
             pipeline: self.id.clone(),
-            sink: self.sink.clone(),
-            source: self.source_as_sink.clone(),
+            is_source_promoted: self.pipeline.direction.timeline != TimelineId::INITIAL
+                && self.whole_source.is_some(),
             sink_items: items(&self.whole_sink, 1),
             source_items: self.whole_source.as_ref().and_then(|store| items(store, 0)),
             slice: self.pipeline.src.slice(),
@@ -339,7 +391,12 @@ impl Route {
     /// Config, with the sides that the state folder records.
     pub(crate) fn refuse_other_sides(&self) -> Result<()> {
         let (known, ours) = (self.local.sides(), self.sides());
-        if known.is_empty() || known == ours {
+        // The sides change places with each failback.
+        let has_turned = self.pipeline.direction.timeline != TimelineId::INITIAL
+            && known
+                .lines()
+                .any(|side| ours.lines().any(|own| own == side));
+        if known.is_empty() || known == ours || has_turned {
             return Ok(());
         }
         let in_one_line = |sides: &str| sides.trim_end().replace('\n', " to ");
@@ -369,10 +426,8 @@ impl Route {
             database.create().await?;
         }
         let sink = self.sink.inspector.identity().await?;
-        if let Some(guard) = self.guard() {
-            // If the destination was promoted, fail now instead of waiting for the old source.
-            guard.refuse_promoted().await?;
-        }
+        // If the destination was promoted, fail now instead of waiting for the old source.
+        self.guard().permit.check(&self.id).await?;
         self.keep_lanes().await?;
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
@@ -450,58 +505,6 @@ fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
         sink: events(sink)?,
         retention,
     })))
-}
-
-impl Config {
-    /// Opens the source of a pipeline, without its filters. Connects to nothing.
-    ///
-    /// # Errors
-    /// Config if the settings of `src` are wrong.
-    pub fn open_source(&self, pipeline: &Pipeline<impl Destination>) -> Result<SourceEndpoint> {
-        pipeline
-            .src
-            .open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
-    }
-
-    /// Opens the destination of a pipeline. Connects to nothing.
-    ///
-    /// # Errors
-    /// Config if the settings of `dst` are wrong.
-    pub fn open_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
-        pipeline
-            .dst
-            .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
-    }
-}
-
-/// Opens the source of a pipeline as a destination, as the reversed pipeline would.
-fn open_as_sink(config: &Config, pipeline: &Pipeline) -> Result<SinkEndpoint> {
-    let options = pipeline_options(config, pipeline, &pipeline.name);
-    pipeline.src.open_sink(&PipelineOptions {
-        source: &*pipeline.dst,
-        sink: Some(&*pipeline.src),
-        ..options
-    })
-}
-
-fn pipeline_options<'a>(
-    config: &Config,
-    pipeline: &'a Pipeline<impl Destination>,
-    name: &'a str,
-) -> PipelineOptions<'a> {
-    PipelineOptions {
-        name,
-        source: &*pipeline.src,
-        sink: pipeline.dst.settings(),
-        state_dir: config.state_dir.join(&pipeline.name),
-        memory: config.memory_of_one(),
-        parallel: pipeline.parallel,
-        max_retained: pipeline.max_retained,
-        manage: pipeline.manage,
-        readers: pipeline.shares.len(),
-        journaled: pipeline.is_journaled(),
-        heartbeat_prefix: driftless_teleport::guard::AUTH_SERVERS,
-    }
 }
 
 /// Adds the pipeline's name to an error if there are several pipelines.

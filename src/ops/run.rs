@@ -1,8 +1,9 @@
-//! `run`: runs every configured pipeline until it is told to stop. Each pipeline has its own control socket. A pipeline
+//! Runs a set of pipelines in one direction, until told to stop. Each pipeline has its own control socket. A pipeline
 //! that fails stops only itself.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_engine::diff::tally::Tally;
-use driftless_engine::pipeline::{Pipeline, RepairRequest};
+use driftless_engine::pipeline::RepairRequest;
 use driftless_engine::reason::Reason;
+use driftless_engine::status::Status;
 use driftless_engine::status::{Phase, StatusHandle};
 use driftless_journal::relay::{Ack, Relay};
 use serde_json::json;
@@ -22,30 +24,28 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::config::PipelineRef;
 use crate::ops::backup::capture;
 use crate::ops::backup::ship::Shipping;
 use crate::ops::control::{Request, Server};
 use crate::ops::group::Member;
-use crate::ops::job::{Job, Kind};
-use crate::ops::local::Local;
 use crate::ops::objects::announcements::Announcements;
 use crate::ops::objects::run::Announcer;
 use crate::ops::objects::{self, ObjectRoute};
-use crate::ops::promote::promotion;
 use crate::ops::route::{Followed, Route};
+use crate::ops::shared;
 use crate::ops::shared::reader;
 use crate::ops::status::inspect;
 use crate::ops::view::was_consistent;
+use crate::ops::work::Stops;
 use crate::ops::{
     clock, control, halt_on, hold, opposite, owner, pair, pins, remote_head, watch, work,
 };
+use crate::state_dir::StateDir;
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
 /// outage of a day must not fill the log.
 const LOG_EVERY: u32 = 12;
-
-/// The error of a pipeline that `promote` has stopped through its control socket.
-pub(super) const PROMOTED: &str = "`driftless promote` has stopped this pipeline";
 
 /// The error of a repair whose pipeline has stopped.
 pub(super) const REPAIR_STOPPED: &str =
@@ -55,16 +55,34 @@ pub(super) const REPAIR_STOPPED: &str =
 pub(crate) struct Pipelines {
     config: Arc<Config>,
     jobs: Vec<OpenJob>,
-    /// The readers of journaled sources, by name.
-    readers: BTreeMap<String, Arc<Relay>>,
+    /// The readers of journaled sources, by the folders of their journals.
+    readers: BTreeMap<PathBuf, Arc<Relay>>,
 }
 
-/// An opened [`Job`].
+/// The pipelines of a process, for its pages.
+#[derive(Clone)]
+pub(crate) struct Roster {
+    /// Those that replicate, as they point now.
+    pub config: Arc<Config>,
+    pub entries: Vec<RosterEntry>,
+}
+
+#[derive(Clone)]
+pub(crate) struct RosterEntry {
+    pub status: StatusHandle,
+    pub lag_budget: Duration,
+    /// The names of its source and its destination.
+    pub sides: [String; 2],
+}
+
+/// An opened pipeline.
 struct OpenJob {
     status: StatusHandle,
     lag_budget: Duration,
     sides: Sides,
     backup: Option<Box<Shipping>>,
+    /// The status of the cluster's state, if this pipeline follows it in this process.
+    leader: Option<StatusHandle>,
 }
 
 enum Sides {
@@ -76,22 +94,32 @@ enum Sides {
 }
 
 impl OpenJob {
-    async fn run(self, config: &Config, stop: CancellationToken) -> Result<()> {
+    async fn run(self, config: &Config, stops: Stops) -> Result<()> {
         let name = self.status.get().name;
         let work = Box::pin(of_pipeline(name.as_str().into(), async {
             match self.sides {
                 Sides::Backup(reader, sides) => {
-                    Box::pin(capture::run(config, &reader, &sides, &self.status, stop)).await
+                    Box::pin(capture::run(
+                        config,
+                        &reader,
+                        &sides,
+                        &self.status,
+                        stops.term,
+                    ))
+                    .await
                 }
                 Sides::Rows(route) => {
                     let watch = Box::pin(pins::watch(&route, self.status.clone()));
                     tokio::select! {
-                        ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), stop)) => ended,
+                        ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), self.leader, stops)) => ended,
                         never = watch => match never {},
                     }
                 }
                 Sides::Objects(route, announcer) => {
-                    Box::pin(objects::run::run(&route, announcer, stop))
+                    let leader = self
+                        .leader
+                        .or_else(|| Some(announcer.as_ref()?.status.clone()));
+                    Box::pin(objects::run::run(&route, announcer, leader, stops))
                         .await
                         .map_err(|error| error.about(&name))
                 }
@@ -101,7 +129,11 @@ impl OpenJob {
             Some(backup) => backup.during(config.timing, work).await,
             None => work.await,
         };
-        report_end(&Local::new(&config.state_dir, &name), &self.status, &ended);
+        report_end(
+            &StateDir::new(&config.state_dir, &name),
+            &self.status,
+            &ended,
+        );
         ended
     }
 }
@@ -112,28 +144,37 @@ impl Pipelines {
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
-    pub(crate) fn open(config: &Arc<Config>, lost: &[&str]) -> Result<Self> {
+    pub(crate) fn open(
+        config: &Arc<Config>,
+        lost: &[&str],
+        status_of: &mut dyn FnMut(&str) -> StatusHandle,
+    ) -> Result<Self> {
         let mut all = Self {
             config: Arc::clone(config),
             jobs: Vec::new(),
             readers: BTreeMap::new(),
         };
-        for Job { kind, status, .. } in Job::all(config) {
+        let kinds = PipelineRef::all(config);
+        for &kind in &kinds {
+            let status = status_of(kind.name());
             let (sides, lag_budget, backup) = match kind {
-                Kind::Rows(pipeline) => {
+                PipelineRef::Rows(pipeline) => {
                     let is_lost = lost.contains(&&*pipeline.name);
-                    let route = Route::open_through(config, pipeline, is_lost, &mut |source| {
-                        all.through_reader(pipeline, source)
-                    })?;
+                    let mut route =
+                        Route::open_through(config, pipeline, is_lost, &mut |source| {
+                            all.through_reader(pipeline, source)
+                        })?;
+                    // Only a copy at the start of `run` may do that, and never a pipeline that keeps running.
+                    route.overwrites_primary = false;
                     let backup = Shipping::open(
                         config,
                         &pipeline.to_any(),
-                        all.readers.get(&pipeline.reader),
+                        all.readers.get(&shared::folder(config, pipeline)),
                         &status,
                     )?;
                     (Sides::Rows(route.into()), pipeline.lag_budget, backup)
                 }
-                Kind::Backup(pipeline) => {
+                PipelineRef::Backup(pipeline) => {
                     let source = config.open_source(pipeline)?;
                     let reader = reader(
                         config,
@@ -154,7 +195,7 @@ impl Pipelines {
                         backup,
                     )
                 }
-                Kind::Objects(pipeline) => (
+                PipelineRef::Objects(pipeline) => (
                     Sides::Objects(
                         ObjectRoute::open_with(config, pipeline, status.clone())?.into(),
                         None,
@@ -168,7 +209,23 @@ impl Pipelines {
                 lag_budget,
                 sides,
                 backup,
+                leader: None,
             });
+        }
+
+        for (index, kind) in kinds.iter().enumerate() {
+            let cluster = match kind {
+                // A topic's partitions stay with the consumer group.
+                PipelineRef::Rows(pipeline)
+                    if pipeline.leader.is_some() && !pipeline.src.is_topic() =>
+                {
+                    Some(pipeline.cluster_name())
+                }
+                PipelineRef::Objects(pipeline) => config.cluster_of_objects(pipeline),
+                PipelineRef::Rows(_) | PipelineRef::Backup(_) => None,
+            };
+            let leader = kinds.iter().position(|other| Some(other.name()) == cluster);
+            all.jobs[index].leader = leader.map(|leader| all.jobs[leader].status.clone());
         }
         config
             .names()
@@ -187,7 +244,7 @@ impl Pipelines {
         if !pipeline.is_journaled() {
             return Ok(source.0);
         }
-        let reader = match self.readers.entry(pipeline.reader.clone()) {
+        let reader = match self.readers.entry(shared::folder(&self.config, pipeline)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(reader(
                 &self.config,
@@ -230,74 +287,95 @@ impl Pipelines {
         }
     }
 
-    /// Returns the status of each pipeline, with its `lag_budget`.
-    pub(crate) fn statuses(&self) -> Vec<(StatusHandle, Duration)> {
-        self.jobs
-            .iter()
-            .map(|job| (job.status.clone(), job.lag_budget))
-            .collect()
+    /// Returns the status of each pipeline.
+    pub(crate) fn statuses(&self) -> Vec<StatusHandle> {
+        self.jobs.iter().map(|job| job.status.clone()).collect()
     }
 
-    /// Returns the names of the source and the destination of each pipeline.
-    pub(crate) fn sides(&self) -> Vec<[String; 2]> {
+    /// Returns what the pages show of the pipelines.
+    pub(crate) fn roster(&self) -> Roster {
         let sides = |job: &OpenJob| match &job.sides {
             Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
             Sides::Objects(route, _) => route.sides(),
             Sides::Backup(_, sides) => sides.clone(),
         };
-        self.jobs.iter().map(sides).collect()
+        let entry = |job: &OpenJob| RosterEntry {
+            status: job.status.clone(),
+            lag_budget: job.lag_budget,
+            sides: sides(job),
+        };
+        Roster {
+            config: Arc::clone(&self.config),
+            entries: self.jobs.iter().map(entry).collect(),
+        }
     }
 
     /// Runs the pipelines, if there are any, until `work` is done.
     ///
     /// # Errors
-    /// The error of `work`, or of the first pipeline that fails.
-    pub(crate) async fn run_during(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
+    /// The error of `work`, or of the first pipeline that fails and is not named in `dispensable`.
+    pub(crate) async fn run_during(
+        mut self,
+        dispensable: &[&str],
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         // No failover waits for a bucket.
         self.jobs.iter_mut().for_each(|job| job.backup = None);
-        let (stop, statuses) = (CancellationToken::new(), self.statuses());
+        let stops = Stops::below(&CancellationToken::new());
+        let mut statuses = self.statuses();
+        statuses.retain(|status| !dispensable.contains(&&*status.get().name));
+
         let one_ended = async {
             while statuses
                 .iter()
-                .all(|(status, _)| status.get().phase != Phase::Stopped)
+                .all(|status| status.get().phase != Phase::Stopped)
             {
                 statuses
                     .iter()
-                    .try_for_each(|(status, _)| hold::refuse_held(&status.get()))?;
+                    .try_for_each(|status| hold::refuse_held(&status.get()))?;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(Error::transient("a pipeline has stopped; try again"))
         };
         let work = async {
-            let _stops = stop.clone().drop_guard();
+            let _stops = stops.term.clone().drop_guard();
             tokio::select! { done = Box::pin(work) => done, ended = one_ended => ended }
         };
-        let (ran, done) = tokio::join!(Box::pin(self.run(stop.clone())), work);
-        ran.and(done)
+        let (ran, done) = tokio::join!(Box::pin(self.run(&stops)), work);
+
+        let has_failed = statuses.iter().any(|status| status.get().reason.is_some());
+        if has_failed { ran.and(done) } else { done }
     }
 
     /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
-    /// copy objects. That lets the process exit after a promotion, so that its service manager notices.
+    /// copy objects.
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub(crate) async fn run(self, stop: CancellationToken) -> Result<()> {
+    pub(crate) async fn run(self, stops: &Stops) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
         let stop_objects = if self.config.pipelines.is_empty() {
-            stop.clone()
+            stops.term.clone()
         } else {
             CancellationToken::new()
         };
-        // `rows` has the name of the reader of each task that copies rows.
+        // `rows` has the journal of each task that copies rows.
         let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
         for job in self.jobs {
-            let (stop, reader) = match &job.sides {
-                Sides::Rows(route) => (stop.clone(), Some(route.pipeline.reader.clone())),
+            let (term, reader) = match &job.sides {
+                Sides::Rows(route) => (
+                    stops.term.clone(),
+                    Some(shared::folder(&self.config, &route.pipeline)),
+                ),
                 Sides::Objects(..) | Sides::Backup(..) => (stop_objects.clone(), None),
             };
             let config = Arc::clone(&self.config);
+            let stops = Stops {
+                term,
+                ..stops.clone()
+            };
             let task = running
-                .spawn(async move { job.run(&config, stop).await })
+                .spawn(async move { job.run(&config, stops).await })
                 .id();
             rows.extend(reader.map(|reader| (task, reader)));
         }
@@ -339,7 +417,7 @@ impl Pipelines {
 }
 
 /// Shows that a pipeline has ended, and saves its error for `status`.
-fn report_end(local: &Local, status: &StatusHandle, ended: &Result<()>) {
+fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
     let error = ended.as_ref().err().map(Error::to_string);
     if let Some(error) = &error {
         local.save_end_reason(error);
@@ -355,11 +433,13 @@ async fn whenever_assigned(
     config: &Config,
     mut route: Route,
     status: StatusHandle,
-    stop: CancellationToken,
+    leader: Option<StatusHandle>,
+    stops: Stops,
 ) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
-        return run_pipeline(config, &mut route, status, stop).await;
+        return run_pipeline(config, &mut route, status, leader, &stops).await;
     };
+    let stop = stops.term.clone();
     // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
     route.local.make()?;
     let connected = stop
@@ -374,16 +454,20 @@ async fn whenever_assigned(
     // Join even after an error: the streams of other slices may have joined, and must leave with this one.
     let mut member = Member::join(topic.as_ref(), &status, stop.clone())?;
     while ended.is_ok() && member.wait().await {
-        let halt = stop.child_token();
+        let assigned = Stops {
+            term: stop.child_token(),
+            ..stops.clone()
+        };
         // The consumer group has revoked the previous owner's partition, so take over without waiting.
         ended = member
             .run(
-                &halt,
+                &assigned.term,
                 Box::pin(run_pipeline(
                     &config.taking_over(),
                     &mut route,
                     status.clone(),
-                    halt.clone(),
+                    None,
+                    &assigned,
                 )),
             )
             .await;
@@ -396,7 +480,8 @@ async fn run_pipeline(
     config: &Config,
     route: &mut Route,
     status: StatusHandle,
-    stop: CancellationToken,
+    leader: Option<StatusHandle>,
+    stops: &Stops,
 ) -> Result<()> {
     let id = route.id.clone();
     let named = |error: Error| {
@@ -406,49 +491,47 @@ async fn run_pipeline(
             error
         }
     };
-    let ownership = match work::own(&route.local, &status, &stop).await {
+    let ownership = match work::own(&route.local, &status, &stops.term).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
-    let (halt, (requests, mut repairs)) = (stop.child_token(), mpsc::channel(1));
-    let (control, router) = (
-        Server::bind(&route.local)?,
-        router(route, &status, &halt, requests),
-    );
-    // After `promote` has halted the pipeline, end with an error, so that a supervisor restarts this process. If
-    // `promote` fails, the copy then stays up to date.
-    let halted = || {
-        if stop.is_cancelled() {
-            Ok(())
-        } else {
-            Err(Error::transient(PROMOTED))
-        }
-    };
+
+    let halt = stops.term.child_token();
+    let (requests, mut repairs) = mpsc::channel(1);
+    let control = Server::bind(&route.local)?;
+    let router = router(route, &status, requests);
+
     let work = async {
-        let Some(connected) = halt
-            .run_until_cancelled(Box::pin(connect(route, &status)))
-            .await
-        else {
-            return halted();
+        let ready = async {
+            Box::pin(connect(route, &status)).await?;
+            route.local.save_sides(&route.sides());
+            let is_led = follow_leader(leader.as_ref(), &status).await;
+            // An outage at this moment is one for the pipeline to sit out.
+            Result::Ok((is_led, matches!(inspect(route).await, Ok(None))))
         };
-        connected?;
-        route.local.save_sides(&route.sides());
-        let is_new = inspect(route).await?.is_none();
+        let Some((is_led, is_new)) = halt.run_until_cancelled(ready).await.transpose()? else {
+            return Ok(());
+        };
+
         if is_new || config.permissions.replace_copy {
             pins::forget(&route.local);
         }
         if is_new {
             route.local.forget_complete();
             route.local.save_differences(&route.sides(), None);
+            route.local.note(|state| state.found = None);
         }
-        let owner = ownership.owner().clone();
-        let demotion = promotion::demotion(route);
-        let pipeline = Pipeline {
-            demotion,
-            ..work::pipeline(route, config, owner, status.clone(), halt.clone())
-        };
+
+        let mut pipeline = work::pipeline(
+            route,
+            config,
+            ownership.owner().clone(),
+            status.clone(),
+            halt.clone(),
+        );
+        pipeline.settings.permissions.takeover |= is_led;
         let running = Box::pin(pair::with_warnings(
             route,
             &status,
@@ -457,13 +540,55 @@ async fn run_pipeline(
         let running = saving_progress(config, route, &status, running);
         let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
         let result = opposed.map_or(result, Err);
-        // `promote` is waiting, and cleans up at the source itself.
-        if result.is_err() || stop.is_cancelled() {
+
+        // Otherwise a command is waiting, or the pipeline is about to go on.
+        if result.is_err() || stops.process.is_cancelled() {
             leave(route).await;
         }
-        result.and_then(|()| halted())
+        result
+    };
+
+    // A backlog before a slow replica must not keep a command waiting. To give it up is as safe as a crash.
+    let out_of_patience = async {
+        stops.term.cancelled().await;
+        tokio::time::sleep(config.timing.limits.owner_watch).await;
+        !stops.process.is_cancelled()
+    };
+    let work = async {
+        tokio::select! {
+        ended = Box::pin(work) => ended,
+        true = out_of_patience => Ok(()),
+        }
     };
     control.during(router, Box::pin(work)).await.map_err(named)
+}
+
+/// Stands by until this process owns the cluster's state, so that one process owns all of a
+/// cluster. Returns false if there is no such pipeline, or if it has failed.
+async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> bool {
+    let Some(leader) = leader else { return false };
+    loop {
+        let Status {
+            phase,
+            epoch,
+            reason,
+            ..
+        } = leader.get();
+        status.update(|status| {
+            status.phase = if phase == Phase::Passive {
+                phase
+            } else {
+                Phase::Starting
+            };
+            status.reason = reason.filter(|_| phase == Phase::Passive);
+        });
+
+        match phase {
+            Phase::Stopped => return false,
+            _ if epoch > 0 => return true,
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
 }
 
 /// Cleans up at the source before the process stops, if the source answers at once.
@@ -564,7 +689,6 @@ async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
 fn router(
     route: &Route,
     status: &StatusHandle,
-    halt: &CancellationToken,
     requests: mpsc::Sender<RepairRequest>,
 ) -> axum::Router {
     let source = Arc::clone(&route.source.source);
@@ -578,7 +702,7 @@ fn router(
                 .map(|tally| json!({ "repaired": tally.repaired() })),
         )
     };
-    control::router(status.clone(), halt.clone())
+    control::router(status.clone())
         .route(Request::Head.path(), get(head))
         .route(Request::Repair.path(), post(repair))
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 
-use crate::ops::local::Local;
 use crate::ops::owner;
 use crate::ops::owner::Ownership;
+use crate::state_dir::StateDir;
 
 /// The folder. Removed when this value is dropped.
 pub(super) struct Scratch {
@@ -21,8 +21,8 @@ pub(super) struct Scratch {
 impl Scratch {
     /// Creates an empty folder for the command `name`, and removes what an earlier run has left there. Returns `None`
     /// while another process uses it.
-    pub(super) fn new(pipeline: &Local, name: &str) -> Result<Option<Self>> {
-        let local = Local::new(pipeline.dir(), name);
+    pub(super) fn new(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
+        let local = StateDir::new(pipeline.dir(), name);
         let Some(_lock) = owner::acquire(&local)? else {
             return Ok(None);
         };

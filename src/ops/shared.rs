@@ -20,19 +20,16 @@ use driftless_journal::{
 use driftless_teleport::filter::classes;
 
 use crate::config::{Config, Destination, Pipeline};
-use crate::ops::local::Local;
 use crate::ops::route::Followed;
-
-/// The name of the journal's folder, within the local state of a pipeline.
-pub(crate) const FOLDER: &str = "journal";
+use crate::state_dir::StateDir;
 
 /// Returns the folder of a pipeline's journal.
 pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> PathBuf {
-    config.state_dir.join(&pipeline.reader).join(FOLDER)
+    StateDir::new(&config.state_dir, &pipeline.reader).journal(pipeline.direction.timeline)
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
-pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
+pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<StateDir> {
     let shares = if pipeline.is_journaled() {
         &pipeline.shares[..]
     } else {
@@ -44,7 +41,7 @@ pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<Local> {
         .chain([&pipeline.name, pipeline.reader.as_str()]);
     std::collections::BTreeSet::from_iter(names)
         .into_iter()
-        .map(|name| Local::new(&config.state_dir, name))
+        .map(|name| StateDir::new(&config.state_dir, name))
         .collect()
 }
 
@@ -150,7 +147,15 @@ impl Log {
             )));
         }
         if !folder.is_dir() {
-            let why = format!("{} does not exist; `run` creates it", folder.display());
+            let remedy = if pipeline.backup.is_some() {
+                ", and `--identity FILE` reads the backup instead"
+            } else {
+                ""
+            };
+            let why = format!(
+                "{} does not exist; `run` creates it{remedy}",
+                folder.display()
+            );
             return Err(Error::config(format!(
                 "cannot open the journal of {name}: {why}"
             )));
@@ -181,12 +186,18 @@ impl Log {
         pipeline: &Pipeline<impl Destination>,
     ) -> Result<Self> {
         let log = Self::of(config, pipeline)?;
-        let sides = Local::new(&config.state_dir, &pipeline.reader).sides();
+        let sides = StateDir::new(&config.state_dir, &pipeline.reader).sides();
         let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else {
             return Ok(log);
         };
         let source = config.open_source(pipeline)?.place;
-        if captured == source {
+        // The sides change places with each failback.
+        if captured == source
+            || StateDir::new(&config.state_dir, pipeline.cluster_name())
+                .state()
+                .topology
+                .is_some_and(|cache| cache.pair.site_at(&source).is_some())
+        {
             return Ok(log);
         }
         Err(Error::config(format!(
@@ -273,17 +284,17 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
 pub(crate) fn unread(config: &Config) -> Vec<Log> {
     let read: Vec<String> = config
         .sources()
-        .filter_map(|one| Some(Log::of(config, &one).ok()?.name))
+        .filter(|one| one.is_journaled())
+        .map(|one| one.reader)
         .collect();
     let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .filter(|name| !read.contains(name) && holds_any(&config.state_dir.join(name).join(FOLDER)))
+        .filter(|name| !read.contains(name))
         .collect();
     names.sort_unstable();
-    let log = |name: String| {
-        let folder = config.state_dir.join(&name).join(FOLDER);
+    let log = |(name, folder): (String, PathBuf)| {
         let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
         Log {
             name,
@@ -294,7 +305,18 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
             download: None,
         }
     };
-    names.into_iter().map(log).collect()
+    let journals = |name: String| {
+        StateDir::new(&config.state_dir, &name)
+            .journals()
+            .into_iter()
+            .map(move |folder| (name.clone(), folder))
+    };
+    names
+        .into_iter()
+        .flat_map(journals)
+        .filter(|(_, folder)| holds_any(folder))
+        .map(log)
+        .collect()
 }
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.

@@ -14,6 +14,7 @@ use driftless_engine::plan::{self, Plan};
 use driftless_engine::preflight;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::Phase;
+use driftless_lifecycle::{Command, Refusal};
 
 use crate::config::{Config, Pipeline};
 use crate::ops::control::{self, Process};
@@ -21,13 +22,16 @@ use crate::ops::overview::Overview;
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::view::{State, View, positions, was_consistent};
-use crate::ops::{hold, owner, promote, tamper_alarm, work};
+use crate::ops::{hold, owner, tamper_alarm, work};
+use crate::recovery::guard::WritePermit;
+use crate::recovery::observe::CommandFacts;
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
 
 pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
+    let mut capture = None;
     let (state, of_process) =
         match control::status(&route.local, route.timing.limits.status).await? {
             // Before its first claim, and of another's partition, a process knows less than the destination's records.
@@ -36,6 +40,10 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
                     || view.reasons.contains(&Reason::AssignedElsewhere) =>
             {
                 (view.state, view.reasons.to_vec())
+            }
+            Process::Answers(view) if view.state == State::Promoted => {
+                capture = Some(*view);
+                (State::Stopped, Vec::new())
             }
             Process::Answers(view) => {
                 let unfit = Overview::read(config, pipeline.to_any())
@@ -46,12 +54,28 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
             Process::Absent => (State::Stopped, Vec::new()),
         };
-    let (seen, mut head, promotion, hold) = tokio::join!(
+    let (seen, mut head, standstill, hold) = tokio::join!(
         Seen::read(&route),
         head(&route),
-        promote::promotion::read(&route),
+        Box::pin(standstill(&route)),
         hold::pending(&route)
     );
+    match (standstill, capture) {
+        (Some(mut view), Some(capture)) => {
+            let failures = capture
+                .reasons
+                .iter()
+                .filter(|why| matches!(why, Reason::Failed(_)));
+            view.reasons.extend(failures.cloned());
+            return Ok(View {
+                host: capture.host,
+                backup: capture.backup,
+                ..view
+            });
+        }
+        (Some(view), None) | (None, Some(view)) => return Ok(view),
+        (None, None) => {}
+    }
     let seen = match seen {
         Err(error) if state == State::Starting => {
             return Ok(View::new(
@@ -62,13 +86,6 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         }
         seen => seen?,
     };
-    if let Ok(Some(promotion)) = promotion {
-        return Ok(View::new(
-            &pipeline.name,
-            State::Promoted,
-            [Reason::Promoted(promotion.at)],
-        ));
-    }
     let mut rollback = None;
     if let (Ok(_), Some(record)) = (&head, &seen.record) {
         // The replica covers the head of a source that went back in time, and is not equal to it.
@@ -153,6 +170,41 @@ pub(super) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             .map(|error| Reason::SourceFailed(error.to_string())),
     );
     Ok(view)
+}
+
+/// Returns the status of a pipeline that the life cycle does not let write.
+async fn standstill(route: &Route) -> Option<View> {
+    let WritePermit::Replica(sites, to) = &route.permit else {
+        return None;
+    };
+    let view = sites.observe_sites().await;
+    view.try_to_remember();
+    let refusal = view
+        .verdict(Command::Follow(*to), CommandFacts::default())
+        .await
+        .ok()?
+        .err()?;
+    let problem = |refusal: &Refusal| Reason::Problem(view.error(refusal).to_string());
+
+    let (state, reasons) = match refusal {
+        Refusal::Unreachable(_) => return None,
+        Refusal::Primary(_, since) if view.topology.is_replica(to.other()) => {
+            (State::Promoted, vec![Reason::Promoted(since)])
+        }
+        Refusal::ForeignPrimary(since) => (State::Promoted, vec![Reason::Promoted(since)]),
+        Refusal::Primary(_, since) => match view.decide(Command::Gate(*to)).await {
+            Ok(_) => (
+                State::Promoted,
+                vec![
+                    Reason::Promoted(since),
+                    problem(&Refusal::NoReplica(to.other())),
+                ],
+            ),
+            Err(error) => (State::Promoted, vec![Reason::Problem(error.to_string())]),
+        },
+        refusal => (State::Stopped, vec![problem(&refusal)]),
+    };
+    Some(View::new(&route.pipeline.name, state, reasons))
 }
 
 pub(super) async fn head(route: &Route) -> Result<Checkpoint> {

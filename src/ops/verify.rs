@@ -135,7 +135,7 @@ pub(crate) async fn verify(
     if verified.equal && route.refuse_other_sides().is_ok() {
         route
             .local
-            .write(super::watch::VERIFIED, &sides.clock.wall().to_string());
+            .note(|state| state.verified = Some(sides.clock.wall()));
     }
     Ok(verified)
 }

@@ -60,6 +60,7 @@ impl From<Phase> for State {
             Phase::Following => Self::Following,
             Phase::Gap => Self::Gap,
             Phase::Held => Self::Held,
+            Phase::Promoted => Self::Promoted,
             Phase::Stopped => Self::Stopped,
         }
     }
@@ -325,6 +326,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
         Phase::Passive => "standing by while another process owns the pipeline".to_owned(),
         Phase::Snapshot => "the initial snapshot is under way".to_owned(),
         Phase::Held => "held".to_owned(),
+        Phase::Promoted => "no replica".to_owned(),
         Phase::Gap => "resyncing after a gap".to_owned(),
         Phase::CatchingUp | Phase::Following => {
             let lag = match status.lag {
@@ -419,7 +421,7 @@ pub(crate) fn is_source_silent(status: &Status) -> bool {
 fn outage(status: &Status) -> Vec<Reason> {
     let silent = Reason::SourceSilent(status.silence.as_secs());
     match status.phase {
-        Phase::Stopped => Vec::new(),
+        Phase::Stopped | Phase::Promoted => Vec::new(),
         _ if !status.stall.is_zero() => vec![Reason::DestinationStalled(status.stall.as_secs())],
         _ if status.silence.is_zero() => Vec::new(),
         Phase::Passive => Vec::new(),

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, time};
+use driftless_core::model::time;
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
@@ -18,12 +18,7 @@ use metrics::gauge;
 
 use crate::config::Config;
 use crate::ops::route::Route;
-use crate::ops::{pins, status, verify};
-
-/// The file with the time of the last comparison that found no difference, in microseconds.
-pub(super) const VERIFIED: &str = "verified";
-/// The file with the last difference that `run` has found. It stays until an operator runs `verify`.
-pub(super) const FOUND: &str = "found";
+use crate::ops::{status, verify};
 
 /// Watches the replica of `route`, if its pipeline asks for that.
 pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle) -> Infallible {
@@ -31,7 +26,7 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         return std::future::pending().await;
     };
     let age = || {
-        let at = route.local.read(VERIFIED)?.parse::<Micros>().ok()?;
+        let at = route.local.state().verified?;
         u64::try_from(wall_clock().saturating_sub(at))
             .ok()
             .map(Duration::from_micros)
@@ -84,7 +79,7 @@ pub(super) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         (due, pause) = (Instant::now() + pause.min(every), pause.saturating_mul(4));
         if let Some(found) = found {
             tracing::error!(pipeline = %route.id, "{found}; find out who else writes there, or to the source");
-            route.local.write(FOUND, &found);
+            route.local.note(|state| state.found = Some(found.clone()));
             status.update(|status| status.difference = Some(found));
         }
     }
@@ -115,9 +110,7 @@ async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
         )
         .await
     {
-        route
-            .local
-            .write(pins::CURRENT, &serde_json::json!(cluster).to_string());
+        route.local.note(|state| state.authorities = Some(cluster));
     }
     let before = known.replace(replica.clone());
     if before.as_ref() == Some(&replica) {

@@ -14,14 +14,32 @@ use driftless_engine::status::{Phase, StatusHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Snapshot};
-use crate::ops::local::Local;
 use crate::ops::owner::{self, Ownership};
 use crate::ops::replaced::Replaced;
 use crate::ops::route::Route;
 use crate::ops::shared::memory_share;
+use crate::state_dir::StateDir;
 
 /// Pause between two attempts to take a lock that another process holds.
 const LOCK_POLL: Duration = Duration::from_millis(500);
+
+/// The two ways in which running pipelines are told to end.
+#[derive(Clone)]
+pub(crate) struct Stops {
+    /// Cancelled when the process ends. The pipelines finish their writes, and clean up at the source.
+    pub process: CancellationToken,
+    /// Cancelled then, and when they make way for a command or for other pipelines.
+    pub term: CancellationToken,
+}
+
+impl Stops {
+    pub(crate) fn below(process: &CancellationToken) -> Self {
+        Self {
+            process: process.clone(),
+            term: process.child_token(),
+        }
+    }
+}
 
 /// Builds a pipeline that follows the source of an opened route.
 pub(super) fn pipeline(
@@ -65,8 +83,10 @@ pub(super) fn pipeline(
         sink_store: Arc::clone(&route.sink.followed),
         append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
-        guard: route.guard().map(|guard| Arc::new(guard) as _),
-        demotion: None,
+        guard: Some(Arc::new(route.guard())),
+        demotion: route
+            .enrollment()
+            .map(|enrollment| Arc::new(enrollment) as _),
         control: route.sink.control.clone(),
         replaced: replaced(route).filter(|_| starts_with_diff),
         clock: Arc::new(RealClock::default()),
@@ -90,7 +110,7 @@ pub(super) fn observer(route: &Route, config: &Config) -> Pipeline {
 
 /// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
 /// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
-fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
+pub(crate) fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
     Some(Arc::new(Replaced::new(&route.local, route.codecs.clone()?)))
 }
 
@@ -100,7 +120,7 @@ fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
 /// # Errors
 /// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
 pub(super) async fn own(
-    local: &Local,
+    local: &StateDir,
     status: &StatusHandle,
     stop: &CancellationToken,
 ) -> Result<Ownership> {

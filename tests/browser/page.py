@@ -95,10 +95,9 @@ class Page(unittest.TestCase):
         self.photograph("brake-holding")
 
         self.enter()
-        self.shows("driftless does not answer")
-        self.assertTrue(self.is_red("body", "backgroundColor"))
+        self.shows("has no replica", "driftless failback")
         self.enter(until="Ctrl-C")
-        self.shows("now\\? Yes", "demo-back following")
+        self.shows("now\\? Yes", "demo following")
         self.assertFalse(self.is_red("body", "backgroundColor"))
 
     def replicate_a_copy(self, more=""):

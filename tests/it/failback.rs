@@ -187,18 +187,21 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     let (site, old, new) = cloned("failback-harmed", &[], "");
     site.done("promote", &["--source-lost"]);
     let before = old.dump(now_us());
-    let refused = |why| {
+    let refused = || {
         assert_says(
             &site.run("failback", &["--replace-copy"]),
             2,
-            &[why, "promote --to src --source-lost"],
+            &[
+                "no longer holds the cluster",
+                "promote --to src --source-lost",
+            ],
         );
         assert_same(&before, &old.dump(now_us()));
     };
     new.delete("/authorities/host/example.com");
-    refused("the live backend is damaged");
+    refused();
     new.run("delete from kv");
-    refused("the live backend is empty");
+    refused();
     assert_says(
         &site.run("promote", &["--source-lost"]),
         2,
@@ -207,7 +210,7 @@ fn no_option_copies_a_harmed_live_backend_over_the_old_one() {
     assert_says(&site.run("gate", &[]), 2, &["start no auth server"]);
     cluster_items().iter().for_each(|one| new.put(one));
     new.put(&other_name());
-    refused("it holds another cluster");
+    refused();
     site.done("promote", &["--to", "src", "--source-lost"]);
     assert_eq!(site.run("gate", &[]).code, Some(1));
     assert_eq!(
@@ -247,21 +250,9 @@ fn a_repeated_failback_says_only_what_is_true_now() {
         &["is the live backend since"],
     );
     new.put(&item("/later", &json!({})));
-    site.done("failback", &["-p", "again-back"]);
+    site.done("failback", &["-p", "again"]);
     assert_same(&new.dump(now_us()), &old.dump(now_us()));
-    assert_says(
-        &site.run("journal ls", &["-p", "again-back"]),
-        0,
-        &["again-back"],
-    );
-    assert_says(
-        &site.run(
-            "restore",
-            &["--at", "2096-01-01T00:00:00Z", "-p", "again-back"],
-        ),
-        2,
-        &["`name: again-back`"],
-    );
+    assert_says(&site.run("journal ls", &["-p", "again"]), 0, &["again"]);
     old.put(&heartbeat("auth-a"));
     assert_says(&site.run("failback", &[]), 2, &["two clusters are running"]);
 }

@@ -13,6 +13,7 @@ use driftless_testkit::timing::timing;
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
+use crate::lifecycle::outlives_promotion;
 use crate::promote::{cluster_items, receipt};
 
 /// A source and the proxy in front of it.
@@ -221,7 +222,7 @@ fn promote_does_not_wait(region: &Region, has_journal: bool) {
     let done = site.run("promote", &["--source-lost", "--json"]);
     assert_eq!(receipt(&done)["promoted"], true);
     assert!(done.stderr.contains("asking both sides"), "{}", done.stderr);
-    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+    outlives_promotion(&site, running);
     assert_eq!(site.run("gate", &[]).code, Some(0));
 }
 
@@ -323,7 +324,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
             (&json!(true), &json!("silent")),
             "{name}"
         );
-        assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+        outlives_promotion(&site, running);
         seconds
     }
 

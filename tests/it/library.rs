@@ -181,10 +181,8 @@ fn the_first_example_replicates_until_it_is_interrupted() {
     );
     let mut example = Example::start("replicate", folder.path());
     until("the replica is complete", || {
-        folder
-            .path()
-            .join("driftless-state/cluster/complete")
-            .exists()
+        std::fs::read_to_string(folder.path().join("driftless-state/cluster/progress.json"))
+            .is_ok_and(|progress| !progress.contains(r#""complete":null"#))
     });
     source.delete("/apps/foo");
     until("the change arrives", || {

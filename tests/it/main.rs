@@ -35,6 +35,7 @@ mod init;
 mod journal;
 mod kafka;
 mod library;
+mod lifecycle;
 mod live;
 mod objects;
 mod planned;

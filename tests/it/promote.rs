@@ -14,6 +14,8 @@ use driftless_testkit::teleport::{
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
+use crate::lifecycle::outlives_promotion;
+
 const CLUSTER: &str = "example.com";
 
 pub fn item(key: &str, value: &Value) -> Item {
@@ -114,6 +116,17 @@ pub fn assert_says(done: &Finished, code: i32, texts: &[&str]) {
     );
 }
 
+/// Starts `run` beside a promoted destination, and stops it once it has said that it does not replicate.
+pub fn writes_nothing(site: &Site) {
+    let from = site.log().len();
+    outlives_promotion(site, site.start("run", &[]));
+    assert!(
+        !site.log()[from..].contains("claimed the pipeline"),
+        "{}",
+        site.log()
+    );
+}
+
 /// Tries each command that writes, with every setting and name that might let it.
 fn no_configuration_writes(site: &Site, name: &str, there: &str) {
     for setting in ["", "snapshot: diff\n", "force: true\nprune: true\n"] {
@@ -122,11 +135,8 @@ fn no_configuration_writes(site: &Site, name: &str, there: &str) {
                 "{}{setting}",
                 there.replace(name, &format!("{name}{other}"))
             ));
-            for (verb, options) in [
-                ("run", &[][..]),
-                ("clone", &["--takeover"]),
-                ("verify", &["--repair"]),
-            ] {
+            writes_nothing(site);
+            for (verb, options) in [("clone", &["--takeover"]), ("verify", &["--repair"])] {
                 let refused = site.run(verb, options);
                 assert!(
                     refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
@@ -194,8 +204,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     );
     assert_eq!(site.run("gate", &[]).code, Some(0));
     running.thaw();
-    let code = running.ended(PATIENCE).code();
-    assert!(matches!(code, Some(2 | 3)), "{code:?}: {}", site.log());
+    outlives_promotion(&site, running);
 
     // The old store returns, with an older state. No configuration may write it over the cluster.
     std::fs::rename(&away, folder.path().join("src")).unwrap();
@@ -238,9 +247,11 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
         "{saved}"
     );
     // Only the takeover of the old store saves items.
-    let complete = home.folder().join(format!("state/{name}-back/complete"));
+    let complete = home
+        .folder()
+        .join(format!("state/{name}-back/progress.json"));
     home.wait("the note that the replica is complete", PATIENCE, || {
-        complete.exists()
+        std::fs::read_to_string(&complete).is_ok_and(|text| !text.contains(r#""complete":null"#))
     });
     source.put(&item("/roles/later", &json!("planted-later")));
     assert_eq!(home.done("verify", &["--repair"])["repaired"], 1);
@@ -251,7 +262,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
         (&done["promoted"], &done["source"]),
         (&json!(true), &json!("healthy"))
     );
-    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", home.log());
+    outlives_promotion(&home, running);
     // The first configuration works again.
     source.put(&item("/home", &json!("planted-home")));
     site.configure(&format!("{there}snapshot: diff\n"));
@@ -270,7 +281,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
         done["data_at_risk_seconds"].as_f64().unwrap() < 60.0,
         "{done}"
     );
-    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
+    outlives_promotion(&site, running);
     assert_eq!(site.run("gate", &[]).code, Some(0));
 }
 
@@ -371,7 +382,7 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
         receipt(&site.run("promote", &["--servers-stopped", "--json"]))["source"],
         "healthy"
     );
-    assert_eq!(running.ended(PATIENCE).code(), Some(1));
+    outlives_promotion(&site, running);
     let steps = site.run("promote", &[]).stdout;
     let path = format!("path: {:?}\n", folder.path().join("dst"));
     assert!(
@@ -527,13 +538,8 @@ fn copies_of_tables_are_promoted_although_their_source_is_lost() {
         receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"],
         true
     );
-    assert_eq!(running.ended(PATIENCE).code(), Some(1), "{}", site.log());
-    let refused = site.run("run", &[]);
-    assert!(
-        refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
-        "{}",
-        refused.stderr
-    );
+    outlives_promotion(&site, running);
+    writes_nothing(&site);
     assert_eq!(sink.run("select * from t"), "1|a");
 }
 
@@ -775,7 +781,7 @@ fn a_process_that_waits_for_its_lost_source_is_stopped() {
         receipt(&site.run("promote", &["--source-lost", "--json"]))["promoted"],
         true
     );
-    assert_eq!(waiting.ended(PATIENCE).code(), Some(1), "{}", site.log());
+    outlives_promotion(&site, waiting);
 }
 
 #[test]

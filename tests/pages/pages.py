@@ -33,7 +33,6 @@ NOT_RUN = {
     r"helm --kube-context standby install teleport .*": None,
     r"kubectl --context \w+ scale deployment teleport-auth teleport-proxy --replicas=0": "stop_teleport",
     r"kubectl --context first scale deployment teleport-auth teleport-proxy --replicas=2": None,
-    r"kubectl --context standby delete pod driftless-0 driftless-1": "restart_service",
 }
 # Of these, the rest of the command runs.
 PREFIX = r"^(sudo|kubectl --context standby exec (-it )?driftless-0 --) "
@@ -44,9 +43,9 @@ def printed(*processes):
 
 
 def repeat(text, start, end, at):
-    """Inserts steps again, for the other direction. A pipeline's name ends with `-back` in that one."""
+    """Inserts steps again, for the other direction."""
     start, end, at = map(text.index, (start, end, at))
-    return text[:at] + text[start:end].replace("state:", "state-back:") + text[at:]
+    return text[:at] + text[start:end] + text[at:]
 
 
 class Page:

@@ -5,12 +5,14 @@ import os
 import re
 import signal
 import sqlite3
+import threading
 import time
+import urllib.request
 
 import aws
 import cluster
 from cluster import Machine, lock, role, tsh, user
-from sandbox import CLUSTER, REGIONS, ROOT, Sandbox, driftless, figure, fixture, given, shell, until
+from sandbox import CLUSTER, REGIONS, ROOT, Sandbox, driftless, figure, fixture, given, listens, shell, until
 
 MAX_COMMANDS, MAX_SECONDS = 3, 20
 RETENTION_HOURS = 61320
@@ -232,9 +234,6 @@ class Failover(Sandbox):
 
     def protect_again(self, operator):
         operator.does("failback", self.driftless, "failback").output()
-        for run in self.runs:
-            run.end()
-        operator.does("restart driftless", self.replicate)
         self.assertFalse(self.driftless("gate").succeeds())
         self.home.create(role("made-at-home"))
         self.wait_for_replica()
@@ -407,6 +406,75 @@ class DynamoDb(Failover):
             until("the lock is back", lambda: self.home.names("locks") == ["lost-lock"])
             until("the role is back", lambda: "lost-role" in self.home.names("roles"))
         super().work_at_home()
+
+
+class TwoPods(DynamoDb):
+    """Two processes with three pipelines each follow the cluster there and back twice. Nothing restarts them."""
+
+    PORTS = {"first": 9464, "second": 9465}
+
+    def test_the_cluster_fails_over_and_back(self):
+        super().test_the_cluster_fails_over_and_back()
+
+        # The second time both regions answer, and the operator is in the other pod.
+        self.environment["POD"] = next(pod for pod in self.PORTS if pod != self.environment["POD"])
+        self.play_all()
+        self.home.stop()
+        self.which_state = "--servers-stopped"
+        self.fail_over()
+        self.standby.create(role("made-the-second-time"))
+        self.fail_back()
+        self.assertIn("made-the-second-time", self.home.names("roles"))
+        self.protect_again(Operator())
+
+        self.assertEqual([run.poll() for run in self.runs], [None, None])
+        self.assertEqual(self.unanswered, [])
+        figure(f"teleport twopods: 4 promotions, no restart, all {self.answers} requests for the page answered")
+
+    def configure(self):
+        self.write("clone.yaml", self.config.replace("driftless-state", "state-${POD}") + 'listen: "127.0.0.1:${PORT}"\n')
+        self.environment |= {"POD": "first", "PORT": "1"}
+
+    def page(self, pod, path=""):
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://127.0.0.1:{self.PORTS[pod]}/{path}", timeout=30) as answer:
+            return answer.read()
+
+    def replicate(self):
+        self.runs = [self.start(driftless(), "run", "-c", "clone.yaml", name=pod, POD=pod, PORT=str(port))
+                     for pod, port in self.PORTS.items()]
+        until("both pages are up", lambda: all(map(listens, self.PORTS.values())), *self.runs)
+        self.answers, self.unanswered, ended = 0, [], threading.Event()
+        self.addCleanup(ended.set)
+
+        def watch():
+            while not ended.wait(0.5):
+                for pod in self.PORTS:
+                    try:
+                        self.answers += b"Could I recover" in self.page(pod)
+                    except OSError as error:
+                        self.unanswered.append(f"{pod}: {error}")
+
+        threading.Thread(target=watch, daemon=True).start()
+
+    def wait_for_replica(self):
+        def owner():
+            states = {pod: {of["state"] for of in json.loads(self.page(pod, "status.json"))["pipelines"]}
+                      for pod in self.PORTS}
+            owners = [pod for pod in states if states[pod] == {"following"}]
+            return {"passive"} in states.values() and owners
+
+        [self.environment["POD"]] = until("one pod has all pipelines", owner, *self.runs)
+        super().wait_for_replica()
+
+    def lose_region(self):
+        # Without a pause of the reader, the page must answer all the time.
+        self.wait_for_replica()
+        self.home.process.end()
+        self.first.lost = True
+
+    work_on_standby = Failover.work_on_standby
+    work_at_home = Failover.work_at_home
 
 
 class Kafka(DynamoDb):

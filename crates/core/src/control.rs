@@ -8,11 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::append_only::TamperAlarm;
 use crate::error::{Error, Result};
-use crate::model::{Hold, Promotion, document};
+use crate::model::{Hold, Owner, document};
 use crate::source::Fut;
 
 /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
 const ROUNDS: u32 = 64;
+
+/// The [`Error::code`] with which a standby server refuses [`ControlStore::load`]: its record may be
+/// old. It is the SQLSTATE `read_only_sql_transaction`.
+pub const STANDBY: &str = "25006";
 
 /// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
 pub trait ControlStore: Send + Sync {
@@ -34,13 +38,16 @@ pub trait ControlStore: Send + Sync {
 pub struct ControlRecord {
     /// Each write raises it, so no two writes store the same text.
     version: u64,
-    /// The last promotion that concerns this destination.
+    /// Its role and its timeline. The crate `driftless-lifecycle` gives this field its meaning.
     #[serde(deserialize_with = "Option::deserialize")]
     // A record that has lost the field is damaged.
-    pub promotion: Option<Promotion>,
-    /// The last failback of each pipeline, by its name in the configuration.
+    pub site: Option<serde_json::Value>,
+    /// What `promote` has printed for each pipeline, so that it can print it again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub turns: BTreeMap<String, Turn>,
+    pub receipts: BTreeMap<String, serde_json::Value>,
+    /// Who works on this destination, where no claim says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Lease>,
     /// The pipelines whose changes the brake holds, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holds: BTreeMap<String, Hold>,
@@ -52,13 +59,24 @@ pub struct ControlRecord {
     seen: Option<String>,
 }
 
-/// Says which way a pipeline runs since its last failback. Both of its backends record it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
-    /// Counts the promotions that a failback has followed.
-    pub number: u64,
-    /// Whether this backend is the one that the pipeline reads.
-    pub is_source: bool,
+/// Names the process that captures a primary without a replica, or the command that has taken a
+/// replica's pipelines.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The text of its [`Owner`].
+    pub owner: String,
+    /// Each renewal raises it. Others see by their own clocks how long it stays the same.
+    renewals: u64,
+}
+
+impl Lease {
+    /// Returns the lease of `owner` that follows `earlier`.
+    pub fn renewed(earlier: Option<&Self>, owner: &Owner) -> Self {
+        Self {
+            owner: owner.0.clone(),
+            renewals: earlier.map_or(0, |lease| lease.renewals.wrapping_add(1)),
+        }
+    }
 }
 
 impl ControlRecord {
@@ -76,6 +94,26 @@ impl ControlRecord {
             seen: Some(text),
             ..record
         })
+    }
+
+    /// Lets `edit` change the record, and writes it if it has. Calls `edit` again whenever another
+    /// process was faster.
+    ///
+    /// # Errors
+    /// Those of `edit`. If the destination does not answer, or if other processes keep writing.
+    pub async fn edit<T>(
+        store: &dyn ControlStore,
+        edit: impl Fn(&mut Self) -> Result<T> + Sync,
+    ) -> Result<T> {
+        for _ in 0..ROUNDS {
+            let mut record = Self::read(store).await?;
+            let before = document::encode(&record);
+            let result = edit(&mut record)?;
+            if document::encode(&record) == before || record.swap(store).await? {
+                return Ok(result);
+            }
+        }
+        Err(contended())
     }
 
     /// Lets `edit` set, change or remove the hold of `pipeline`, and writes the record if that has changed it. Returns
@@ -153,15 +191,12 @@ impl ControlRecord {
         pipeline: &str,
         attempts: TamperAlarm,
     ) -> Result<TamperAlarm> {
-        for _ in 0..ROUNDS {
-            let mut record = Self::read(store).await?;
-            let alarm = record.alarms.remove(pipeline).unwrap_or_default() + attempts;
-            record.alarms.insert(pipeline.to_owned(), alarm);
-            if record.swap(store).await? {
-                return Ok(alarm);
-            }
-        }
-        Err(contended())
+        Self::edit(store, |record| {
+            let alarm = record.alarms.entry(pipeline.to_owned()).or_default();
+            *alarm = *alarm + attempts;
+            Ok(*alarm)
+        })
+        .await
     }
 
     async fn swap(mut self, store: &dyn ControlStore) -> Result<bool> {

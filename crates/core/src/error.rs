@@ -98,11 +98,21 @@ impl Fault {
 /// pointer.
 pub struct Error(Box<Inner>);
 
+/// A command that helps with an error.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Remedy {
+    /// When to choose it, in a few words that begin with a capital.
+    pub purpose: String,
+    /// The command line, beginning with `driftless`.
+    pub command: String,
+}
+
 struct Inner {
     fault: Fault,
     what: String,
     code: Option<String>,
     tables: Vec<String>,
+    remedies: Vec<Remedy>,
     cause: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -114,6 +124,7 @@ impl Error {
             what: what.into(),
             code: None,
             tables: Vec::new(),
+            remedies: Vec::new(),
             cause: None,
         }))
     }
@@ -239,6 +250,21 @@ impl Error {
         self
     }
 
+    /// Adds a command that helps. Add the safest one first.
+    #[must_use]
+    pub fn with_remedy(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
+        self.0.remedies.push(Remedy {
+            purpose: purpose.into(),
+            command: command.into(),
+        });
+        self
+    }
+
+    /// Returns the commands that help, the safest first.
+    pub fn remedies(&self) -> &[Remedy] {
+        &self.0.remedies
+    }
+
     /// Returns how to react to the error.
     pub fn fault(&self) -> Fault {
         self.0.fault
@@ -250,6 +276,7 @@ impl Error {
     }
 }
 
+/// Writes one line. `{:#}` leaves out the remedies.
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.what)?;
@@ -257,6 +284,11 @@ impl fmt::Display for Error {
         while let Some(error) = cause {
             write!(f, ": {error}")?;
             cause = error.source();
+        }
+        if !f.alternate() {
+            for Remedy { purpose, command } in self.remedies() {
+                write!(f, ". {purpose}: `{command}`")?;
+            }
         }
         Ok(())
     }

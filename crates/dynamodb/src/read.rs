@@ -364,6 +364,7 @@ impl TableReader {
         // ORDERING: Relaxed: these estimates guard nothing. `large` rises at once and falls slowly.
         self.large
             .store(size.max((large * 15 + size) / 16), Ordering::Relaxed);
+        // ORDERING: Relaxed, as above.
         self.mean
             .store((mean * 63 + size).div_ceil(64), Ordering::Relaxed);
         Ok(Some(key))

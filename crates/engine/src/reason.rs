@@ -44,6 +44,8 @@ pub enum Reason {
     OwnedBy(String),
     /// Another process has locked the local state; holds the remedy.
     Locked(String),
+    /// A command of this machine works on the cluster, and the pipeline goes on after it.
+    Yielding,
     /// The consumer group has just given the partition to this process.
     Assigned,
     /// The consumer group has given the partition to another process. That is normal.

@@ -29,6 +29,8 @@ pub enum Phase {
     Gap,
     /// The brake holds the changes, until an operator decides.
     Held,
+    /// The primary has no replica, as from a promotion until its failback.
+    Promoted,
     /// Not running.
     Stopped,
 }
@@ -283,6 +285,28 @@ impl StatusHandle {
     /// Changes the status, and returns the result of `change`.
     pub fn update<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
         change(&mut self.lock())
+    }
+
+    /// Makes this the status of a stream that does not run yet. Only the name and the counters stay.
+    pub fn reset(&self) {
+        self.forget_lag();
+        self.update(|status| {
+            let Status {
+                changes,
+                gaps,
+                repaired,
+                left_out,
+                ..
+            } = *status;
+            *status = Status {
+                name: status.name.clone(),
+                changes,
+                gaps,
+                repaired,
+                left_out,
+                ..Status::default()
+            };
+        });
     }
 
     /// Forgets the source's heads, because this process does not run the stream any more.

@@ -137,12 +137,10 @@ impl Grants {
         }
         let mut missing = Vec::new();
         {
+            let cache = self.cache.lock();
+            let now = Instant::now();
             // ORDERING: Relaxed, see `observe_term`.
-            let (cache, now, term) = (
-                self.cache.lock(),
-                Instant::now(),
-                self.term.load(Ordering::Relaxed),
-            );
+            let term = self.term.load(Ordering::Relaxed);
             let usable = |granted: &&Granted| {
                 now.duration_since(granted.at) < USED_FOR && granted.term >= term
             };

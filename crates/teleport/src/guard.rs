@@ -4,8 +4,6 @@
 //! the source to the destination. So a heartbeat in the destination proves a running cluster only if it is newer than
 //! every heartbeat that the same server wrote at the source.
 //!
-//! The guard also refuses a destination that `promote` has marked as live, even while no server runs there.
-//!
 //! The guard keeps the source's heartbeats in memory. It also saves them as marks in the lanes' checkpoints, because
 //! the source may be gone when the next process starts.
 
@@ -14,12 +12,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use driftless_core::convert::Codec;
-use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{
     Batch, Checkpoint, CheckpointEntry, Item, Micros, Op, PartitionId, PipelineId, PipelineRecord,
-    Position, Promotion, Slice, time,
+    Position, Slice, time,
 };
 use driftless_core::pages::Pages;
 use driftless_core::source::Fut;
@@ -131,17 +128,15 @@ pub struct ClusterStore {
 pub struct Watched {
     /// The pipeline that writes to the destination.
     pub pipeline: PipelineId,
-    /// The destination, for its promotion record.
-    pub sink: SinkEndpoint,
-    /// The source, opened as a destination, if it can have a promotion record.
-    pub source: Option<SinkEndpoint>,
+    /// Whether a promotion or a restore has moved the cluster to the source.
+    pub is_source_promoted: bool,
     /// The destination's items; `None` if it holds no cluster, or if auth servers may use it meanwhile.
     pub sink_items: Option<ClusterStore>,
     /// The source's items; `None` without `sink_items`, and for a past state from a journal.
     pub source_items: Option<ClusterStore>,
     /// The keys that the pipeline copies; `None` if it copies all keys.
     pub slice: Option<Slice>,
-    /// How long the source may take to return its heartbeats, or its promotion record.
+    /// How long the source may take to return its heartbeats.
     pub source_timeout: Duration,
 }
 
@@ -180,39 +175,6 @@ impl ClusterGuard {
         }
         // Save the heartbeats again: the last commits of an earlier session may have been lost.
         seen.unwritten = true;
-    }
-
-    /// Returns the mark that `promote` has left at the destination, if there is one. Returns `None` if the same cluster
-    /// was promoted later on the source, because it then runs there.
-    ///
-    /// # Errors
-    /// When the destination does not answer.
-    pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        let Some(there) = self
-            .watched
-            .sink
-            .promotion()
-            .await?
-            .filter(Promotion::is_live)
-        else {
-            return Ok(None);
-        };
-        let has_moved = self
-            .source_promotion()
-            .await
-            .is_some_and(|here| here.supersedes(&there));
-        Ok((!has_moved).then_some(there))
-    }
-
-    /// Returns the source's promotion record, if it has one and answers.
-    async fn source_promotion(&self) -> Option<Promotion> {
-        tokio::time::timeout(
-            self.watched.source_timeout,
-            self.watched.source.as_ref()?.promotion(),
-        )
-        .await
-        .ok()?
-        .ok()?
     }
 
     /// Returns the auth servers that have a heartbeat in the destination, each with the time at which it expires.
@@ -261,28 +223,9 @@ impl ClusterGuard {
             .map(|at| at.min(wall_clock())))
     }
 
-    /// Fails if the destination was promoted, and the source has no later promotion of the same cluster.
-    ///
-    /// # Errors
-    /// Live, if it was promoted.
-    pub async fn refuse_promoted(&self) -> Result<()> {
-        let Some(there) = self.promotion().await? else {
-            return Ok(());
-        };
-        let (pipeline, at) = (&self.watched.pipeline, there.at);
-        Err(Error::new(
-            Fault::Live,
-            format!(
-                "cannot write to the destination of {pipeline}: it was promoted at {at:.0}, so your cluster now runs \
-                 on it, and driftless writes nothing there; to copy the cluster back, run `driftless failback`"
-            ),
-        ))
-    }
-
     /// Fails if a cluster runs on the destination, or may run there. Reads the source only if the destination has a
     /// live heartbeat that the guard has not seen at the source.
     async fn refuse_live(&self, range: &OnceLock<Range>) -> Result<()> {
-        self.refuse_promoted().await?;
         let there = read(self.watched.sink_items.as_ref(), range).await?;
         let now = wall_clock();
         let suspect = || {
@@ -293,11 +236,7 @@ impl ClusterGuard {
             let asked = self.ask_source().await;
             if let Some(heartbeat) = suspect() {
                 let is_certain = asked.is_ok() || (self.has_checked() && self.copies(&heartbeat));
-                let is_split = asked.is_ok()
-                    && self
-                        .source_promotion()
-                        .await
-                        .is_some_and(|there| there.is_live());
+                let is_split = asked.is_ok() && self.watched.is_source_promoted;
                 return Err(if is_certain {
                     self.refusal(&heartbeat, now, is_split)
                 } else {
@@ -407,7 +346,8 @@ impl Guard for ClusterGuard {
     }
 
     fn after_claim(&self) -> Fut<'_, ()> {
-        Box::pin(self.refuse_promoted())
+        // An auth server needs far longer to start than a claim takes.
+        Box::pin(async { Ok(()) })
     }
 
     fn check(&self) -> Fut<'_, ()> {

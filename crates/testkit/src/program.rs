@@ -45,6 +45,8 @@ pub struct Finished {
 pub struct Running {
     child: Child,
     pages: Option<Pages>,
+    /// The length of the site's log at its start.
+    pub log_start: usize,
 }
 
 /// Polls a program's pages and saves each change.
@@ -256,9 +258,11 @@ impl Site {
             command.env(LISTEN, address.to_string());
         }
         command.stdout(self.log_file()).stderr(self.log_file());
+        let log_start = std::fs::metadata(&self.log).unwrap().len() as usize;
         let child = command.spawn().unwrap();
         Running {
             child,
+            log_start,
             pages: listens.map(|address| Pages::read(address, self.pages_file())),
         }
     }

@@ -29,10 +29,10 @@ pub(crate) struct Promote {
     #[arg(long, value_name = "TIME", value_parser = moment)]
     pub at: Option<Timestamp>,
     /// Take that state from the backup, which this age identity decrypts, and not from the journal
-    #[arg(short, long, value_name = "FILE", requires = "at")]
+    #[arg(short, long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
-    /// Apply the changes that the brake holds
-    #[arg(long, conflicts_with = "at")]
+    /// Apply the changes that the brake holds; with --at, those up to that time
+    #[arg(long)]
     pub accept_held: bool,
     /// Promote this side of the file, whichever way the pipelines run; by default, the one that is the replica
     #[arg(long, value_name = "src|dst", value_parser = side)]

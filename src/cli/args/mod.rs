@@ -430,22 +430,24 @@ pub(crate) struct Restore {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
-    /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
+    /// `src` or `dst`, which becomes the primary; or sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,
-    /// The time or position to restore, or `end`; for a backup by default its end, or the moment before a disaster
+    /// The time or position to restore, or `end`; by default the end, or the moment before a disaster
     #[arg(
         long,
         value_name = "TIME|POSITION",
-        required_unless_present = "identity"
-    )]
+        required_unless_present_any = ["identity", "to"])]
     pub at: Option<String>,
     /// Restore the backup's files below this folder
     #[arg(long, value_name = "DIR", requires = "identity")]
     pub files_to: Option<PathBuf>,
-    /// Write into a destination that is not empty; items that only the destination has are kept
+    /// Write into a destination that is not empty; its other items stay, unless it is a site of the cluster
     #[arg(long)]
     pub force: bool,
+    /// Confirm that no auth server runs, for a restore into a site of the cluster
+    #[arg(long)]
+    pub servers_stopped: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
     pub overwrite: Overwrite,

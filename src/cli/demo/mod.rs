@@ -24,7 +24,7 @@ use crate::cli::{args, signals};
 use crate::config::Keyring;
 use crate::ops::control::{self, Process};
 use crate::ops::init::save;
-use crate::ops::local::Local;
+use crate::state_dir::StateDir;
 use crate::{State, View};
 
 /// LIMIT: how long one step may take. Each takes a second or two, unless the disk is very slow.
@@ -173,15 +173,10 @@ impl Demo {
             return Ok(if equal { Exit::Done } else { Exit::Different });
         }
 
-        self.next("Region A is back, and becomes the replica. Until then the page is red.")
+        self.next("Region A is back, and becomes the replica. driftless needs no restart.")
             .await?;
-        running
-            .wait()
-            .await
-            .and_then(|_| std::fs::rename(&away, &region))
-            .map_err(failed)?;
+        std::fs::rename(&away, &region).map_err(failed)?;
         self.command("failback").await?;
-        running = self.spawn()?;
         self.say("\n# Ctrl-C ends the demo.")?;
         running.wait().await.map(|_| Exit::Done).map_err(failed)
     }
@@ -273,7 +268,7 @@ impl Demo {
     async fn until(&self, running: &mut Child, accepts: impl Fn(&View) -> bool) -> Result<View> {
         let (begun, local) = (
             Instant::now(),
-            Local::new(&self.folder.join("driftless-state"), "demo"),
+            StateDir::new(&self.folder.join("driftless-state"), "demo"),
         );
         while running.try_wait().map_err(failed)?.is_none() && begun.elapsed() < TIMEOUT {
             match control::status(&local, TIMEOUT).await? {

@@ -120,6 +120,25 @@ fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
             format!("{} has stopped. Look at the reason below.", status.name),
         );
     }
+    if let Some(status) = find(&|status| status.phase == Phase::Promoted) {
+        let backup = status
+            .backup
+            .as_ref()
+            .filter(|backup| backup.error.is_none());
+        let what = format!(
+            "The primary of {} has no replica. Run `driftless failback` when the other side answers.",
+            status.name
+        );
+        return match backup.and_then(|backup| backup.complete) {
+            Some(at) => made(
+                "warn",
+                "From the backup",
+                &span((now - at.as_microsecond()).max(0) as f64 / 1e6),
+                what,
+            ),
+            None => made("bad", "No replica", "Unknown", what),
+        };
+    }
     if active().next().is_none() {
         let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
         return made("warn", "Unknown", "Unknown", what.to_owned());

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::ops::control::{self, Process, Server};
-use crate::ops::local::Local;
 use crate::ops::view::{State, View};
 use crate::ops::work;
+use crate::state_dir::StateDir;
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
 const STEADY: Duration = Duration::from_secs(60);
@@ -32,23 +32,22 @@ pub(in crate::ops) async fn run(
     status: &StatusHandle,
     stop: CancellationToken,
 ) -> Result<()> {
-    let (local, halt) = (
-        Local::new(&config.state_dir, &status.get().name),
-        stop.child_token(),
-    );
+    let local = StateDir::new(&config.state_dir, &status.get().name);
+    let phase = status.get().phase;
     let _ownership = match work::own(&local, status, &stop).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
     };
+    status.update(|status| status.phase = phase);
     local.save_end_reason("");
     local.save_sides(&format!("{source}\n{backup}\n"));
-    let capturing = halt.run_until_cancelled(Box::pin(capture(
+    let capturing = stop.run_until_cancelled(Box::pin(capture(
         reader,
         status,
         config.timing.periods.retry,
     )));
     let ended = Server::bind(&local)?
-        .during(control::router(status.clone(), halt.clone()), capturing)
+        .during(control::router(status.clone()), capturing)
         .await;
     ended.transpose().and(reader.stop().await)
 }
@@ -82,7 +81,7 @@ async fn capture(
 
 /// Asks the process of this machine that runs the pipeline `name`.
 pub(in crate::ops) async fn status(config: &Config, name: &str) -> Result<View> {
-    let local = Local::new(&config.state_dir, name);
+    let local = StateDir::new(&config.state_dir, name);
     Ok(
         match control::status(&local, config.timing.limits.status).await? {
             Process::Answers(view) => *view,

@@ -120,7 +120,7 @@ impl Judge {
 
 /// Returns the first disaster that went on after the time `accepted`, in `log`, or else in a `later` one that follows
 /// it after a gap.
-pub(super) async fn first_hold(
+pub(crate) async fn first_hold(
     Log { disk, keys, .. }: Log,
     later: Option<Log>,
     source: Arc<dyn Settings>,

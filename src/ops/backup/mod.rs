@@ -2,7 +2,7 @@
 
 pub(super) mod capture;
 pub(crate) mod files;
-mod judge;
+pub(crate) mod judge;
 pub(crate) mod read;
 pub(super) mod ship;
 
@@ -12,21 +12,16 @@ use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Finding, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Items, Origin, Repository, SnapshotInfo, Uploader};
+use driftless_journal::backup::{Items, Origin, SnapshotInfo, Uploader};
+use driftless_lifecycle::{Action, Command, PrimaryClaim};
 use driftless_teleport::filter::classes::{self, Class};
 
 use crate::config::{AnyPipeline, Backup, Config, Threshold};
-use crate::ops::direction;
-use crate::ops::local::Local;
 use crate::ops::shared::Log;
+use crate::recovery::direction;
+use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter};
-
-impl Backup {
-    /// Opens the backup. Connects to nothing.
-    pub(crate) fn open(&self) -> Result<Repository> {
-        Repository::open(self.location.clone(), self.keys.clone())
-    }
-}
+use crate::state_dir::StateDir;
 
 /// Returns the pipelines that have a backup.
 ///
@@ -45,9 +40,6 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> 
     }
 }
 
-/// The file with the time of the last `resume`, for a backup with its [`own_brake`].
-const RESUMED: &str = "resumed";
-
 /// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
 fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
     match &pipeline.dst {
@@ -56,8 +48,8 @@ fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
     }
 }
 
-fn resumed(local: &Local) -> Option<jiff::Timestamp> {
-    local.read(RESUMED)?.parse().ok()
+fn resumed(local: &StateDir) -> Option<jiff::Timestamp> {
+    local.state().resumed
 }
 
 /// Returns the disaster in the journal `log` that the backup's own brake finds, unless an operator has accepted it.
@@ -69,7 +61,7 @@ pub(super) async fn pending(
     let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else {
         return Ok(None);
     };
-    let accepted = resumed(&Local::new(&config.state_dir, &pipeline.name));
+    let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
     judge::first_hold(
         log.clone(),
         None,
@@ -85,14 +77,13 @@ pub(super) async fn pending(
 /// # Errors
 /// Config, if a pipeline without a destination has not run with this `state_dir`.
 pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
-    let (mut names, now) = (Vec::new(), jiff::Timestamp::now().to_string());
+    let (mut names, now) = (Vec::new(), jiff::Timestamp::now());
     for pipeline in config
         .sources()
         .filter(|one| one.backup.is_some() && own_brake(one).is_some())
     {
-        let local = Local::new(&config.state_dir, &pipeline.name);
-        local.write(RESUMED, &now);
-        if local.read(RESUMED).as_ref() == Some(&now) {
+        let local = StateDir::new(&config.state_dir, &pipeline.name);
+        if local.update(|state| state.resumed = Some(now)).is_ok() {
             names.push(pipeline.name);
         } else if pipeline.dst.is_none() {
             let what = format!(
@@ -105,14 +96,15 @@ pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn uploader(pipeline: &AnyPipeline, backup: &Backup) -> Result<Uploader> {
+fn uploader(
+    pipeline: &AnyPipeline,
+    backup: &Backup,
+    timeline: Option<PrimaryClaim>,
+) -> Result<Uploader> {
     let (src, own) = (&*pipeline.src, pipeline.src.registration());
     let origin = Origin {
-        pipeline: if pipeline.is_reversed {
-            direction::back_name(&pipeline.name)
-        } else {
-            pipeline.name.clone()
-        },
+        pipeline: pipeline.name.clone(),
+        timeline: timeline.map(Box::new),
         backend: src.backend().to_string(),
         dataset: src.dataset(),
         threshold: own_brake(pipeline)
@@ -133,9 +125,10 @@ fn uploader(pipeline: &AnyPipeline, backup: &Backup) -> Result<Uploader> {
 }
 
 /// A backup that was made on demand.
-pub(crate) struct BackedUp {
+pub struct BackedUp {
     /// The backend that was read.
     pub source: String,
+    /// What was written.
     pub snapshot: SnapshotInfo,
     /// Number of saved files.
     pub files: usize,
@@ -143,7 +136,7 @@ pub(crate) struct BackedUp {
     pub unread: Vec<Error>,
 }
 
-/// Backs up the live side of a pipeline as it is now. Needs no change stream, and no running process.
+/// Backs up the primary of a pipeline of the written file, as it is now. Needs no change stream, and no running process.
 ///
 /// # Errors
 /// Those of the source, and of [`Uploader::back_up`].
@@ -152,33 +145,29 @@ pub(crate) async fn back_up(
     pipeline: &AnyPipeline,
     backup: &Backup,
 ) -> Result<BackedUp> {
-    let mut promoted = None;
-    if let Some(replica) = config
-        .pipelines
-        .iter()
-        .find(|one| one.name == pipeline.name)
-    {
+    let mut primary = pipeline.clone();
+    let mut timeline = None;
+    if let Some(replica) = config.replica_of(pipeline) {
         // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
-        let unknown = |error: Error| {
-            let remedy = "only if the source is still live, back it up with a copy of the file that has no `dst`";
-            error
-                .during(format!(
-                    "ask whether the replica of {} was promoted",
-                    replica.name
-                ))
-                .with(remedy)
+        let view = ClusterSites::open(config, replica)?.observe().await;
+        let actions = view
+            .decide(Command::Backup)
+            .await
+            .map_err(|error| error.during(format!("back up {}", pipeline.name)))?;
+        let [Action::Protect(site)] = actions[..] else {
+            return Err(Error::bug("cannot back up: the life cycle names no site"));
         };
-        let record =
-            direction::control_record(&config.open_sink(replica)?, config.timing.limits.request)
-                .await;
-        if record.map_err(unknown)?.promotion.is_some() {
-            promoted = Some(direction::reversed(config, replica)?.to_any());
-        }
+        view.warn_if_unconfirmed(site);
+        view.try_to_remember();
+
+        primary.src = direction::reader_of(config, replica, view.topology.direction_from(site)).src;
+        timeline = Some(view.topology.current().clone());
     }
-    let live = promoted.as_ref().unwrap_or(pipeline);
-    let (source, mut uploader) = (config.open_source(live)?, uploader(live, backup)?);
+
+    let source = config.open_source(&primary)?;
+    let mut uploader = uploader(&primary, backup, timeline)?;
     let (files, unread) = files::read(&backup.files).await;
-    let writing = Box::pin(uploader.back_up(&*source.store, &files, promoted.is_some()));
+    let writing = Box::pin(uploader.back_up(&*source.store, &files));
     let snapshot = waiting(
         format!("the backup of {} in {}", source.place, backup.location),
         writing,

@@ -141,6 +141,14 @@ pub(crate) fn source(
     }))
 }
 
+/// Returns a source with the encoding of `src`, and no address: a history may go back to where it came from.
+pub(crate) fn encoding_of(src: &dyn Settings) -> Arc<dyn Settings> {
+    Arc::new(BackedUpSource {
+        registration: src.registration(),
+        dataset: src.dataset(),
+    })
+}
+
 /// A source that is known only by its backup: it has an encoding, and no address.
 #[derive(Debug)]
 struct BackedUpSource {

@@ -22,7 +22,8 @@ use tokio_util::sync::CancellationToken;
 use super::judge::Judge;
 use super::{files, own_brake, resumed, uploader};
 use crate::config::{AnyPipeline, Backup, Config};
-use crate::ops::local::Local;
+use crate::recovery::direction::timeline_read;
+use crate::state_dir::StateDir;
 
 /// The backup of a running pipeline.
 pub(in crate::ops) struct Shipping {
@@ -31,7 +32,7 @@ pub(in crate::ops) struct Shipping {
     relay: Arc<Relay>,
     status: StatusHandle,
     pipeline: AnyPipeline,
-    local: Local,
+    local: StateDir,
     judge: Arc<Mutex<Option<Judge>>>,
 }
 
@@ -46,14 +47,17 @@ impl Shipping {
         let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else {
             return Ok(None);
         };
-        let shipper = Shipper::new(uploader(pipeline, &backup)?, Arc::clone(&relay));
+        let shipper = Shipper::new(
+            uploader(pipeline, &backup, timeline_read(config, pipeline)?)?,
+            Arc::clone(&relay),
+        );
         Ok(Some(Box::new(Self {
             shipper,
             backup,
             relay,
             status: status.clone(),
             pipeline: pipeline.clone(),
-            local: Local::new(&config.state_dir, &pipeline.name),
+            local: StateDir::new(&config.state_dir, &pipeline.name),
             judge: Arc::default(),
         })))
     }
@@ -248,7 +252,7 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
                 .set(age.map_or(f64::NAN, |age| age.as_secs_f64()));
             gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone())
                 .set(u8::from(error.is_some()));
-            if !has_replica && status.phase != Phase::Passive {
+            if !has_replica && !matches!(status.phase, Phase::Passive | Phase::Promoted) {
                 status.phase = if age.is_some() {
                     Phase::Following
                 } else {

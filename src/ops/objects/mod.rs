@@ -26,17 +26,14 @@ use futures_util::TryStreamExt as _;
 use metrics::counter;
 
 use crate::config::{Config, ObjectPipeline};
-use crate::ops::local::Local;
-
-/// The local file with the [`ObjectStatus`] of the last listing.
-const LISTED: &str = "listed";
+use crate::state_dir::StateDir;
 
 /// Both sides of a pipeline that copies objects.
 pub(crate) struct ObjectRoute {
     /// The pipeline's configuration.
     pub pipeline: ObjectPipeline,
     /// The pipeline's directory for local state.
-    pub local: Local,
+    pub local: StateDir,
     /// The pipeline's status.
     pub status: StatusHandle,
     copier: Arc<Copier>,
@@ -59,7 +56,7 @@ impl ObjectRoute {
         pipeline: &ObjectPipeline,
         status: StatusHandle,
     ) -> Result<Self> {
-        let local = Local::new(&config.state_dir, &pipeline.name);
+        let local = StateDir::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
         let copier = Arc::new(Copier {
             layout,
@@ -102,7 +99,7 @@ impl ObjectRoute {
         check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
         if !self.has_same_sides() {
-            self.local.write(LISTED, "");
+            self.save(&ObjectStatus::default());
             self.local.save_cursor("");
             drop(std::fs::remove_dir_all(&self.copier.uploads));
             self.local.save_sides(&self.sides_text());
@@ -149,10 +146,11 @@ impl ObjectRoute {
 
     /// Returns what the last listing on this machine has found.
     fn listed(&self) -> ObjectStatus {
-        let saved = self.local.read(LISTED).filter(|_| self.has_same_sides());
-        saved
-            .and_then(|json| serde_json::from_str(&json).ok())
-            .unwrap_or_default()
+        if self.has_same_sides() {
+            self.local.state().listed
+        } else {
+            ObjectStatus::default()
+        }
     }
 
     /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
@@ -168,8 +166,7 @@ impl ObjectRoute {
     }
 
     fn save(&self, known: &ObjectStatus) {
-        self.local
-            .write(LISTED, &serde_json::json!(known).to_string());
+        self.local.note(|state| state.listed = known.clone());
     }
 }
 

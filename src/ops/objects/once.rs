@@ -199,8 +199,8 @@ pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
         .map_err(silent)?
 }
 
-/// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, first stops the
-/// pipeline and, if the source `is_used`, copies the last objects. Never fails: objects must not keep a cluster from
+/// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, and if the
+/// source `is_used`, first copies the last objects. Never fails: objects must not keep a cluster from
 /// starting. The receipt names what may be missing.
 pub(crate) async fn promote(
     route: &ObjectRoute,
@@ -219,7 +219,8 @@ pub(crate) async fn promote(
     let ownership = if dry_run {
         None
     } else {
-        Some(promote::own(&route.local, &route.timing.limits).await)
+        // Objects need no claim, so a process that still copies them does no harm.
+        Some(owner::acquire(&route.local))
     };
     let (mut tally, mut known, mut is_whole) = (Tally::default(), route.listed(), false);
     match (answer, ownership) {

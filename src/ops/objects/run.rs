@@ -23,13 +23,12 @@ use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use crate::ops::control::{Request, Server};
 use crate::ops::objects::announcements::{Announcements, Progress};
 use crate::ops::objects::schedule::Schedule;
 use crate::ops::objects::{ObjectRoute, problem, warnings};
-use crate::ops::run::PROMOTED;
+use crate::ops::work::Stops;
 use crate::ops::{control, work};
 
 /// How often to poll the schedule, the announcements and the status.
@@ -52,6 +51,8 @@ pub(crate) struct Announcer {
 struct Follower<'a> {
     route: &'a ObjectRoute,
     announcer: Option<Announcer>,
+    /// The status of the cluster's state, or else of the announcer.
+    leader: Option<StatusHandle>,
     /// Asks for a full listing at once.
     relist: &'a Notify,
     known: Mutex<ObjectStatus>,
@@ -70,18 +71,19 @@ pub(super) fn frontier(complete: Option<Micros>) -> Checkpoint {
 /// Keeps the copy up to date until told to stop.
 ///
 /// # Errors
-/// If a side refuses driftless at the first start. Transient, if `promote` has stopped the pipeline.
+/// If a side refuses driftless at the first start.
 pub(crate) async fn run(
     route: &ObjectRoute,
     announcer: Option<Announcer>,
-    stop: CancellationToken,
+    leader: Option<StatusHandle>,
+    stops: Stops,
 ) -> Result<()> {
-    let _ownership = match work::own(&route.local, &route.status, &stop).await {
+    let _ownership = match work::own(&route.local, &route.status, &stops.term).await {
         Err(error) if error.fault() == Fault::Stopped => return Ok(()),
         owned => owned?,
     };
     route.local.save_end_reason("");
-    let halt = CancellationToken::new();
+
     let relist = Arc::new(Notify::new());
     let asked = Arc::clone(&relist);
     // The client has copied the missing objects itself. A listing brings the status up to date.
@@ -89,49 +91,45 @@ pub(crate) async fn run(
         asked.notify_one();
         axum::Json(())
     });
-    let router =
-        control::router(route.status.clone(), halt.clone()).route(Request::Repair.path(), repair);
-    let ending = async {
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => Ok(()),
-            () = halt.cancelled() => Err(Error::transient(PROMOTED)),
-        }
-    };
+    let router = control::router(route.status.clone()).route(Request::Repair.path(), repair);
     Server::bind(&route.local)?
-        .during(router, Box::pin(follow(route, announcer, &relist, ending)))
+        .during(
+            router,
+            Box::pin(follow(route, announcer, leader, &relist, &stops)),
+        )
         .await
 }
 
 async fn follow(
     route: &ObjectRoute,
     announcer: Option<Announcer>,
+    leader: Option<StatusHandle>,
     relist: &Notify,
-    ending: impl Future<Output = Result<()>>,
+    stops: &Stops,
 ) -> Result<()> {
-    let mut ending = std::pin::pin!(ending);
     tokio::select! {
-        ended = &mut ending => return ended,
+        () = stops.term.cancelled() => return Ok(()),
         connected = connect(route) => connected?,
     }
     let follower = Follower {
         route,
         announcer,
+        leader,
         relist,
         known: route.listed().into(),
         last: Mutex::default(),
     };
     let drained = async {
-        let ended = ending.await;
+        stops.term.cancelled().await;
         let begun = Instant::now();
         // `promote` is waiting, and copies the last objects itself.
-        while ended.is_ok()
+        while stops.process.is_cancelled()
             && follower.announced(Progress::Open) > 0
             && begun.elapsed() < DRAIN_TIMEOUT
         {
             tokio::time::sleep(POLL).await;
         }
-        ended
+        Ok(())
     };
     tokio::select! {
         ended = drained => ended,
@@ -189,11 +187,11 @@ impl Follower<'_> {
             .map_or(0, |announcer| announcer.queue.count(progress))
     }
 
-    /// Returns whether another process copies the audit events. Then that process also copies the recordings.
+    /// Returns whether another process owns the cluster. Then that process also copies the recordings.
     fn is_passive(&self) -> bool {
-        self.announcer
+        self.leader
             .as_ref()
-            .is_some_and(|announcer| announcer.status.get().phase == Phase::Passive)
+            .is_some_and(|leader| leader.get().phase == Phase::Passive)
     }
 
     /// Runs each listing when it is due. Never returns.

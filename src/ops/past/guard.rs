@@ -17,8 +17,8 @@ use driftless_engine::plan;
 use driftless_teleport::filter::{Filter, Verdict, classes};
 
 use super::PastRun;
-use crate::ops::owner;
 use crate::ops::route::Route;
+use crate::recovery::execute::claims;
 
 impl PastRun<'_> {
     /// Fails if this command must not write to the destination. `begins` is false for a resumed run.
@@ -68,9 +68,7 @@ impl PastRun<'_> {
     /// # Errors
     /// Live, if a cluster runs there.
     pub(super) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<dyn Guard>>> {
-        let Some(guard) = route.guard() else {
-            return Ok(None);
-        };
+        let guard = route.guard();
         // Heartbeats on the destination may be copies that the pipeline itself made.
         let own = route
             .sink
@@ -159,7 +157,7 @@ impl PastRun<'_> {
             "writing the journal's data over this replica; the next `run` compares the replica with its source and \
              corrects the replica"
         );
-        for claim in owner::claims(&id, &record, owner) {
+        for claim in claims(&id, &record, owner) {
             let (known, mut writer) = sink.claim(&claim).await?;
             let upto = [(CheckpointEntry::Replaced.id(), Position::End)]
                 .into_iter()

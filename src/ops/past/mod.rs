@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured};
 use crate::ops::journal::Bound;
-use crate::ops::local::Local;
 use crate::ops::route::Route;
 use crate::ops::shared::Log;
 use crate::ops::{halt_on, owner, work};
+use crate::state_dir::StateDir;
 
 /// A replay or restore of one pipeline.
 pub(super) struct PastRun<'c> {
@@ -119,7 +119,7 @@ impl<'c> PastRun<'c> {
 
     /// Makes this process the owner of the pipeline, until the result is dropped.
     fn own(&self) -> Result<owner::Ownership> {
-        let local = Local::new(&self.config.state_dir, self.id.as_str());
+        let local = StateDir::new(&self.config.state_dir, self.id.as_str());
         owner::acquire(&local)?
             .ok_or_else(|| self.refusal("the command is already running on this machine"))
     }
@@ -212,7 +212,7 @@ impl<'c> PastRun<'c> {
             route.sink.limit_to_tables(tables)?;
         }
         route.id = self.id.clone();
-        route.local = Local::new(&self.config.state_dir, self.id.as_str());
+        route.local = StateDir::new(&self.config.state_dir, self.id.as_str());
         (route.scope.extent, route.scope.history) = (self.filter(), Some(Box::new(covers.clone())));
         // One lane applies all changes in their order, so each state in between is one that the source had.
         route.scope.lanes = 1;

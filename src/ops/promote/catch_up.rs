@@ -8,19 +8,15 @@ use driftless_core::endpoint::Alignment;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Level, Micros, PipelineRecord, Slice};
 use driftless_core::telemetry::waits::{Waiting, waiting};
-use driftless_core::timing::{Limits, wall_clock};
+use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
-use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use futures_util::future::try_join_all;
 
 use super::{Replica, StopServers, planned};
 use crate::config::{Config, Lanes, Pipeline};
-use crate::ops::control::{self, Request};
-use crate::ops::local::Local;
-use crate::ops::owner::{self, Ownership};
-use crate::ops::promote::{Receipt, promotion};
+use crate::ops::promote::Receipt;
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::run::Pipelines;
@@ -31,60 +27,6 @@ use crate::ops::{schema, shared, status, verify, view};
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll a status or a lock.
 const POLL: Duration = Duration::from_millis(50);
-
-/// Stops each process of this machine that runs a pipeline of `config`, or a pipeline that shares a journal with one.
-///
-/// # Errors
-/// Transient, if a process does not end. Config, if a process still writes a journal.
-pub(crate) async fn stop_others(config: &Config) -> Result<()> {
-    let (mut all, limits) = (Vec::new(), &config.timing.limits);
-    for pipeline in &config.pipelines {
-        for local in shared::folders(config, pipeline) {
-            drop(
-                waiting(
-                    "the running process to finish its writes",
-                    own(&local, limits),
-                )
-                .await?,
-            );
-            all.push(local);
-        }
-    }
-    let begun = Instant::now();
-    while let Some(local) = all.iter().find(|local| local.lock_journal().is_err()) {
-        if begun.elapsed() > limits.progress {
-            return Err(Error::config(format!(
-                "a process still writes the journal in {}; stop the service, and try again",
-                local.dir().display()
-            )));
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
-}
-
-/// Makes this process the owner of a pipeline. If another process runs the pipeline, stops that process, and stops it
-/// again if a service manager restarts it.
-///
-/// # Errors
-/// Transient, if the process does not end.
-pub(crate) async fn own(local: &Local, limits: &Limits) -> Result<Ownership> {
-    let begun = Instant::now();
-    while begun.elapsed() < limits.progress {
-        if let Some(ownership) = owner::acquire(local)? {
-            return Ok(ownership);
-        }
-        // If the process does not answer, it may be about to end.
-        drop(control::ask(local, Request::Stop, limits.answer).await);
-        tokio::time::sleep(POLL).await;
-    }
-    let file = local.file("owner");
-    Err(Error::transient(format!(
-        "cannot stop the process that runs this pipeline: the process does not exit; find it with `fuser {}`, end it \
-         with `kill -9`, and try again",
-        file.display()
-    )))
-}
 
 /// What a copy must have before it may be promoted.
 pub(super) enum Goal {
@@ -127,16 +69,29 @@ pub(super) async fn catch_up(
         Vec::new(),
         Vec::new(),
     );
-    for (
-        index,
-        Replica {
+    for (index, replica) in replicas.iter_mut().enumerate() {
+        if !replica.catches_up() {
+            continue;
+        }
+        // Another `promote` may have finished since the preview.
+        let to = replica.slices[0].destination();
+        if replica
+            .cluster
+            .sites
+            .observe_only(&[to])
+            .await
+            .topology
+            .is_promoted(to)
+        {
+            continue;
+        }
+
+        let Replica {
             slices,
             receipt,
             has_topic,
             ..
-        },
-    ) in replicas.iter_mut().map(|one| &mut **one).enumerate()
-    {
+        } = &mut **replica;
         let mut is_behind = false;
         for pipeline in &*slices {
             let route = Route::open(config, pipeline)?;
@@ -163,11 +118,12 @@ pub(super) async fn catch_up(
     let work = Pipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
+        &mut StatusHandle::new,
     )?;
     let statuses: HashMap<_, _> = work
         .statuses()
         .into_iter()
-        .map(|(status, _)| (status.get().name, status))
+        .map(|status| (status.get().name, status))
         .collect();
     // The cluster is down meanwhile, so wait for all replicas at once.
     let (goals, statuses) = (&goals, &statuses);
@@ -176,7 +132,7 @@ pub(super) async fn catch_up(
         waits.push(async move {
             for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
                 let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
-                Box::pin(wait_and_verify(
+                match Box::pin(wait_and_verify(
                     config,
                     route,
                     waited,
@@ -184,17 +140,31 @@ pub(super) async fn catch_up(
                     is_planned,
                     &mut replica.receipt,
                 ))
-                .await?;
+                .await
+                {
+                    Err(error) if replica.is_follower() => {
+                        replica.leave_behind(error);
+                        return Ok(Some(index));
+                    }
+                    verified => verified?,
+                }
             }
-            Result::Ok(())
+            Result::Ok(None)
         });
     }
     let mut stopped = None;
-    work.run_during(async {
-        try_join_all(waits).await?;
+    let followers: Vec<_> = config
+        .pipelines
+        .iter()
+        .filter(|one| one.leader.is_some())
+        .map(|one| one.name.as_str())
+        .collect();
+    work.run_during(&followers, async {
+        let left_behind = try_join_all(waits).await?;
         if let Some(stop_servers) = stop_servers {
             let all: Vec<_> = goals
                 .iter()
+                .filter(|(index, ..)| !left_behind.contains(&Some(*index)))
                 .filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?)))
                 .collect();
             stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
@@ -202,7 +172,10 @@ pub(super) async fn catch_up(
         Ok(())
     })
     .await?;
-    for replica in replicas.iter_mut().filter(|_| stopped.is_some()) {
+    for replica in replicas
+        .iter_mut()
+        .filter(|one| stopped.is_some() && !one.is_left_behind)
+    {
         replica.receipt.set_complete(stopped, false);
         // These counts are old now, and counting again would be downtime.
         (
@@ -225,11 +198,7 @@ async fn goal(
     is_planned: bool,
     receipt: &mut Receipt,
 ) -> Result<Option<Goal>> {
-    // Another `promote` writes its promotion record before it removes this record, so read them in the opposite order.
     let record = status::inspect(route).await?;
-    if !receipt.catches_up() || promotion::read(route).await?.is_some() {
-        return Ok(None);
-    }
     let end = match (has_topic, receipt.source_used) {
         (false, true) => return Ok(Some(Goal::Head(wall_clock()))),
         (true, true) => Ok(Some(status::head(route).await?)),
@@ -421,7 +390,7 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
 
 /// Waits until `goal` is reached.
 pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
-    let (local, limits) = (&route.local, &route.timing.limits);
+    let limits = &route.timing.limits;
     let (mut last, mut since) = (None, Instant::now());
     let mut allowance = None;
     loop {
@@ -447,9 +416,8 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
                 view::stale_tables(&status).collect::<Reasons>().to_string(),
             ));
         }
-        if status.phase == Phase::Passive && status.reason != Some(Reason::AssignedElsewhere) {
-            // A supervisor has started the stopped process again.
-            drop(control::ask(local, Request::Stop, limits.answer).await);
+        if status.phase == Phase::Stopped {
+            break;
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
         if reached != last {

@@ -1,15 +1,21 @@
 //! What a promotion makes of held changes, and of `--at`.
 
+use std::sync::Arc;
+
 use driftless_core::control::ControlRecord;
+use driftless_core::error::Fault;
 use driftless_core::error::Result;
+use driftless_core::model::commit_time;
 use driftless_core::model::{Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
 use jiff::Timestamp;
 
 use super::rewind::EarlierState;
-use super::{Replica, Source, promotion};
+use super::{Replica, Source};
 use crate::config::{Config, Keyring, Pipeline};
+use crate::ops::backup::judge;
 use crate::ops::hold::{self, Held};
+use crate::ops::promote::{Observed, complete_until};
 use crate::ops::route::Route;
 
 impl Replica {
@@ -40,7 +46,7 @@ impl Replica {
                 "overwrites or deletions may have reached the replica before the brake tripped";
             match receipt.at {
                 Some(_) => receipt.replica_errors.push(format!(
-                    "{doubt}; only a journal of that time can undo them"
+                    "{doubt}; only a journal of that time, or the backup with `--identity`, can undo them"
                 )),
                 None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
@@ -51,10 +57,38 @@ impl Replica {
         Ok(())
     }
 
+    /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
+    /// was away, or the process died before it could record the hold.
+    pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
+        let (Some(earlier), Some(threshold), None) =
+            (&self.earlier, self.slices[0].brake, &self.hold)
+        else {
+            return Ok(());
+        };
+        let applied = complete_until(observed).await?.0.and_then(commit_time);
+        if applied < Some(earlier.at) && !self.options.accept_held {
+            let source = Arc::clone(&earlier.scratch.pipeline.src);
+            let found =
+                judge::first_hold(earlier.log.clone(), None, source, threshold, applied).await;
+            // Every frame up to that time was just restored, so damage lies after it.
+            self.hold = found.or_else(|error| {
+                if error.fault() == Fault::Corrupt {
+                    Ok(None)
+                } else {
+                    Err(error)
+                }
+            })?;
+        }
+        Ok(())
+    }
+
     /// Returns what the hold has against a promotion.
     pub(super) fn hold_objection(&self, confirmed: Permissions) -> Option<Fact> {
         let Held { hold, loss, .. } = self.receipt.held.as_ref()?;
-        if let Some(loss) = loss.as_ref().filter(|_| confirmed.accept_held) {
+        if let Some(loss) = loss
+            .as_ref()
+            .filter(|_| confirmed.accept_held && self.receipt.at.is_none())
+        {
             return Some(Fact::Unfit(format!(
                 "`--accept-held` would leave no cluster, because the source {loss}"
             )));
@@ -62,7 +96,8 @@ impl Replica {
         let (damage, back) = (&hold.damage, hold.way_back());
         let choices =
             format!("add `{back}` for the state before that, or `--accept-held` for all changes");
-        self.receipt.awaits_choice().then(|| {
+        let is_proposed = self.recovery_point().is_some() && self.receipt.at.is_none();
+        (self.receipt.awaits_choice() || is_proposed).then(|| {
             Fact::Held(format!(
                 "the brake holds changes, because {damage}; {choices}"
             ))
@@ -88,18 +123,35 @@ impl Replica {
     /// Whether the brake has tripped since the receipt was made.
     pub(super) async fn has_new_hold(&self, config: &Config) -> Result<bool> {
         let is_pending = |(_, hold): (_, Hold)| hold.accepted.is_none();
-        Ok(self.receipt.catches_up()
+        Ok(self.catches_up()
+            && !self.is_follower()
             && first_hold(config, &self.slices)
                 .await?
                 .is_some_and(is_pending))
     }
 }
 
+/// Returns the hold that waits for a decision, with the moment before its damage if a journal shows it.
+pub(super) async fn pending_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
+    match first_hold(config, slices)
+        .await?
+        .filter(|(_, hold)| hold.accepted.is_none())
+    {
+        Some((route, hold)) if hold.before.is_none() => Ok(Some(
+            Box::pin(hold::review(config, &route, hold, false))
+                .await?
+                .hold,
+        )),
+        found => Ok(found.map(|(_, hold)| hold)),
+    }
+}
+
 /// Returns the hold that matters most among the partitions of a topic, or that of the only pipeline.
 async fn first_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<(Route, Hold)>> {
-    let mut holds = ControlRecord::read(&**promotion::control(&Route::open(config, &slices[0])?)?)
-        .await?
-        .holds;
+    let Some(control) = config.open_sink(&slices[0])?.control else {
+        return Ok(None);
+    };
+    let mut holds = ControlRecord::read(&*control).await?.holds;
     let all = slices
         .iter()
         .filter_map(|pipeline| Some((pipeline, holds.remove(&pipeline.name)?)));
@@ -136,7 +188,7 @@ pub(super) async fn earlier_state(
     };
     if hold.damage == Damage::Rewind {
         return Err(error.with(
-            "the replica is set back in part; if no journal has that time, run `driftless forget`, and then `promote`",
+            "the replica is set back in part; if no journal has that time, add `--identity` to use the backup, or let `driftless resume` copy the source again",
         ));
     }
     if error.fault().is_transient() || hold.accepted.is_some() {

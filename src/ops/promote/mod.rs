@@ -1,10 +1,10 @@
 //! `promote`: makes the copy the live store of its cluster.
 //!
 //! 1. Check: can the source be trusted, is the replica complete, can an auth server start on it? `--dry-run` ends here.
-//! 2. Stop the process that runs the pipeline, and copy the remaining changes from the source or the journal.
+//! 2. Pause the process that runs the pipeline, and copy the remaining changes from the source or the journal.
 //! 3. Compare both sides, if the source is used. A [`planned`] failover only now has the auth servers stopped.
 //! 4. Fence: claim every lane, so that no earlier process can write any more.
-//! 5. Mark the destination, so that no later process writes there; see [`Promotion`].
+//! 5. Record the new timeline, so that no later process writes there.
 //! 6. Remove the pipeline's records.
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
@@ -15,12 +15,16 @@ use std::time::Instant;
 use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
+use driftless_core::model::Layout;
+use driftless_core::model::Slice;
 use driftless_core::model::{Claim, Finding, Level, Micros, Owner, PipelineRecord};
+use driftless_core::model::{Damage, Hold};
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
+use driftless_lifecycle::{Action, Command, Overrides};
 use driftless_teleport::cluster::{self, Contents};
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
@@ -29,22 +33,23 @@ pub use self::planned::StopServers;
 pub use self::receipt::{Objects, Receipt, Source};
 use self::rewind::EarlierState;
 use crate::config::{Config, Keyring, Pipeline, Snapshot};
-pub(super) use crate::ops::promote::catch_up::own;
-use crate::ops::promote::catch_up::{catch_up, stop_others};
-use crate::ops::promote::seal::{drop_slot, release, seal};
+use crate::daemon::command_lock::CommandLock;
+use crate::ops::promote::catch_up::catch_up;
+use crate::ops::promote::seal::{drop_slot, seal};
 use crate::ops::reasons::Reasons;
 use crate::ops::route::Route;
 use crate::ops::status::Seen;
 use crate::ops::view::{LEFT_OUT, State, View, was_consistent};
-use crate::ops::{direction, owner, shared, standby, status, watch};
+use crate::ops::{owner, shared, standby, status};
+use crate::recovery::execute::release;
+use crate::recovery::observe::{ClusterView, CommandFacts};
 
 pub(crate) mod catch_up;
 mod held;
 mod objections;
 mod planned;
-pub(crate) mod promotion;
 mod receipt;
-mod rewind;
+pub(crate) mod rewind;
 mod sample;
 pub(crate) mod seal;
 pub(crate) mod source;
@@ -55,6 +60,30 @@ const STALE: &str =
 
 /// The objection to a replica for which [`status::resyncs_after_restart`] holds.
 const MIXED: &str = "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
+
+/// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
+#[derive(Clone, Debug, Default)]
+pub struct FailoverOptions {
+    /// The side of the configuration as it is written, whichever way the pipelines run now.
+    pub to: Option<Side>,
+    /// Use no source, whatever it answers.
+    pub source_lost: bool,
+    /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
+    pub at: Option<Timestamp>,
+    /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
+    pub identity: Option<Keyring>,
+    /// The auth servers still run, and [`Failover::promote_planned`] will have them stopped.
+    pub planned: bool,
+    /// Apply the changes that the brake holds, up to `at`. Without it, `source_lost` chooses the
+    /// moment before the damage.
+    pub accept_held: bool,
+}
+
+impl FailoverOptions {
+    pub(crate) fn is_source_lost(&self) -> bool {
+        self.source_lost || self.at.is_some()
+    }
+}
 
 /// One destination, and what its promotion would do.
 pub(crate) struct Replica {
@@ -69,6 +98,15 @@ pub(crate) struct Replica {
     earlier: Option<EarlierState>,
     /// In a planned failover, the epoch under which this process has run its only pipeline.
     own_epoch: Option<u64>,
+    /// The sites that decide for it.
+    pub cluster: ClusterView,
+    options: FailoverOptions,
+    /// Its hold, if that waits for a decision.
+    hold: Option<Hold>,
+    /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
+    actions: Vec<Action>,
+    /// Whether it holds audit events, and is used as it is: they never hold a cluster back.
+    is_left_behind: bool,
 }
 
 /// What the destination and the running process say about one pipeline.
@@ -79,95 +117,232 @@ struct Observed {
 }
 
 impl Replica {
-    /// Finds out what a promotion would do, with the state `at` an earlier time if one is given. Changes nothing.
+    /// Finds out what a promotion would do. Changes nothing.
     ///
     /// # Errors
-    /// When the destination does not answer, or would refuse the promotion record.
+    /// When the destination does not answer, or would refuse the record. If the life cycle refuses.
     pub(crate) async fn preview(
         config: &Config,
         slices: &[Pipeline],
-        source_lost: bool,
-        at: Option<Timestamp>,
-        identity: Option<&Keyring>,
-        is_planned: bool,
+        cluster: ClusterView,
+        options: &FailoverOptions,
     ) -> Result<Self> {
-        let (begun, route) = (Instant::now(), Route::open(config, &slices[0])?);
-        let control = promotion::control(&route)?;
-        if let Some(promotion) = promotion::read(&route).await? {
-            refuse_harmed_since(&route).await?;
-            let receipt = Receipt::new(&slices[0]).promoted_earlier(&promotion);
-            if at.is_some() && route.is_cluster() && receipt.at.is_none() {
-                let why =
-                    "it is the live backend already; use `restore --at` with an empty destination";
-                return Err(Error::config(format!(
-                    "cannot set {} back: {why}",
-                    receipt.pipeline
-                )));
-            }
-            return Ok(Self {
-                slices: slices.to_vec(),
-                receipt,
-                is_current: false,
-                has_topic: false,
-                earlier: None,
-                own_epoch: None,
-            });
+        let mut replica = Self {
+            slices: slices.to_vec(),
+            receipt: Receipt::new(&slices[0]),
+            is_current: false,
+            has_topic: false,
+            earlier: None,
+            own_epoch: None,
+            cluster,
+            options: options.clone(),
+            hold: None,
+            actions: Vec::new(),
+            is_left_behind: false,
+        };
+        if !replica.is_follower() {
+            Box::pin(replica.inspect(config)).await?;
+            return Ok(replica);
         }
+
+        let limit = config.timing.limits.progress;
+        let silent = |_| {
+            Err(Error::transient(format!(
+                "no answer within {} s",
+                limit.as_secs_f64()
+            )))
+        };
+        let inspected = tokio::time::timeout(limit, Box::pin(replica.inspect(config)))
+            .await
+            .unwrap_or_else(silent);
+
+        let mut obstacles = std::mem::take(&mut replica.receipt.refusals);
+        obstacles.append(&mut replica.receipt.replica_errors);
+        if let Err(error) = inspected {
+            replica.receipt.source = Source::Silent;
+            replica.receipt.source_detail = Some("it was not examined".to_owned());
+            obstacles.push(error.to_string());
+        }
+        obstacles.iter().for_each(|why| replica.leave_behind(why));
+        Ok(replica)
+    }
+
+    /// Whether it holds the audit events of a cluster whose state another pipeline copies.
+    pub(crate) fn is_follower(&self) -> bool {
+        self.slices[0].leader.is_some()
+    }
+
+    /// Lets the cluster start with the audit events that this replica has.
+    fn leave_behind(&mut self, why: impl std::fmt::Display) {
+        self.is_left_behind = true;
+        self.receipt.source_used = false;
+        self.receipt.set_complete(None, false);
+        self.receipt.warn(format!("audit events are missing ({why}); the cluster starts without them, and `driftless failback` copies them"));
+    }
+
+    /// Whether the replica gets the last changes that can be had.
+    fn catches_up(&self) -> bool {
+        let is_decided = self
+            .actions
+            .contains(&Action::CatchUp(self.slices[0].destination()));
+        (is_decided || self.receipt.awaits_choice())
+            && self.receipt.catches_up()
+            && !self.is_left_behind
+    }
+
+    /// Puts the promotion to the life cycle.
+    pub(crate) async fn decide(&mut self) -> Result<()> {
+        let pipeline = &self.slices[0];
+        let to = pipeline.destination();
+        let topology = &self.cluster.topology;
+        if self.is_follower() {
+            self.actions = Vec::from_iter(topology.is_replica(to).then_some(Action::CatchUp(to)));
+            return Ok(());
+        }
+
+        let facts = CommandFacts {
+            overrides: Overrides {
+                source_lost: self.options.is_source_lost(),
+                accept_held: self.options.accept_held,
+                ..Overrides::default()
+            },
+            hold: self.hold.clone(),
+            can_rewind: self.can_rewind(),
+            cluster: self.receipt.contents.id,
+        };
+        // The audit log must keep what happened afterwards.
+        let at = self.options.at.filter(|_| !pipeline.is_audit());
+        let decided = self
+            .cluster
+            .decide_with(Command::Promote { to, at }, facts)
+            .await;
+        self.actions =
+            decided.map_err(|error| error.during(format!("promote {}", self.receipt.pipeline)))?;
+
+        if !self.receipt.promoted {
+            self.receipt.actions = self.actions.iter().map(Action::to_string).collect();
+        }
+        Ok(())
+    }
+
+    fn can_rewind(&self) -> bool {
+        self.slices[0].dst.layout() == Layout::Cluster && !self.slices[0].src.is_topic()
+    }
+
+    /// Returns the time to which the life cycle would rewind the replica.
+    fn recovery_point(&self) -> Option<Timestamp> {
+        self.actions.iter().find_map(|action| match action {
+            Action::Rewind(_, at) => Some(*at),
+            _ => None,
+        })
+    }
+
+    /// Whether an earlier command has promoted this replica. A PostgreSQL database has one record for
+    /// all pipelines, and one that still has its checkpoint and no receipt was not checked.
+    async fn was_promoted(&self, route: &Route) -> Result<bool> {
+        let to = route.pipeline.destination();
+        let is_checked = self.is_follower()
+            || route.is_cluster()
+            || self.cluster.receipt(to, &self.receipt.pipeline).is_some();
+        Ok(self.cluster.topology.is_promoted(to)
+            && (is_checked || status::inspect(route).await?.is_none()))
+    }
+
+    async fn inspect(&mut self, config: &Config) -> Result<()> {
+        let begun = Instant::now();
+        let slices = &self.slices.clone()[..];
+        let route = Route::open(config, &slices[0])?;
+        let to = slices[0].destination();
+
+        if self.was_promoted(&route).await? {
+            self.receipt = Receipt::of_primary(&slices[0], &self.cluster);
+            self.decide().await?;
+            if self.receipt.contents.cluster.is_empty() {
+                self.receipt.contents = contents(&route).await?;
+            }
+            return Ok(());
+        }
+        self.cluster
+            .sites
+            .control(to)
+            .map_err(|error| error.during(format!("promote {}", route.id)))?;
         slices
             .iter()
             .flat_map(|one| shared::folders(config, one))
             .try_for_each(|local| owner::may_acquire(&local))?;
-        // The audit log must keep what happened afterwards.
-        let at = at.filter(|_| !slices[0].is_audit());
+
+        self.hold = held::pending_hold(config, slices).await?;
+        // An interrupted rewind has had its consent.
+        self.options.source_lost |= self
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.damage == Damage::Rewind);
+        self.decide().await?;
+
+        // Until the operator gives up the source, the moment before the damage is only proposed.
+        let source_lost = self.options.is_source_lost();
+        let at = self.recovery_point().filter(|_| source_lost);
         let observed = async {
-            let earlier = if let Some(at) = at {
-                held::earlier_state(config, slices, at, identity).await?
-            } else {
-                None
+            let earlier = match at {
+                Some(at) => {
+                    held::earlier_state(config, slices, at, self.options.identity.as_ref()).await?
+                }
+                None => None,
             };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
         };
-        let (observed, probed) = tokio::join!(
-            Box::pin(observed),
-            Box::pin(source::probe(config, slices, source_lost, !is_planned))
-        );
-        let (((mut receipt, observed), earlier), probed) = (observed?, probed?);
+        let probed = source::probe(config, slices, source_lost, !self.options.planned);
+        let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
+        let ((mut receipt, observed), earlier) = observed?;
+        let probed = probed?;
+
         receipt.at = at;
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
-        (receipt.source, receipt.source_detail, receipt.servers) =
-            (probed.state, probed.detail, probed.servers);
+        receipt.source = probed.state;
+        receipt.source_detail = probed.detail;
+        receipt.servers = probed.servers;
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
         for one in &observed {
             one.judge(config, is_lost, &mut receipt).await?;
         }
-        if observed[0].seen.record.is_some() {
-            control.check_writable().await?;
+        match &observed[0].seen.record {
+            Some(_) if self.is_follower() => {}
+            Some(_) => self.cluster.sites.control(to)?.check_writable().await?,
+            None => receipt
+                .refusals
+                .extend(other_cluster(&self.cluster, &receipt)),
         }
-        let is_current = observed.iter().all(|one| one.view.consistent);
-        let mut replica = Self {
-            slices: slices.to_vec(),
-            receipt,
-            is_current,
-            has_topic: probed.has_topic,
-            earlier,
-            own_epoch: None,
-        };
-        replica.review_hold(config).await?;
-        objections::check_contents(&route, &mut replica.receipt);
-        let (complete, is_estimate) = match &replica.earlier {
+
+        for follower in config.unselected.iter().filter(|one| {
+            one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
+        }) {
+            receipt.warn(format!(
+                "the last audit events of {} may be missing; `driftless failback` copies them",
+                Slice::pipeline(&follower.name)
+            ));
+        }
+
+        self.receipt = receipt;
+        self.is_current = observed.iter().all(|one| one.view.consistent);
+        self.has_topic = probed.has_topic;
+        self.earlier = earlier;
+        self.review_hold(config).await?;
+        self.judge_unapplied(&observed).await?;
+        objections::check_contents(&route, &mut self.receipt);
+
+        let (complete, is_estimate) = match &self.earlier {
             Some(earlier) if earlier.is_complete => (
                 Some(earlier.at.as_microsecond()),
                 slices[0].src.traits().lacks_commit_times,
             ),
-            _ if replica.receipt.source_used => (Some(wall_clock()), false),
+            _ if self.receipt.source_used => (Some(wall_clock()), false),
             _ => complete_until(&observed).await?,
         };
         let until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
-        replica
-            .receipt
+        self.receipt
             .set_complete(complete.map(|complete| complete.min(until)), is_estimate);
-        replica.receipt.seconds = begun.elapsed().as_secs_f64();
-        Ok(replica)
+        self.receipt.seconds = begun.elapsed().as_secs_f64();
+        self.decide().await
     }
 
     /// Fails if the replica cannot be promoted, or if the operator must confirm something first.
@@ -186,10 +361,10 @@ impl Replica {
                 .map(Fact::Risky),
         );
         facts.extend(self.hold_objection(confirmed));
-        facts.extend(source::objection(
-            receipt.source,
-            receipt.source_detail.as_deref(),
-        ));
+        facts.extend(
+            source::objection(receipt.source, receipt.source_detail.as_deref())
+                .filter(|_| !self.is_follower()),
+        );
         if !receipt.servers.is_empty() {
             facts.push(Fact::ServersRunning(format!(
                 "an auth server may still write to the source: {}; stop it there with \
@@ -197,7 +372,8 @@ impl Replica {
                 receipt.servers.join(", ")
             )));
         }
-        let source_lost = confirmed.source_lost && !receipt.source_used;
+        let source_lost =
+            (confirmed.source_lost || self.options.source_lost) && !receipt.source_used;
         admit(
             &format!("promote {}", receipt.pipeline),
             facts,
@@ -208,12 +384,45 @@ impl Replica {
         )
     }
 
+    /// Finishes the last steps of a promotion that may have crashed after it had recorded its timeline.
+    async fn finish_earlier(&mut self, config: &Config) -> Result<()> {
+        let warnings = self
+            .cluster
+            .record(&self.actions, &Default::default())
+            .await?;
+        self.receipt.warnings.extend(warnings);
+        self.cluster.try_to_remember();
+
+        for pipeline in &self.slices {
+            let route = Route::open(config, pipeline)?;
+            let finished = async {
+                if status::inspect(&route).await?.is_none() {
+                    return Ok(None);
+                }
+                let warning = drop_slot(config, &route, !self.receipt.source_used).await;
+                release(
+                    &route.sink,
+                    &route.id,
+                    &owner::identify(&route.local)?,
+                    None,
+                )
+                .await
+                .map(|()| warning)
+            };
+            match finished.await {
+                Err(error) if self.is_follower() => self.receipt.warn(error.to_string()),
+                warning => self.receipt.warnings.extend(warning?),
+            }
+        }
+        Ok(())
+    }
+
     /// Compares both sides as the promotion would, if that needs no write.
     pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
         for pipeline in self
             .slices
             .iter()
-            .filter(|_| self.is_current && self.receipt.source_used)
+            .filter(|_| self.is_current && self.receipt.source_used && !self.is_follower())
         {
             Box::pin(catch_up::align_schema(
                 &Route::open(config, pipeline)?,
@@ -225,24 +434,6 @@ impl Replica {
         }
         Ok(())
     }
-}
-
-/// Fails if a promoted backend no longer has a cluster. Nobody must be told to start auth servers there.
-pub(crate) async fn refuse_harmed_since(route: &Route) -> Result<()> {
-    if !route.is_cluster()
-        || cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1])
-            .await?
-            .refusals()
-            .is_empty()
-    {
-        return Ok(());
-    }
-    Err(Error::config(format!(
-        "cannot use {}: it was promoted, and has since lost the cluster's name or an authority; start no auth \
-         server there. To go back to the state that the other backend has, run {}",
-        route.sink.place,
-        promotion::command(route, Side::Source)
-    )))
 }
 
 /// Returns what speaks against a replica, whatever becomes of its source.
@@ -412,14 +603,14 @@ impl Observed {
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
-                refusals.extend(not_the_predecessor(route, receipt).await);
+
             }
-            None if route.pipeline.is_reversed => {
+            None if route.pipeline.is_reversed() => {
                 refusals.push("nothing was copied back yet; run `driftless failback` first".to_owned())
             }
             _ => refusals.push(self.why_incomplete()),
         }
-        let found = route.local.read(watch::FOUND);
+        let found = route.local.state().found;
         if is_lost {
             // Only that machine has the journal. A topic is there for all.
             if route.source.topic.is_none()
@@ -479,21 +670,11 @@ async fn holds_older_state(route: &Route) -> Result<bool> {
         || any_row(&*route.whole_sink, |_| Ok(true)).await?)
 }
 
-/// Returns a refusal if the source's promotion record shows that its cluster did not come from the destination.
-async fn not_the_predecessor(route: &Route, receipt: &Receipt) -> Option<String> {
-    let source = route
-        .source_as_sink
-        .as_ref()
-        .filter(|_| receipt.source != Source::Silent)?;
-    match status::in_time(route, source.promotion()).await.ok()? {
-        None => (route.pipeline.is_reversed
-            && matches!(receipt.source, Source::Healthy | Source::Written)
-            && promotion::remembered(&direction::opposite_folder(route)).is_none())
-        .then(|| "`dst` was never promoted, so `src` is live already".to_owned()),
-        Some(promoted) => (promoted.is_live()
-            && promoted.cluster? != receipt.contents.id?.to_string())
-        .then(|| "this backend holds another cluster than the promoted one".to_owned()),
-    }
+/// Returns a refusal if a backend that no pipeline has filled holds another cluster than the timeline's.
+fn other_cluster(cluster: &ClusterView, receipt: &Receipt) -> Option<String> {
+    let expected = cluster.topology.timeline().fork()?.cluster.as_ref()?;
+    (*expected != receipt.contents.id?.to_string())
+        .then(|| "this backend holds another cluster than the promoted one".to_owned())
 }
 
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
@@ -540,7 +721,7 @@ async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)>
         route.local.complete().filter(|_| is_ours)
     });
     let known: Vec<_> = known.collect();
-    let at = match (known.iter().min(), observed[0].route.guard()) {
+    let at = match (known.iter().min(), observed[0].route.heartbeats()) {
         (None, Some(guard)) => guard.last_heartbeat().await?,
         (at, _) => at.copied(),
     };
@@ -548,6 +729,7 @@ async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)>
 }
 
 /// Promotes `replicas`, which [`Replica::admit`] has let pass. Calls `done` with each receipt.
+/// Returns the lock that it has taken, unless all were promoted before.
 ///
 /// # Errors
 /// Config, if a source can no longer be trusted, or differs. Transient, if a side does not answer.
@@ -557,31 +739,22 @@ pub(crate) async fn promote(
     confirmed: Permissions,
     stop_servers: Option<StopServers<'_>>,
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
-) -> Result<()> {
+) -> Result<Option<CommandLock>> {
     let begun = Instant::now();
     let (earlier, mut open): (Vec<_>, Vec<_>) = replicas
         .iter_mut()
         .partition(|replica| replica.receipt.promoted);
-    for Replica {
-        slices, receipt, ..
-    } in earlier
-    {
-        // An earlier attempt may have crashed after it wrote the promotion record. Finish its last steps.
-        for pipeline in &*slices {
-            let route = Route::open(config, pipeline)?;
-            if status::inspect(&route).await?.is_some() {
-                let ownership = own(&route.local, &route.timing.limits).await?;
-                receipt
-                    .warnings
-                    .extend(drop_slot(config, &route, !receipt.source_used).await);
-                release(&route, ownership.owner()).await?;
-            }
-        }
-        done(receipt)?;
+    for replica in &mut open {
+        replica.options.accept_held |= confirmed.accept_held && replica.receipt.at.is_none();
+    }
+    for replica in earlier {
+        Box::pin(replica.finish_earlier(config)).await?;
+        done(&replica.receipt)?;
     }
     if open.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
+
     let pipelines = open
         .iter()
         .flat_map(|replica| replica.slices.clone())
@@ -595,7 +768,7 @@ pub(crate) async fn promote(
     // The operator may have taken minutes to answer.
     let used: Vec<_> = open
         .iter()
-        .filter(|replica| replica.receipt.source_used)
+        .filter(|replica| replica.receipt.source_used && !replica.is_follower())
         .flat_map(|replica| &replica.slices)
         .collect();
     try_join_all(
@@ -604,7 +777,17 @@ pub(crate) async fn promote(
     )
     .await?;
     let all = async {
-        stop_others(&config).await?;
+        let lock = CommandLock::take(&config).await?;
+        for replica in open.iter().filter(|replica| !replica.is_follower()) {
+            let sites = &replica.cluster.sites;
+            sites
+                .borrow(
+                    replica.slices[0].destination(),
+                    &owner::identify(&sites.state_dir)?,
+                )
+                .await?;
+        }
+
         let has_run = Box::pin(bring_up_to_date(
             &config,
             &mut open,
@@ -619,13 +802,11 @@ pub(crate) async fn promote(
             begun,
             done,
         ))
-        .await
+        .await?;
+        Ok(Some(lock))
     };
-    all.await.map_err(|error: Error| {
-        error.during(
-            "finish the promotion (run `promote` again, or keep copying with `driftless run`)",
-        )
-    })
+    all.await
+        .map_err(|error: Error| error.during("finish the promotion (`promote` may be repeated)"))
 }
 
 /// Gives each replica its last changes, or its earlier state. Returns whether any has changed.
@@ -650,7 +831,9 @@ async fn bring_up_to_date(
         for replica in &mut *replicas {
             if replica.has_new_hold(config).await? {
                 has_tripped = true;
-                replica.review_hold(config).await?;
+                replica.options.source_lost |=
+                    confirmed.source_lost && !replica.receipt.source_used;
+                Box::pin(replica.inspect(config)).await?;
                 replica.admit(confirmed)?;
             }
         }

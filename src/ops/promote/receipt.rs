@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::model::{Micros, PromotedRole, Promotion, Slice, time};
+use driftless_core::model::{Micros, Slice, time};
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::rewind::Consequences;
@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::config::Pipeline;
 use crate::ops::hold::Held;
+use crate::recovery::observe::ClusterView;
 
 /// What `promote` has found at the source. Only a healthy source is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,6 +103,9 @@ pub struct Receipt {
     pub replica_errors: Vec<String>,
     /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.
     pub heartbeats: BTreeMap<String, Micros>,
+    /// The steps of the promotion, in order and in a few words each.
+    #[serde(default)]
+    pub actions: Vec<String>,
     /// Why the copy cannot be promoted, in one sentence each.
     pub refusals: Vec<String>,
     /// Auth servers of the source whose last heartbeat is still valid.
@@ -116,22 +120,36 @@ impl Receipt {
     pub(super) fn new(pipeline: &Pipeline) -> Self {
         Self {
             pipeline: Slice::pipeline(&pipeline.name).to_owned(),
-            failback: pipeline.is_reversed,
+            failback: pipeline.is_reversed(),
             ..Self::default()
         }
     }
 
-    /// Returns the receipt of the promotion that wrote `promotion`, with the name and the direction of `self`.
-    pub(super) fn promoted_earlier(&self, promotion: &Promotion) -> Self {
-        let known = match &promotion.role {
-            PromotedRole::Live { receipt, .. } => Self::deserialize(receipt).unwrap_or_default(),
-            PromotedRole::Replica => Self::default(),
-        };
+    /// Returns the receipt of the command that has made the destination of `pipeline` the primary.
+    pub(super) fn of_primary(pipeline: &Pipeline, cluster: &ClusterView) -> Self {
+        let own = Self::new(pipeline);
+        let stored = cluster
+            .receipt(pipeline.destination(), &own.pipeline)
+            .and_then(|stored| Self::deserialize(stored).ok());
+        let known = stored.unwrap_or_else(|| Self {
+            source: Source::Silent,
+            source_detail: Some("it was not asked".to_owned()),
+            warnings: vec![
+                "no receipt is on record, so driftless does not know what this backend lacks"
+                    .to_owned(),
+            ],
+            ..Self::default()
+        });
+
         Self {
-            pipeline: self.pipeline.clone(),
-            failback: self.failback,
+            pipeline: own.pipeline,
+            failback: own.failback,
             promoted: true,
-            promoted_at: Some(format!("{:.0}", promotion.at)),
+            promoted_at: cluster
+                .topology
+                .timeline()
+                .fork()
+                .map(|fork| format!("{:.0}", fork.began)),
             ..known
         }
     }

@@ -25,9 +25,9 @@ use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
 use crate::config::{Backup, Config, Keyring, Pipeline};
+use crate::daemon::command_lock::own;
 use crate::ops::backup::read;
 use crate::ops::journal::Bound;
-use crate::ops::promote::catch_up::own;
 use crate::ops::restore::restore;
 use crate::ops::route::Route;
 use crate::ops::scratch::Scratch;
@@ -46,6 +46,8 @@ pub(super) struct EarlierState {
     pub refusal: Option<String>,
     /// Its destination is the scratch backend.
     pub scratch: Route,
+    /// The history that it came from.
+    pub log: Log,
     _folder: Scratch,
 }
 
@@ -139,9 +141,15 @@ impl EarlierState {
                 "this journal ends before the replica does; use the machine that ran the pipeline at that time",
             ));
         }
-        let scratch = Route::open(config, &fill)?;
-        let (rewind, kept, unread) =
-            compare(log, route, &scratch, at.as_microsecond(), keeps_foreign).await?;
+        let scratch = scratch_route(config, &fill)?;
+        let (rewind, kept, unread) = compare(
+            log.clone(),
+            route,
+            &scratch,
+            at.as_microsecond(),
+            keeps_foreign,
+        )
+        .await?;
         let refusal = rewind.rotated.as_ref().map(|kind| {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
@@ -157,6 +165,7 @@ impl EarlierState {
             warning,
             refusal,
             scratch,
+            log,
             _folder: folder,
         })
     }
@@ -201,7 +210,7 @@ impl EarlierState {
 
 /// Compares the state in `scratch` with the replica, and with the changes after the time `at`. Keeps the newer
 /// locks, and with `keeps_foreign` the items of the replica that are neither in that state nor among these changes.
-async fn compare(
+pub(crate) async fn compare(
     log: Log,
     route: &Route,
     scratch: &Route,
@@ -249,7 +258,7 @@ async fn compare(
     Ok((rewind, foreign.into_iter().chain(locks).collect(), unread))
 }
 
-async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
+pub(crate) async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
     let mut rows = Batch::unpooled();
     let table = rows.table(&Arc::default());
     kept.iter()
@@ -278,4 +287,13 @@ async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
             upto: Checkpoint::default(),
         }))
         .await
+}
+
+/// Opens the scratch backend that `fill` has filled from a history, whose source may have no address.
+pub(crate) fn scratch_route(config: &Config, fill: &Pipeline) -> Result<Route> {
+    let itself = Pipeline {
+        src: Arc::clone(&fill.dst),
+        ..fill.clone()
+    };
+    Route::between(config, fill, config.open_source(&itself)?)
 }

@@ -1,27 +1,25 @@
 //! Makes the copies the live stores. Checks all copies before it marks the first one: if one check fails, no copy is
 //! promoted.
 
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Instant;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Level, Owner, PipelineRecord, PromotedRole};
+use driftless_core::model::{Level, PipelineRecord};
+use driftless_lifecycle::Action;
 use driftless_teleport::cluster::{self, Contents};
 use futures_util::future::try_join_all;
 
 use super::Replica;
 use crate::config::Config;
-use crate::ops::owner::{self, Ownership};
-use crate::ops::promote::catch_up::own;
-use crate::ops::promote::{Receipt, Source, contents, promotion};
+use crate::daemon::command_lock::own;
+use crate::ops::owner::Ownership;
+use crate::ops::promote::{Receipt, contents};
 use crate::ops::route::Route;
 use crate::ops::view::was_consistent;
-use crate::ops::{hold, schema, status, unchosen_readers};
-
-/// Pause between two attempts to claim the lanes.
-const POLL: Duration = Duration::from_millis(50);
-/// LIMIT: attempts to claim the lanes. An attempt fails if another process claims them at the same time.
-const TRIES: u32 = 20;
+use crate::ops::{schema, status, unchosen_readers};
+use crate::recovery::execute::{Receipts, fence, release};
 
 /// Fences every writer, writes the promotion records, and removes the pipelines' records. `has_run` says whether the
 /// replicas have changed since the receipts were made. Calls `done` with each receipt.
@@ -36,67 +34,133 @@ pub(super) async fn seal(
     done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
-    for Replica {
-        slices,
-        receipt,
-        own_epoch,
-        ..
-    } in replicas
-    {
+    for replica in replicas {
         // While these live, no other process of this machine can write to the replica.
         let mut owned = Vec::new();
-        for pipeline in &*slices {
+        for pipeline in replica.slices.iter().filter(|_| !replica.is_left_behind) {
             let route = Route::open(config, pipeline)?;
             let ownership = own(&route.local, &route.timing.limits).await?;
             owned.push((route, ownership));
         }
-        // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
-        let mut fenced = vec![None; owned.len()];
-        match promotion::read(&owned[0].0).await? {
-            Some(promotion) => *receipt = receipt.promoted_earlier(&promotion),
-            None => fenced = fence_and_check(&owned, *own_epoch, has_run, receipt).await?,
-        }
-        failpoint::reach("promote-fenced");
-        all.push((owned, receipt, fenced));
-    }
-    let with: Vec<String> = config
-        .pipelines
-        .iter()
-        .map(|pipeline| pipeline.name.clone())
-        .collect();
-    // The stores of the audit events belong to the same cluster.
-    let cluster = all.iter().find_map(|(_, receipt, _)| receipt.contents.id);
-    for (owned, receipt, _) in &mut all {
-        if std::mem::replace(&mut receipt.promoted, true) {
-            continue;
-        }
-        receipt
-            .warnings
-            .extend(Box::pin(schema::go_live(&owned[0].0, receipt.source_used)).await);
-        receipt.seconds += begun.elapsed().as_secs_f64();
-        let role = PromotedRole::Live {
-            pipelines: with.clone(),
-            receipt: receipt.stored(),
+
+        let fenced = match Box::pin(replica.fence(&owned, has_run)).await {
+            Err(error) if replica.is_follower() => {
+                replica.leave_behind(error);
+                Vec::new()
+            }
+            fenced => fenced?,
         };
-        // Also close the gate of a source that answers and is not used.
-        let answers = !matches!(receipt.source, Source::Silent | Source::OtherCluster);
-        let warning =
-            promotion::set_live(&owned[0].0, role, receipt.contents.id.or(cluster), answers)
-                .await?;
-        receipt.warnings.extend(warning);
-        failpoint::reach("promote-marked");
+        failpoint::reach("promote-fenced");
+        all.push((replica, owned, fenced));
     }
-    for (owned, receipt, fenced) in all {
-        for ((route, ownership), record) in owned.iter().zip(fenced) {
-            // Remove the record last: as long as it exists, the next `promote` repeats these steps.
+
+    let mut receipts = BTreeMap::<String, Receipts>::new();
+    for (replica, owned, _) in all
+        .iter_mut()
+        .filter(|(replica, ..)| !replica.receipt.promoted)
+    {
+        let receipt = &mut replica.receipt;
+        if !replica.is_left_behind {
             receipt
                 .warnings
-                .extend(drop_slot(config, route, !receipt.source_used).await);
-            release_fenced(route, ownership.owner(), record).await?;
+                .extend(Box::pin(schema::go_live(&owned[0].0, receipt.source_used)).await);
         }
-        done(receipt)?;
+        receipt.seconds += begun.elapsed().as_secs_f64();
+        receipt.promoted = true;
+        receipts
+            .entry(replica.cluster.sites.name().to_owned())
+            .or_default()
+            .insert(receipt.pipeline.clone(), receipt.stored());
+    }
+
+    let mut is_first = true;
+    for (replica, ..) in all
+        .iter_mut()
+        .filter(|(replica, ..)| !replica.is_follower())
+    {
+        let Some(receipts) = receipts.get(replica.cluster.sites.name()) else {
+            continue;
+        };
+        // Two pipelines may fill one database, which has one record.
+        if !std::mem::take(&mut is_first) {
+            replica
+                .cluster
+                .refresh(replica.slices[0].destination())
+                .await;
+        }
+        Box::pin(replica.commit(receipts)).await?;
+        failpoint::reach("promote-marked");
+    }
+
+    for (replica, owned, fenced) in all {
+        for ((route, ownership), record) in owned.iter().zip(fenced) {
+            // Remove the record last: as long as it exists, the next `promote` repeats these steps.
+            replica
+                .receipt
+                .warnings
+                .extend(drop_slot(config, route, !replica.receipt.source_used).await);
+            match release(&route.sink, &route.id, ownership.owner(), record).await {
+                Err(error) if replica.is_follower() => replica.receipt.warn(error.to_string()),
+                released => released?,
+            }
+        }
+        done(&replica.receipt)?;
     }
     Ok(())
+}
+
+impl Replica {
+    /// Fences the pipelines in `owned`, and returns their records.
+    async fn fence(
+        &mut self,
+        owned: &[(Route, Ownership)],
+        has_run: bool,
+    ) -> Result<Vec<Option<PipelineRecord>>> {
+        let Some((route, _)) = owned.first() else {
+            return Ok(Vec::new());
+        };
+        let to = route.pipeline.destination();
+        let previewed = self.cluster.topology.clone();
+        self.cluster.refresh(to).await;
+        self.cluster.require_answer(to)?;
+
+        // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
+        if self.was_promoted(route).await? {
+            self.receipt = Receipt::of_primary(&route.pipeline, &self.cluster);
+            self.decide().await?;
+            return Ok(vec![None; owned.len()]);
+        }
+
+        // Its own last changes may have enrolled a replica.
+        let topology = &self.cluster.topology;
+        let is_as_previewed = topology.reading(to) == previewed.reading(to)
+            || (topology.timeline() == previewed.timeline()
+                && topology.is_replica(to)
+                && previewed.is_replica(to));
+        if !is_as_previewed {
+            return Err(self.cluster.overtaken(to));
+        }
+
+        fence_and_check(owned, self.own_epoch, has_run, &mut self.receipt).await
+    }
+
+    /// Records the new timeline. From here on, the gate is open.
+    async fn commit(&mut self, receipts: &Receipts) -> Result<()> {
+        self.decide().await?;
+        let warnings = self.cluster.record(&self.actions, receipts).await?;
+        self.receipt.warnings.extend(warnings);
+
+        if !self
+            .actions
+            .iter()
+            .any(|action| matches!(action, Action::Record(..)))
+        {
+            self.cluster
+                .add_receipts(self.slices[0].destination(), receipts)
+                .await?;
+        }
+        Ok(())
+    }
 }
 
 /// Fences every writer. Then reads the replica again, because its last change may have come after the preview.
@@ -111,7 +175,7 @@ async fn fence_and_check(
     let records = try_join_all(
         owned
             .iter()
-            .map(|(route, ownership)| fence(route, ownership.owner(), own_epoch)),
+            .map(|(route, ownership)| fence(&route.sink, &route.id, ownership.owner(), own_epoch)),
     )
     .await?;
     for record in records.iter().flatten() {
@@ -124,7 +188,7 @@ async fn fence_and_check(
             )));
         }
     }
-    let Some(guard) = route.guard().filter(|_| route.is_cluster()) else {
+    let Some(guard) = route.heartbeats().filter(|_| route.is_cluster()) else {
         return Ok(records);
     };
     let contents = async {
@@ -148,37 +212,6 @@ async fn fence_and_check(
     Ok(records)
 }
 
-/// Removes the pipeline's records from the destination. Retries if another process claims the pipeline at the same
-/// time. If the destination was promoted, the other process finds the promotion record and writes no data.
-pub(crate) async fn release(route: &Route, owner: &Owner) -> Result<()> {
-    release_fenced(route, owner, None).await
-}
-
-/// The same, without another claim if the caller has just `fenced` the pipeline.
-async fn release_fenced(
-    route: &Route,
-    owner: &Owner,
-    mut fenced: Option<PipelineRecord>,
-) -> Result<()> {
-    loop {
-        let record = if fenced.is_some() {
-            fenced.take()
-        } else {
-            fence(route, owner, None).await?
-        };
-        let Some(record) = record else { break };
-        failpoint::reach("promote-releasing");
-        match route.sink.sink.forget(&route.id, &record).await {
-            Err(error) if error.fault() == Fault::Fenced => {}
-            forgotten => {
-                forgotten?;
-                break;
-            }
-        }
-    }
-    hold::edit(route, |_| None).await.map(drop)
-}
-
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
 /// Does not wait for a source that `is_lost`.
 pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
@@ -198,40 +231,4 @@ pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> 
             pipeline.name
         )
     })
-}
-
-/// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
-/// `None` if there is none. No new claim is needed if the last one has `own_epoch`, under which this process has run.
-async fn fence(
-    route: &Route,
-    owner: &Owner,
-    own_epoch: Option<u64>,
-) -> Result<Option<PipelineRecord>> {
-    let (sink, id) = (&route.sink.sink, &route.id);
-    for _ in 0..TRIES {
-        let Some(record) = sink.inspect(id).await? else {
-            return Ok(None);
-        };
-        if record.owner == *owner
-            && record
-                .lanes
-                .iter()
-                .all(|lane| Some(lane.epoch) == own_epoch)
-        {
-            return Ok(Some(record));
-        }
-        let claimed = async {
-            for claim in owner::claims(id, &record, owner) {
-                drop(sink.claim(&claim).await?);
-            }
-            sink.inspect(id).await
-        };
-        match claimed.await {
-            Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
-            result => return result,
-        }
-    }
-    Err(Error::transient(format!(
-        "cannot claim {id}: other processes keep claiming the pipeline; stop them"
-    )))
 }

@@ -1,6 +1,7 @@
 //! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
 
 use driftless_core::error::{Fault, Result};
+use driftless_core::model::PipelineRecord;
 use driftless_core::model::{Micros, time};
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -176,7 +177,7 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
             status::head(route).await?;
         }
     }
-    if let Some(guard) = route.guard() {
+    if let Some(guard) = route.heartbeats() {
         found.servers = guard.source_servers().await?;
     }
     found.set(Source::Healthy, None);
@@ -199,9 +200,16 @@ pub(crate) async fn harm(
     config: &Config,
     route: &Route,
 ) -> Result<Option<(Source, Option<String>)>> {
-    let record = status::inspect(route).await?;
-    let Some(fact) = preflight::distrust(&work::observer(route, config), record.as_ref()).await?
-    else {
+    harm_since(config, route, status::inspect(route).await?.as_ref()).await
+}
+
+/// The same for a replica with this `record`.
+pub(crate) async fn harm_since(
+    config: &Config,
+    route: &Route,
+    record: Option<&PipelineRecord>,
+) -> Result<Option<(Source, Option<String>)>> {
+    let Some(fact) = preflight::distrust(&work::observer(route, config), record).await? else {
         return Ok(None);
     };
     Ok(Some(match fact {

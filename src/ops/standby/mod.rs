@@ -62,7 +62,7 @@ pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Res
             "use an image that has one",
         ));
     }
-    if !pipeline.is_reversed {
+    if !pipeline.is_reversed() {
         findings.extend(
             Review {
                 standby,
@@ -107,7 +107,7 @@ pub(crate) async fn server_findings(config: &Config, route: &Route) -> Result<Ve
     }
     let pipeline = &route.pipeline;
     // After a failback, the cluster returns to the servers and the files that it came from.
-    let storage = if pipeline.is_reversed {
+    let storage = if pipeline.is_reversed() {
         Value::Null
     } else {
         config

@@ -237,7 +237,7 @@ impl Promoted {
 /// Returns the first auth server whose heartbeat is newer than the one that was replicated, and has not expired.
 async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
     let guard = route
-        .guard()
+        .heartbeats()
         .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
     let mut hint = Some(Instant::now() + route.timing.limits.progress);
     loop {

@@ -11,6 +11,7 @@ use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, pg};
 use serde_json::{Value, json};
 
+use crate::lifecycle::outlives_promotion;
 use crate::promote::{assert_says, cluster_items, event, item, receipt};
 use crate::prove::sides::Side;
 
@@ -228,7 +229,7 @@ fn survives(backends: [&str; 2], damage: &str) {
     }
     assert!(sink.keys("/").contains(HOST), "{}", site.log());
     let receipt = receipt(&site.run("promote", &["--at", &at, "--json"]));
-    running.ended(PATIENCE);
+    outlives_promotion(&case.site, running);
     locks.iter().for_each(|lock| good.set(lock, LOCK));
     assert_near(&good.lines(), &sink.lines(), false);
     assert_eq!(
@@ -432,7 +433,7 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     assert_says(&site.run("promote", &["--at", "1h"]), 2, &["out of range"]);
     site.spawn_until(site.command("promote", &["--at", &at]), "resync-page", 2)
         .kill();
-    running.ended(PATIENCE);
+    outlives_promotion(&case.site, running);
     assert_says(&site.run("gate", &[]), 1, &["closed"]);
     assert_says(
         &site.run("promote", &["--source-lost"]),
@@ -532,7 +533,8 @@ fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
         site, source, sink, ..
     } = &case;
     until("the pins are noted", || {
-        site.folder().join("state/unwatched/pins").exists()
+        std::fs::read_to_string(site.folder().join("state/unwatched/state.json"))
+            .is_ok_and(|state| state.contains("sha256:"))
     });
     running.stop(PATIENCE);
     sink.unset(&user(1));

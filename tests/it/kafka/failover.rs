@@ -7,6 +7,7 @@ use driftless_testkit::program::{Running, Site};
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 
+use crate::lifecycle::outlives_promotion;
 use crate::promote::{assert_says, cluster_items};
 
 /// Captures a cluster into a topic of `broker`. Returns both backends, the capture, and three appliers with one file.
@@ -117,9 +118,10 @@ fn promote_applies_what_only_the_topic_has() {
         );
         assert_same(&old.dump(now_us()), &new.dump(now_us()));
         running.pop();
-        running
-            .into_iter()
-            .for_each(|applier| assert!(!applier.ended(PATIENCE).success()));
+        sites
+            .iter()
+            .zip(running)
+            .for_each(|(site, applier)| outlives_promotion(site, applier));
     }
 }
 

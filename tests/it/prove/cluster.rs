@@ -13,6 +13,7 @@ use driftless_testkit::scale::figure;
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
+use crate::lifecycle::outlives_promotion;
 use crate::promote::cluster_items;
 
 /// Serves one address for AWS. Passes each connection on to the server of the region and the service in its signature.
@@ -159,7 +160,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
         ),
         (&json!(3), &json!(0.0))
     );
-    assert_eq!(running.ended(PATIENCE).code(), Some(1));
+    outlives_promotion(&site, running);
     assert_eq!(west.items(table), east.items(table));
     west_log.assert_holds(&events(0..10));
     driftless_testkit::s3::assert_same(

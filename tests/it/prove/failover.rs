@@ -18,6 +18,8 @@ use driftless_testkit::teleport::{Item, items, now_us};
 use serde_json::{Value, json};
 
 use super::sides::{Side, Writer};
+use crate::lifecycle::outlives_promotion;
+use crate::promote::writes_nothing;
 use crate::promote::{cluster_items, heartbeat, receipt};
 
 const PATIENCE: Duration = Duration::from_secs(900);
@@ -295,27 +297,13 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Fails unless the old process ends, and the old configuration is refused.
+    /// Fails unless the old process stops replicating, and a new one with the old file does not begin.
     fn assert_fenced(&self, running: Running, trouble: Trouble) {
-        let mut codes = &[1][..];
         if trouble == Trouble::Asleep {
             running.thaw();
-            codes = &[2, 3];
         }
-        assert!(
-            running
-                .ended(PATIENCE)
-                .code()
-                .is_some_and(|code| codes.contains(&code)),
-            "{}",
-            self.site.log()
-        );
-        let refused = self.site.run("run", &[]);
-        assert!(
-            refused.code == Some(2) && refused.stderr.contains("it was promoted at"),
-            "{}",
-            refused.stderr
-        );
+        outlives_promotion(&self.site, running);
+        writes_nothing(&self.site);
     }
 
     /// Promotes the copy of a source that answers, which includes a comparison of both. Returns the seconds.

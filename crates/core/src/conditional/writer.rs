@@ -218,11 +218,8 @@ impl<R: Records> CommitContext<R> {
                 return Err(Error::transient("the previous commit was not applied"));
             }
             // ORDERING: Relaxed, see `commit`.
-            return match CommitState::of(
-                number,
-                commit.number,
-                self.highest_commit.load(Ordering::Relaxed),
-            )? {
+            let highest = self.highest_commit.load(Ordering::Relaxed);
+            return match CommitState::of(number, commit.number, highest)? {
                 CommitState::Landed => Ok(()),
                 CommitState::Next => Err(Error::bug("the store refused the lane's next commit")),
             };

@@ -24,9 +24,9 @@ pub use self::capabilities::{
 pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
-use crate::control::{ControlRecord, ControlStore};
+use crate::control::ControlStore;
 use crate::error::Result;
-use crate::model::{Promotion, Table};
+use crate::model::Table;
 use crate::sink::Sink;
 use crate::source::Source;
 use crate::store::Store;
@@ -131,17 +131,6 @@ impl SinkEndpoint {
         for store in [&mut self.store, &mut self.followed] {
             *store = Arc::new(Transformed::new(Arc::clone(store), transform));
         }
-    }
-
-    /// Reads the record of the last `promote` to this destination, if there is one.
-    ///
-    /// # Errors
-    /// If the server cannot be reached.
-    pub async fn promotion(&self) -> Result<Option<Promotion>> {
-        let Some(control) = &self.control else {
-            return Ok(None);
-        };
-        Ok(ControlRecord::read(&**control).await?.promotion)
     }
 
     /// Limits the destination's store to `tables`, which the source had at an earlier time. The store then no longer

@@ -82,7 +82,7 @@ impl Window {
             match row.op {
                 Op::Put | Op::Delete => drop(self.replaced.insert(hash)),
                 Op::Patch if row.from.is_some_and(|from| from != row.key) => {
-                    drop(self.moved.insert(hash))
+                    self.moved.insert(hash);
                 }
                 Op::Patch => {
                     self.patched.insert(hash);

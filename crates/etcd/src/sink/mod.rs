@@ -19,6 +19,7 @@ use driftless_core::ledger::Takeover;
 use driftless_core::model::{Claim, Layout, PipelineId, PipelineRecord, Table, document};
 use driftless_core::sink::Limits;
 use driftless_core::source::Fut;
+use driftless_lifecycle::SiteRecord;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
 use crate::connect::Cluster;
@@ -77,9 +78,8 @@ impl Prefix {
                     &span(options.layout, &options.prefix),
                     &span(options.layout, &other),
                 )
-                && document::decode::<ControlRecord>(&row.value)?
-                    .promotion
-                    .is_some_and(|promotion| promotion.is_live())
+                && SiteRecord::of(&document::decode::<ControlRecord>(&row.value)?)?
+                    .is_some_and(|record| record.is_primary())
             {
                 let what = format!(
                     "it shares keys with prefix {other:?}, which was promoted; choose another `prefix`"

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use driftless_core::model::{Dataset, Hold};
+use driftless_lifecycle::PrimaryClaim;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,9 @@ pub struct Origin {
     pub dataset: Dataset,
     /// The threshold of its brake: the percentage, and the least number of items.
     pub threshold: Option<(u8, u64)>,
+    /// The timeline of its source. A pipeline without a second site knows none, and keeps that of
+    /// the entry before.
+    pub timeline: Option<Box<PrimaryClaim>>,
 }
 
 /// What the brake of a pipeline has decided.

@@ -7,6 +7,7 @@ use driftless_core::model::{Batch, Row, commit_time};
 use driftless_core::pages::Pages;
 use driftless_core::pages::any_row;
 use driftless_core::store::Store;
+use driftless_lifecycle::Timeline;
 use driftless_objects::settings::Location;
 use driftless_objects::store::{Attributes, find};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -47,8 +48,7 @@ impl Uploader {
         }
     }
 
-    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal. Set
-    /// `ends_hold` if `store` is a promoted replica: the operator has then decided.
+    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal.
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
@@ -56,7 +56,6 @@ impl Uploader {
         &mut self,
         store: &dyn Store,
         files: &[SavedFile],
-        ends_hold: bool,
     ) -> Result<SnapshotInfo> {
         self.connect().await?;
         // A reader asks in whole microseconds.
@@ -65,9 +64,7 @@ impl Uploader {
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
         let is_abandoned = |accepted| time.duration_since(accepted) > JUDGED_FOR;
-        if ends_hold
-            || (entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned))
-        {
+        if entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned) {
             entry.brake = BrakeState::default();
         }
         let mut cluster = None;
@@ -104,20 +101,42 @@ impl Uploader {
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts).await?;
         self.head = recent.first().cloned();
+        self.refuse_superseded()?;
         Ok((recent.into_iter().map(|(entry, _)| entry).collect(), parts))
     }
 
-    /// Returns the first entry of a new series. What the brake has decided holds across series.
+    /// Returns the first entry of a new series. What the brake has decided holds across series, until
+    /// an operator begins another timeline.
     pub(super) fn new_series(&self) -> Entry {
         let brake = self
             .head
             .as_ref()
+            .filter(|_| self.timelines().is_none_or(|(ours, newest)| ours == newest))
             .map(|(head, _)| head.brake.clone())
             .unwrap_or_default();
         Entry {
             series: Uuid::new_v4().to_string(),
             brake,
             ..Entry::default()
+        }
+    }
+
+    /// Returns the timelines of this writer and of the newest entry, if both have one.
+    fn timelines(&self) -> Option<(&Timeline, &Timeline)> {
+        let ours = self.origin.timeline.as_ref()?;
+        let newest = self.head.as_ref()?.0.origin.timeline.as_ref()?;
+        Some((&ours.timeline, &newest.timeline))
+    }
+
+    /// Fails if the source was abandoned. Its state must not become the newest one.
+    fn refuse_superseded(&self) -> Result<()> {
+        match self.timelines() {
+            Some((ours, newest)) if newest.supersedes(ours) => Err(Error::config(format!(
+                "cannot add to {}: it has timeline {}, which supersedes that of this source",
+                self.repository.settings,
+                newest.number()
+            ))),
+            _ => Ok(()),
         }
     }
 
@@ -230,6 +249,13 @@ impl Uploader {
         let lines = Arc::new(lines);
         (entry.number, entry.origin) = (self.next_number(), self.origin.clone());
         loop {
+            self.refuse_superseded()?;
+            if self.origin.timeline.is_none() {
+                entry.origin.timeline = self
+                    .head
+                    .as_ref()
+                    .and_then(|(head, _)| head.origin.timeline.clone());
+            }
             let id = self.head.as_ref().map(|(head, _)| head.backup.clone());
             entry.backup = id.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
             entry.previous = self

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use driftless_core::control;
 use driftless_core::error::{Error, Result};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Statement};
@@ -201,7 +202,7 @@ pub(crate) async fn refuse_standby(client: &Client) -> Result<()> {
     {
         true => Err(Error::transient(
             "cannot open the destination: its server is a standby; promote it, or connect to its primary",
-        )),
+        ).with_code(control::STANDBY)),
         false => Ok(()),
     }
 }

@@ -1,0 +1,91 @@
+//! What a site says about itself. Only [`crate::decide`] makes such a record.
+//!
+//! On timeline 1 neither site needs one. A record may also be missing or old, as on a site that
+//! was rebuilt from a dump, so no record is believed alone: see [`crate::resolve`].
+
+use driftless_core::control::ControlRecord;
+use driftless_core::error::Result;
+use driftless_core::model::document;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::site::SiteLocation;
+use crate::timeline::Timeline;
+
+/// Says that a timeline exists, and where its primary is. Sites, machines and backups keep these.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PrimaryClaim {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// Its primary.
+    pub primary: SiteLocation,
+}
+
+/// The record of a site: the field `site` of its [`ControlRecord`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SiteRecord {
+    pub(crate) role: Role,
+    #[serde(flatten)]
+    pub(crate) claim: PrimaryClaim,
+}
+
+/// What a site is on its timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// The cluster runs here, so driftless writes no item here.
+    Primary {
+        /// Whether `failback` has made the other site its replica.
+        has_replica: bool,
+    },
+    /// Follows the primary, unless the brake holds it.
+    Replica(Enrollment),
+    /// Holds the state of an earlier timeline, and keeps it until `failback`.
+    Demoted,
+    /// A restore has begun to write here, so the items are no state that the cluster ever had.
+    Restoring {
+        /// The time that it restores; `None` for the end of the history.
+        to: Option<Timestamp>,
+    },
+}
+
+/// How a site became a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Enrollment {
+    /// By `run` or `clone`, which overwrite only what the file allows.
+    Copy,
+    /// By `failback`, which gives up what the site held.
+    Failback,
+}
+
+impl SiteRecord {
+    /// Returns the site's record in `control`, if it has one.
+    ///
+    /// # Errors
+    /// Corrupt, if it is damaged.
+    pub fn of(control: &ControlRecord) -> Result<Option<Self>> {
+        let record = control.site.as_ref().map(Self::deserialize).transpose();
+        record.map_err(|_| document::damaged())
+    }
+
+    /// Puts this record into `control`.
+    pub fn store_in(&self, control: &mut ControlRecord) {
+        control.site = Some(serde_json::json!(self));
+    }
+
+    /// Returns the site's role.
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Returns the newest timeline that the site knows.
+    pub fn timeline(&self) -> &Timeline {
+        &self.claim.timeline
+    }
+
+    /// Whether the site takes itself for the primary.
+    pub fn is_primary(&self) -> bool {
+        matches!(self.role, Role::Primary { .. })
+    }
+}

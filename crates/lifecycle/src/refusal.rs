@@ -1,0 +1,190 @@
+//! Why a command does nothing, and which commands help. Advice is data, so that tests can run it.
+
+use std::fmt;
+
+use driftless_core::error::{Error, Fault};
+use driftless_core::model::Hold;
+use jiff::Timestamp;
+
+use crate::site::{Site, SitePair};
+
+/// The reason for which [`crate::decide`] refuses a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The command needs the record of this site.
+    Unreachable(Site),
+    /// Both sites are primary.
+    SplitBrain,
+    /// The primary is a third site, at this address.
+    MovedAway(String),
+    /// The site is the primary since this time.
+    Primary(Site, Timestamp),
+    /// Another pipeline has made `dst` a primary at this time.
+    ForeignPrimary(Timestamp),
+    /// The site is neither the primary nor its replica.
+    NoReplica(Site),
+    /// The same for a site that is to be promoted: it lacks all changes of the current timeline.
+    Outdated(Site),
+    /// The site is the replica, and not the primary.
+    StillReplica(Site),
+    /// There was no promotion from which the cluster could go back.
+    NeverPromoted,
+    /// The primary no longer holds the cluster.
+    PrimaryLost(Site),
+    /// A restore of the site to this time is not finished.
+    Restoring(Site, Option<Timestamp>),
+    /// The site is the primary already, with the state of another time than this one.
+    TooLateToRewind(Site, Timestamp),
+    /// The state of this time has the damage that the brake holds.
+    AfterDamage(Timestamp, Box<Hold>),
+    /// The brake holds changes, and nobody has decided on them.
+    Held(Box<Hold>),
+}
+
+/// A command that leads on from a [`Refusal`]. It is displayed as a command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Advice {
+    /// Promote the replica.
+    Promote,
+    /// Make this site the primary as it is.
+    PromoteSite(Site),
+    /// Promote the replica with the state of this time, or else as the brake has kept it.
+    PromoteBeforeDamage(Option<Timestamp>),
+    /// Promote the replica with the state of this time, although that has held changes.
+    PromoteWithDamage(Timestamp),
+    /// Make the other site the replica.
+    Failback,
+    /// Accept the held changes.
+    Resume,
+    /// Restore this site in place, to this time or to the end of the history.
+    Restore(Site, Option<Timestamp>),
+}
+
+impl Refusal {
+    /// Returns the commands that help, the safest first. None does while a site must come back, or
+    /// if the file names the wrong sites.
+    pub fn advice(&self) -> Vec<Advice> {
+        match self {
+            Self::Unreachable(_)
+            | Self::MovedAway(_)
+            | Self::ForeignPrimary(_)
+            | Self::NeverPromoted => Vec::new(),
+            Self::SplitBrain => Site::BOTH.map(Advice::PromoteSite).into(),
+            Self::Primary(..) | Self::NoReplica(_) => vec![Advice::Failback],
+            Self::Outdated(site) => vec![Advice::Failback, Advice::PromoteSite(*site)],
+            Self::StillReplica(_) => vec![Advice::Promote],
+            Self::PrimaryLost(site) => vec![
+                Advice::Restore(*site, None),
+                Advice::PromoteSite(site.other()),
+            ],
+            Self::Restoring(site, to) => vec![
+                Advice::Restore(*site, *to),
+                Advice::PromoteSite(site.other()),
+            ],
+            Self::TooLateToRewind(site, at) => vec![Advice::Restore(*site, Some(*at))],
+            Self::AfterDamage(at, hold) => vec![
+                Advice::PromoteBeforeDamage(hold.before),
+                Advice::PromoteWithDamage(*at),
+            ],
+            Self::Held(hold) => vec![Advice::PromoteBeforeDamage(hold.before), Advice::Resume],
+        }
+    }
+
+    /// Returns the error for an operator whose file has the sites `pair`. `options` follows each
+    /// advised command, and is empty or begins with a space.
+    pub fn to_error(&self, pair: &SitePair, options: &str) -> Error {
+        let fault = match self {
+            Self::Unreachable(_) => Fault::Transient,
+            Self::SplitBrain
+            | Self::MovedAway(_)
+            | Self::Primary(..)
+            | Self::ForeignPrimary(_)
+            | Self::NoReplica(_)
+            | Self::Restoring(..) => Fault::Live,
+            _ => Fault::Config,
+        };
+
+        let mut error = Error::new(fault, self.fact(pair));
+        for advice in self.advice() {
+            error = error.with_remedy(advice.purpose(), format!("{advice}{options}"));
+        }
+        error
+    }
+
+    fn fact(&self, pair: &SitePair) -> String {
+        let named = |site: Site| format!("{site} ({})", pair.addresses[site]);
+
+        match self {
+            Self::Unreachable(site) => format!("{} does not answer", named(*site)),
+            Self::SplitBrain => format!(
+                "split brain: {} and {} are on timelines that do not know of each other, so neither is overwritten",
+                named(Site::Src),
+                named(Site::Dst)
+            ),
+            Self::MovedAway(address) => {
+                format!("the cluster has moved on to {address}; use a file that names it")
+            }
+            Self::Primary(site, since) => format!(
+                "{} is the primary: it was promoted at {since:.0}",
+                named(*site)
+            ),
+            Self::ForeignPrimary(since) => format!(
+                "{} is the primary of another pipeline: it was promoted at {since:.0}; choose another `dst`",
+                named(Site::Dst)
+            ),
+            Self::NoReplica(site) | Self::Outdated(site) => format!(
+                "{} is the primary, and {} does not follow it",
+                named(site.other()),
+                named(*site)
+            ),
+            Self::StillReplica(site) => format!("{} is still a replica", named(*site)),
+            Self::NeverPromoted => {
+                "`dst` was never promoted and is still a replica, so `src` is the primary"
+                    .to_owned()
+            }
+            Self::PrimaryLost(site) => format!(
+                "the primary, {}, no longer holds the cluster; start no auth server there",
+                named(*site)
+            ),
+            Self::Restoring(site, _) => format!("a restore into {} is not finished", named(*site)),
+            Self::TooLateToRewind(site, at) => format!(
+                "{} is the live backend already, and not with the state of {at}; auth servers may be using it",
+                named(*site)
+            ),
+            Self::AfterDamage(at, hold) => format!("{at} is too late: by then, {}", hold.cause()),
+            Self::Held(hold) => format!("the brake holds it, because {}", hold.cause()),
+        }
+    }
+}
+
+impl Advice {
+    fn purpose(self) -> String {
+        match self {
+            Self::Promote => "Fail over".to_owned(),
+            Self::PromoteSite(site) => format!("Go on with what {site} has"),
+            Self::PromoteBeforeDamage(_) => "Fail over to before that".to_owned(),
+            Self::PromoteWithDamage(_) | Self::Resume => "It was on purpose".to_owned(),
+            Self::Failback => "Make the other side its replica".to_owned(),
+            Self::Restore(site, _) => format!("Stop the auth servers, and restore {site}"),
+        }
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("driftless ")?;
+        match self {
+            Self::Promote => f.write_str("promote"),
+            Self::PromoteSite(site) => write!(f, "promote --to {site} --source-lost"),
+            Self::PromoteBeforeDamage(Some(at)) => write!(f, "promote --at {at}"),
+            Self::PromoteBeforeDamage(None) => f.write_str("promote --source-lost"),
+            Self::PromoteWithDamage(at) => write!(f, "promote --at {at} --accept-held"),
+            Self::Failback => f.write_str("failback"),
+            Self::Resume => f.write_str("resume"),
+            Self::Restore(site, at) => {
+                write!(f, "restore --to {site} --force --servers-stopped")?;
+                at.iter().try_for_each(|at| write!(f, " --at {at}"))
+            }
+        }
+    }
+}

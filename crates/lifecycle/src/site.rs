@@ -1,0 +1,146 @@
+//! The two sites of a pipeline, and how a record names one of them.
+
+use std::fmt;
+use std::ops::{Index, IndexMut};
+
+use serde::{Deserialize, Serialize};
+
+/// A side of the configuration as it is written, whichever way the data flows now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Site {
+    /// The backend under `src`.
+    Src,
+    /// The backend under `dst`.
+    Dst,
+}
+
+impl Site {
+    /// Both sites.
+    pub const BOTH: [Self; 2] = [Self::Src, Self::Dst];
+
+    /// Returns the opposite site.
+    #[must_use]
+    pub fn other(self) -> Self {
+        match self {
+            Self::Src => Self::Dst,
+            Self::Dst => Self::Src,
+        }
+    }
+}
+
+/// Writes the site's key in the configuration, which is also its value for `--to`.
+impl fmt::Display for Site {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// One value for each [`Site`], which indexes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BySite<T> {
+    /// That of [`Site::Src`].
+    pub src: T,
+    /// That of [`Site::Dst`].
+    pub dst: T,
+}
+
+impl<T> BySite<T> {
+    /// Calls `value` for each site.
+    pub fn from_fn(mut value: impl FnMut(Site) -> T) -> Self {
+        Self {
+            src: value(Site::Src),
+            dst: value(Site::Dst),
+        }
+    }
+}
+
+impl<T> Index<Site> for BySite<T> {
+    type Output = T;
+
+    fn index(&self, site: Site) -> &T {
+        match site {
+            Site::Src => &self.src,
+            Site::Dst => &self.dst,
+        }
+    }
+}
+
+impl<T> IndexMut<Site> for BySite<T> {
+    fn index_mut(&mut self, site: Site) -> &mut T {
+        match site {
+            Site::Src => &mut self.src,
+            Site::Dst => &mut self.dst,
+        }
+    }
+}
+
+/// The sites of one pipeline, as one configuration file names them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SitePair {
+    /// The pipeline's name.
+    pub pipeline: String,
+    /// The backend and the address of each site, as messages show them. They hold no secret.
+    pub addresses: BySite<String>,
+}
+
+/// Names a site, so that a reader with another or an edited file can tell which one is meant.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SiteLocation {
+    /// The sites of the writer's file.
+    #[serde(flatten)]
+    pub pair: SitePair,
+    /// The one that is meant.
+    pub site: Site,
+}
+
+impl SiteLocation {
+    /// Returns the address that the site had for the writer.
+    pub fn address(&self) -> &str {
+        &self.pair.addresses[self.site]
+    }
+
+    pub(crate) fn peer_address(&self) -> &str {
+        &self.pair.addresses[self.site.other()]
+    }
+}
+
+impl SitePair {
+    /// Returns the location of one of these sites.
+    pub fn location(&self, site: Site) -> SiteLocation {
+        SiteLocation {
+            pair: self.clone(),
+            site,
+        }
+    }
+
+    /// Returns the site that has this address.
+    pub fn site_at(&self, address: &str) -> Option<Site> {
+        Site::BOTH
+            .into_iter()
+            .find(|site| self.addresses[*site] == address)
+    }
+
+    /// Returns which of these sites `location` means; `None` for a third one.
+    ///
+    /// The address decides, because an operator may swap `src` and `dst`. A site may also get a
+    /// new address, so the same key of a pipeline of the same name counts too, unless the former
+    /// peer stands there now.
+    pub fn find(&self, location: &SiteLocation) -> Option<Site> {
+        let same_key = &self.addresses[location.site];
+        if same_key == location.address() {
+            return Some(location.site);
+        }
+
+        let has_moved =
+            self.pipeline == location.pair.pipeline && same_key != location.peer_address();
+        self.site_at(location.address())
+            .or(has_moved.then_some(location.site))
+    }
+
+    /// Whether `other` is this pair, perhaps under another name or with other addresses.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let is_ours = |site: &Site| self.site_at(&other.addresses[*site]).is_some();
+        self.pipeline == other.pipeline || Site::BOTH.iter().all(is_ours)
+    }
+}

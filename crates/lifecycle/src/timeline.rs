@@ -1,0 +1,119 @@
+//! Timelines, as in PostgreSQL: each promotion and each restore begins a new history.
+//!
+//! Invariant: a timeline wins only over those that it names. Neither a clock nor its number
+//! decides, because two operators who cannot see each other would both have the latest.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::site::SiteLocation;
+
+/// The random id of a timeline. Shown as 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TimelineId(pub u64);
+
+impl TimelineId {
+    /// Timeline 1, on which every source begins.
+    pub const INITIAL: Self = Self(0);
+}
+
+impl fmt::Display for TimelineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// One history of a cluster, with one primary. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Timeline {
+    id: TimelineId,
+    number: u64,
+    fork: Option<Fork>,
+    /// Transitive. Grows by about 20 bytes with each promotion.
+    supersedes: BTreeSet<TimelineId>,
+}
+
+/// How a timeline began.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Fork {
+    /// The timeline from which its first state came.
+    pub parent: TimelineId,
+    /// The time of that state, if it was not the newest one to be had.
+    pub rewound_to: Option<Timestamp>,
+    /// When the command ran, by its machine's clock.
+    pub began: Timestamp,
+    /// The command.
+    pub cause: ForkCause,
+    /// The new primary, in the file of that command.
+    pub location: SiteLocation,
+    /// The id of the Teleport cluster; `None` for other data.
+    pub cluster: Option<String>,
+}
+
+/// The command that began a timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ForkCause {
+    /// `promote`.
+    Promotion,
+    /// `restore`.
+    Restore,
+    /// A copy with `--overwrite-live-cluster`, which has undone one of these.
+    Overwrite,
+}
+
+impl Timeline {
+    /// The timeline of a source that was never promoted.
+    pub const INITIAL: Self = Self {
+        id: TimelineId::INITIAL,
+        number: 1,
+        fork: None,
+        supersedes: BTreeSet::new(),
+    };
+
+    /// Begins a timeline that supersedes all that are `known`, and all that these supersede.
+    pub(crate) fn after<'t>(
+        known: impl Iterator<Item = &'t Self>,
+        id: TimelineId,
+        fork: Fork,
+    ) -> Self {
+        let mut number = Self::INITIAL.number;
+        let mut supersedes = BTreeSet::from([TimelineId::INITIAL]);
+        for earlier in known {
+            number = number.max(earlier.number);
+            supersedes.insert(earlier.id);
+            supersedes.extend(&earlier.supersedes);
+        }
+        assert!(!supersedes.contains(&id), "a new timeline has a new id");
+
+        Self {
+            id,
+            number: number.saturating_add(1),
+            fork: Some(fork),
+            supersedes,
+        }
+    }
+
+    /// Returns its id.
+    pub fn id(&self) -> TimelineId {
+        self.id
+    }
+
+    /// Returns its number, which is for people: two timelines may have the same.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns how it began; `None` for [`Timeline::INITIAL`].
+    pub fn fork(&self) -> Option<&Fork> {
+        self.fork.as_ref()
+    }
+
+    /// Whether this timeline was begun in the knowledge of `other`, and so replaces it.
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.supersedes.contains(&other.id)
+    }
+}

@@ -1,0 +1,330 @@
+//! Works out which site is primary, from all that the sites, this machine and the backup know.
+
+use serde::{Deserialize, Serialize};
+
+use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
+use crate::site::{BySite, Site, SitePair};
+use crate::timeline::{Timeline, TimelineId};
+
+/// What a site has answered when it was asked for its record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum SiteReading {
+    /// It has this one.
+    Record(Box<SiteRecord>),
+    /// It has none.
+    Absent,
+    /// It has not answered, or was not asked.
+    Unreachable,
+    /// Waiting will not help: the site is behind a topic, or these credentials read only its items.
+    Unreadable,
+}
+
+impl SiteReading {
+    /// Returns the record, if there is one.
+    pub fn record(&self) -> Option<&SiteRecord> {
+        match self {
+            Self::Record(record) => Some(record),
+            _ => None,
+        }
+    }
+
+    /// Whether the site has said what it has.
+    pub fn is_answer(&self) -> bool {
+        matches!(self, Self::Record(_) | Self::Absent)
+    }
+}
+
+impl From<Option<SiteRecord>> for SiteReading {
+    fn from(record: Option<SiteRecord>) -> Self {
+        record.map_or(Self::Absent, |record| Self::Record(record.into()))
+    }
+}
+
+/// All that one process has learned of a cluster's sites.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// The sites, as its file names them.
+    pub pair: SitePair,
+    /// Their answers.
+    pub readings: BySite<SiteReading>,
+    /// What its `state_dir` and the backup remember. A witness may be old, but never lies.
+    pub witnesses: Vec<PrimaryClaim>,
+}
+
+/// How sure a [`Topology`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Certainty {
+    /// Both sites have answered.
+    Known,
+    /// A site has not, and may know a newer timeline. Two sites are no quorum.
+    Unconfirmed,
+    /// Two sites are primary, and the timeline of neither supersedes that of the other.
+    SplitBrain,
+}
+
+/// Which way a cluster's pipelines point. From a promotion until its failback they still point
+/// at the primary, and write nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Direction {
+    /// The site that they read.
+    pub source: Site,
+    /// The current timeline.
+    pub timeline: TimelineId,
+    /// Whether the destination began with an older state of the cluster, and not empty.
+    pub is_seeded: bool,
+}
+
+impl Direction {
+    /// The direction of a file as it is written.
+    pub const INITIAL: Self = Self {
+        source: Site::Src,
+        timeline: TimelineId::INITIAL,
+        is_seeded: false,
+    };
+}
+
+/// The result of [`resolve`].
+#[derive(Clone, Debug)]
+pub struct Topology {
+    pair: SitePair,
+    readings: BySite<SiteReading>,
+    /// One claim for each timeline that counts.
+    known: Vec<PrimaryClaim>,
+    /// The index of the current one. In a split brain, of any that is not superseded.
+    current: usize,
+    primary: Option<Site>,
+    certainty: Certainty,
+}
+
+/// Finds the timelines that no other supersedes, and their primaries.
+pub fn resolve(observation: Observation) -> Topology {
+    let Observation {
+        pair,
+        readings,
+        mut witnesses,
+    } = observation;
+
+    // If both sites are on one timeline, an operator has decided against its rivals.
+    if let (Some(src), Some(dst)) = (readings.src.record(), readings.dst.record())
+        && src.timeline() == dst.timeline()
+    {
+        let agreed = src.timeline();
+        witnesses.retain(|witness| {
+            witness.timeline.supersedes(agreed) || agreed.supersedes(&witness.timeline)
+        });
+    }
+
+    // In the order of their weight: a primary knows best where it is.
+    let mut records: Vec<_> = Site::BOTH
+        .iter()
+        .filter_map(|site| readings[*site].record())
+        .collect();
+    records.sort_by_key(|record| !record.is_primary());
+    let mut claims: Vec<_> = records.iter().map(|record| record.claim.clone()).collect();
+    claims.push(PrimaryClaim {
+        timeline: Timeline::INITIAL,
+        primary: pair.location(Site::Src),
+    });
+    claims.extend(witnesses);
+
+    let mut known: Vec<PrimaryClaim> = Vec::new();
+    let mut leaders = Vec::new();
+    for claim in &claims {
+        if known
+            .iter()
+            .any(|one| one.timeline.id() == claim.timeline.id())
+        {
+            continue;
+        }
+
+        let site = locate(&pair, &readings, &claims, claim.timeline.id());
+        if !claims
+            .iter()
+            .any(|other| other.timeline.supersedes(&claim.timeline))
+        {
+            leaders.push((known.len(), site));
+        }
+        known.push(PrimaryClaim {
+            timeline: claim.timeline.clone(),
+            primary: site.map_or_else(|| claim.primary.clone(), |site| pair.location(site)),
+        });
+    }
+
+    // Only forged records leave no leader.
+    let (current, primary) = leaders.first().copied().unwrap_or_default();
+    // A dump of the primary has its record, too.
+    let is_cloned = Site::BOTH.iter().all(|site| {
+        let record = readings[*site].record();
+        record.is_some_and(|record| {
+            record.is_primary() && *record.timeline() == known[current].timeline
+        })
+    });
+
+    let certainty =
+        if is_cloned || leaders.is_empty() || leaders.iter().any(|(_, site)| *site != primary) {
+            Certainty::SplitBrain
+        } else if readings.src.is_answer() && readings.dst.is_answer() {
+            Certainty::Known
+        } else {
+            Certainty::Unconfirmed
+        };
+
+    let primary = primary.filter(|_| certainty != Certainty::SplitBrain);
+    Topology {
+        pair,
+        readings,
+        known,
+        current,
+        primary,
+        certainty,
+    }
+}
+
+/// Returns the primary of a timeline; `None` if that is a third site.
+fn locate(
+    pair: &SitePair,
+    readings: &BySite<SiteReading>,
+    claims: &[PrimaryClaim],
+    timeline: TimelineId,
+) -> Option<Site> {
+    let role = |site: Site| {
+        let record = readings[site].record()?;
+        (record.timeline().id() == timeline).then_some(record.role)
+    };
+    let named = |claim: &PrimaryClaim| {
+        let site = pair.find(&claim.primary)?;
+        let denies = matches!(role(site), Some(Role::Replica(_) | Role::Demoted));
+        (!denies || pair.addresses[site] == claim.primary.address()).then_some(site)
+    };
+
+    let by_itself = Site::BOTH
+        .into_iter()
+        .find(|site| matches!(role(*site), Some(Role::Primary { .. })));
+    by_itself.or_else(|| {
+        claims
+            .iter()
+            .filter(|claim| claim.timeline.id() == timeline)
+            .find_map(named)
+    })
+}
+
+impl Topology {
+    /// Returns how sure it is.
+    pub fn certainty(&self) -> Certainty {
+        self.certainty
+    }
+
+    /// Returns the primary; `None` in a split brain, and if the cluster has moved to a third site.
+    pub fn primary(&self) -> Option<Site> {
+        self.primary
+    }
+
+    /// Returns the current timeline, and where its primary is.
+    pub fn current(&self) -> &PrimaryClaim {
+        &self.known[self.current]
+    }
+
+    /// Returns the current timeline.
+    pub fn timeline(&self) -> &Timeline {
+        &self.current().timeline
+    }
+
+    /// Returns what a witness should remember: every timeline that counts.
+    pub fn known(&self) -> &[PrimaryClaim] {
+        &self.known
+    }
+
+    /// Returns the sites.
+    pub fn pair(&self) -> &SitePair {
+        &self.pair
+    }
+
+    /// Returns what a site has answered.
+    pub fn reading(&self, site: Site) -> &SiteReading {
+        &self.readings[site]
+    }
+
+    /// Returns the topology in which `site` answers with `reading` instead.
+    #[must_use]
+    pub fn with(&self, site: Site, reading: SiteReading) -> Self {
+        let mut readings = self.readings.clone();
+        readings[site] = reading;
+        resolve(Observation {
+            pair: self.pair.clone(),
+            readings,
+            witnesses: self.known.clone(),
+        })
+    }
+
+    /// Returns the role that the record of `site` gives it on the current timeline.
+    pub fn role(&self, site: Site) -> Option<Role> {
+        let record = self.readings[site].record()?;
+        (record.timeline().id() == self.timeline().id()).then_some(record.role)
+    }
+
+    /// Whether a command has made `site` the primary, and it still is.
+    pub fn is_promoted(&self, site: Site) -> bool {
+        self.primary == Some(site) && self.timeline().fork().is_some()
+    }
+
+    /// Whether a pipeline may write to `site` without a `failback`.
+    pub fn is_replica(&self, site: Site) -> bool {
+        let own = self.readings[site].record().map(SiteRecord::role);
+        if matches!(own, Some(Role::Restoring { .. })) {
+            return false;
+        }
+        if self.primary != Some(site.other()) {
+            return site == Site::Dst && self.is_cascade();
+        }
+
+        match (site, self.role(site), self.timeline().fork()) {
+            (_, Some(Role::Replica(Enrollment::Failback)), _) => true,
+            (Site::Src, ..) => false,
+            (Site::Dst, Some(Role::Replica(Enrollment::Copy)), _) | (Site::Dst, _, None) => true,
+            // The operator has written the file since, to copy the new primary.
+            (Site::Dst, _, Some(fork)) => {
+                let is_new_site = fork.location.peer_address() != self.pair.addresses.dst
+                    && !matches!(own, Some(Role::Primary { .. } | Role::Demoted));
+                fork.location.site == Site::Dst || is_new_site
+            }
+        }
+    }
+
+    /// Whether `src` is itself the replica of a third site, and `dst` may follow it.
+    pub(crate) fn is_cascade(&self) -> bool {
+        self.primary.is_none()
+            && self.certainty != Certainty::SplitBrain
+            && self.readings.dst.record().is_none()
+            && (matches!(self.role(Site::Src), Some(Role::Replica(_)))
+                || self.readings.src == SiteReading::Unreachable)
+    }
+
+    /// Returns which way the pipelines point. Their destination is what plain `promote` promotes.
+    pub fn direction(&self) -> Direction {
+        let source = match self.primary {
+            None => Site::Src,
+            Some(primary) => {
+                let has_replica = self.timeline().fork().is_none()
+                    || self.is_replica(primary.other())
+                    || self.role(primary) == Some(Role::Primary { has_replica: true });
+                if has_replica {
+                    primary
+                } else {
+                    primary.other()
+                }
+            }
+        };
+        self.direction_from(source)
+    }
+
+    /// Returns the direction in which `source` is read.
+    pub fn direction_from(&self, source: Site) -> Direction {
+        let is_seeded = self.role(source.other()) == Some(Role::Replica(Enrollment::Failback))
+            || !self.is_replica(source.other());
+        Direction {
+            source,
+            timeline: self.timeline().id(),
+            is_seeded,
+        }
+    }
+}

@@ -1,0 +1,613 @@
+//! Decides what each command does.
+//!
+//! Invariant: a process may die after any action, and the same command then finishes the work. One
+//! [`Action::Record`] is the commit point of each transition.
+
+use std::fmt;
+
+use driftless_core::model::{Damage, Hold};
+use jiff::Timestamp;
+
+use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
+use crate::refusal::Refusal;
+use crate::site::{BySite, Site};
+use crate::timeline::{Fork, ForkCause, Timeline, TimelineId};
+use crate::topology::{Certainty, SiteReading, Topology};
+
+/// What an operator, or a running pipeline, asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Command {
+    /// `run` asks what there is to do.
+    Run,
+    /// A pipeline goes on writing to this site, from its checkpoint.
+    Follow(Site),
+    /// A pipeline is about to make this site equal to the other: a first copy, a resync or a repair.
+    Copy(Site),
+    /// `promote`.
+    Promote {
+        /// The new primary.
+        to: Site,
+        /// The time whose state it gets; `None` for the newest good one.
+        at: Option<Timestamp>,
+    },
+    /// `failback`.
+    Failback,
+    /// `resume`.
+    Resume,
+    /// `restore` into one of the two sites.
+    Restore {
+        /// The new primary.
+        to: Site,
+        /// The time whose state it gets; `None` for the end of the history.
+        at: Option<Timestamp>,
+        /// The timeline whose history is read.
+        from: TimelineId,
+    },
+    /// `forget`.
+    Forget,
+    /// `gate`, for the auth servers of this site.
+    Gate(Site),
+    /// `backup`.
+    Backup,
+}
+
+/// What the items of a site show.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiteContent {
+    /// They were not read.
+    #[default]
+    Unknown,
+    /// The cluster, with its name and its authorities.
+    Intact,
+    /// Nothing, a ruin, or another cluster.
+    Lost,
+}
+
+/// What a decision needs beside the topology.
+#[derive(Clone, Debug)]
+pub struct Evidence {
+    /// What each site holds.
+    pub content: BySite<SiteContent>,
+    /// The id of the Teleport cluster that would become the primary.
+    pub cluster: Option<String>,
+    /// The replica's hold, if it waits for a decision.
+    pub hold: Option<Hold>,
+    /// Whether a promotion can give the replica an earlier state: only that of a cluster, without a topic.
+    pub can_rewind: bool,
+    /// A random id for a timeline that may begin.
+    pub fresh_id: TimelineId,
+    /// The time. It is recorded for people, and decides nothing.
+    pub now: Timestamp,
+}
+
+/// The options that override a refusal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Overrides {
+    /// `--source-lost`.
+    pub source_lost: bool,
+    /// `--accept-held`.
+    pub accept_held: bool,
+    /// `--overwrite-live-cluster`.
+    pub overwrite_live_cluster: bool,
+}
+
+/// One step of a command. The steps are carried out in order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Action {
+    /// Write the site's record, if it still has the one that was read. Otherwise the command fails.
+    Record(Site, Box<SiteRecord>),
+    /// The same for a site that only learns what is decided. The command goes on if that fails.
+    Inform(Site, Box<SiteRecord>),
+    /// Claim the pipelines that write to the site, so that no earlier process can.
+    Fence(Site),
+    /// Fence them, and remove their checkpoints and holds from the site.
+    Release(Site),
+    /// Accept the damage that the site's hold names.
+    AcceptHold(Site),
+    /// Give the site the state that the primary had at this time.
+    Rewind(Site, Timestamp),
+    /// Give the site the last changes that can be had, through the brake.
+    CatchUp(Site),
+    /// Give the site the state from the history.
+    Restore(Site),
+    /// Replicate to the site.
+    ReplicateTo(Site),
+    /// Back up the site, and keep its history.
+    Protect(Site),
+    /// Let auth servers start on the site.
+    OpenGate(Site),
+}
+
+/// Writes the step for a dry run.
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Record(site, record) | Self::Inform(site, record) => {
+                let role = match record.role {
+                    Role::Primary { .. } => "primary",
+                    Role::Replica(_) => "replica",
+                    Role::Demoted => "demoted",
+                    Role::Restoring { .. } => "restoring",
+                };
+                write!(
+                    f,
+                    "record {site} as {role} on timeline {}",
+                    record.timeline().number()
+                )
+            }
+            Self::Fence(site) => write!(f, "fence the writers of {site}"),
+            Self::Release(site) => write!(f, "remove the checkpoints from {site}"),
+            Self::AcceptHold(_) => f.write_str("accept the held changes"),
+            Self::Rewind(site, at) => write!(f, "rewind {site} to {at}"),
+            Self::CatchUp(site) => write!(f, "apply the last changes to {site}"),
+            Self::Restore(site) => write!(f, "restore {site}"),
+            Self::ReplicateTo(site) => write!(f, "replicate to {site}"),
+            Self::Protect(site) => write!(f, "back up {site}"),
+            Self::OpenGate(site) => write!(f, "open the gate of {site}"),
+        }
+    }
+}
+
+/// Returns what `command` does.
+///
+/// # Errors
+/// Why it does nothing at all.
+pub fn decide(
+    topology: &Topology,
+    evidence: &Evidence,
+    command: Command,
+    overrides: Overrides,
+) -> Result<Vec<Action>, Refusal> {
+    let decision = Decision {
+        topology,
+        evidence,
+        overrides,
+    };
+
+    match command {
+        Command::Run => decision.run(),
+        Command::Follow(to) => decision.follow(to),
+        Command::Copy(to) => decision.copy(to),
+        Command::Promote { to, at } => decision.promote(to, at),
+        Command::Failback => decision.failback(),
+        Command::Resume => decision.resume(),
+        Command::Restore { to, at, from } => decision.restore(to, at, from),
+        Command::Forget => decision.forget(),
+        Command::Gate(site) => decision.gate(site),
+        Command::Backup => Ok(vec![Action::Protect(decision.source()?)]),
+    }
+}
+
+struct Decision<'a> {
+    topology: &'a Topology,
+    evidence: &'a Evidence,
+    overrides: Overrides,
+}
+
+type Decided = Result<Vec<Action>, Refusal>;
+
+impl Decision<'_> {
+    /// Never promotes, and overwrites nothing but a replica.
+    fn run(&self) -> Decided {
+        self.refuse_foreign_primary()?;
+        let source = self.source()?;
+
+        let mut actions = self.repairs();
+        actions.push(match self.topology.is_replica(source.other()) {
+            true => Action::ReplicateTo(source.other()),
+            false => Action::Protect(source),
+        });
+        Ok(actions)
+    }
+
+    fn follow(&self, to: Site) -> Decided {
+        self.require_answer(to)?;
+        self.refuse_foreign_primary()?;
+        self.refuse_restoring(to)?;
+        let source = self.source()?;
+
+        match self.topology.timeline().fork() {
+            _ if self.topology.is_replica(to) => Ok(vec![Action::ReplicateTo(to)]),
+            Some(fork) if source == to => Err(Refusal::Primary(to, fork.began)),
+            None => Err(Refusal::NeverPromoted),
+            Some(_) => Err(Refusal::NoReplica(to)),
+        }
+    }
+
+    fn copy(&self, to: Site) -> Decided {
+        self.require_answer(to)?;
+        let claim = match self.follow(to) {
+            Ok(_) => self.topology.current().clone(),
+            Err(_) if self.overrides.overwrite_live_cluster => self.claim_for_overwrite(to)?,
+            Err(refusal) => return Err(refusal),
+        };
+
+        // Only the source may know that a destination has lost the record of its promotion.
+        if *self.topology.reading(to.other()) == SiteReading::Unreachable {
+            return Err(Refusal::Unreachable(to.other()));
+        }
+
+        let is_recorded = match self.topology.reading(to).record() {
+            Some(own) => *own.timeline() == claim.timeline && matches!(own.role, Role::Replica(_)),
+            None => claim.timeline.fork().is_none() || self.topology.is_cascade(),
+        };
+        let enrollment = match to {
+            Site::Src => Enrollment::Failback,
+            Site::Dst => Enrollment::Copy,
+        };
+
+        let mut actions = Vec::new();
+        if !is_recorded {
+            actions.push(Action::Record(
+                to,
+                record(&claim, Role::Replica(enrollment)),
+            ));
+        }
+        actions.push(Action::ReplicateTo(to));
+        Ok(actions)
+    }
+
+    /// Returns the timeline that `to` follows once it is overwritten: that of its source, or a
+    /// new one if that was superseded.
+    fn claim_for_overwrite(&self, to: Site) -> Result<PrimaryClaim, Refusal> {
+        let source = to.other();
+        self.refuse_restoring(source)?;
+
+        let is_superseded = |timeline| self.timelines().any(|other| other.supersedes(timeline));
+        Ok(match self.topology.reading(source).record() {
+            Some(own) if own.is_primary() && !is_superseded(own.timeline()) => PrimaryClaim {
+                timeline: own.timeline().clone(),
+                primary: self.topology.pair().location(source),
+            },
+            _ => self.begin_timeline(source, ForkCause::Overwrite, self.timeline_in(source), None),
+        })
+    }
+
+    fn promote(&self, to: Site, at: Option<Timestamp>) -> Decided {
+        self.require_answer(to)?;
+        self.refuse_restoring(to)?;
+
+        if self.topology.primary() == Some(to) {
+            match self.topology.timeline().fork() {
+                Some(fork) => return self.finish_promotion(to, fork, at),
+                None if self.evidence.content[to.other()] == SiteContent::Intact => {
+                    return Err(Refusal::NeverPromoted);
+                }
+                // The other site may have taken the only record of a promotion with it.
+                None => {}
+            }
+        }
+
+        let follows = self.follow(to);
+        if let Err(refusal) = &follows
+            && !self.overrides.source_lost
+        {
+            return Err(match refusal {
+                Refusal::NoReplica(site) => Refusal::Outdated(*site),
+                other => other.clone(),
+            });
+        }
+
+        let mut actions = Vec::new();
+        let rewound_to = self.recovery_point(at)?;
+        match (rewound_to, &self.evidence.hold) {
+            (Some(at), _) => actions.push(Action::Rewind(to, at)),
+            (None, _) if follows.is_err() => {}
+            (None, None) => actions.push(Action::CatchUp(to)),
+            (None, Some(_)) if self.overrides.accept_held => {
+                actions.extend([Action::AcceptHold(to), Action::CatchUp(to)])
+            }
+            (None, Some(_)) => {}
+        }
+
+        actions.push(Action::Fence(to));
+        actions.extend(self.make_primary(&self.begin_timeline(
+            to,
+            ForkCause::Promotion,
+            self.timeline_in(to),
+            rewound_to,
+        )));
+        actions.push(Action::Release(to));
+        Ok(actions)
+    }
+
+    /// Returns the time to which a promotion rewinds the replica, if it does.
+    fn recovery_point(&self, at: Option<Timestamp>) -> Result<Option<Timestamp>, Refusal> {
+        let Some(hold) = &self.evidence.hold else {
+            return Ok(at);
+        };
+
+        match at {
+            // The replica is half rewound, so it has no newest state.
+            None if hold.damage == Damage::Rewind => Ok(hold.before),
+            _ if self.overrides.accept_held => Ok(at),
+            None => Ok(hold.before.filter(|_| self.evidence.can_rewind)),
+            Some(at) if at > hold.before.unwrap_or(hold.since) => {
+                Err(Refusal::AfterDamage(at, hold.clone().into()))
+            }
+            Some(_) => Ok(at),
+        }
+    }
+
+    /// Repeats what follows the commit point. The gate could have opened, so no item changes.
+    fn finish_promotion(&self, to: Site, fork: &Fork, at: Option<Timestamp>) -> Decided {
+        if let Some(at) = at.filter(|at| fork.rewound_to != Some(*at)) {
+            return Err(Refusal::TooLateToRewind(to, at));
+        }
+        self.refuse_lost(to)?;
+
+        let mut actions = self.repairs();
+        actions.push(Action::Release(to));
+        Ok(actions)
+    }
+
+    fn failback(&self) -> Decided {
+        Site::BOTH
+            .into_iter()
+            .try_for_each(|site| self.require_answer(site))?;
+        let primary = self.primary()?;
+        let replica = primary.other();
+        if self.topology.timeline().fork().is_none() {
+            self.refuse_restoring(replica)?;
+            return Err(Refusal::NeverPromoted);
+        }
+        self.refuse_lost(primary)?;
+
+        let current = self.topology.current();
+        let mut actions = Vec::new();
+        let is_enrolled = matches!(self.topology.role(replica), Some(Role::Replica(_)));
+        if !(is_enrolled && self.topology.is_replica(replica)) {
+            // A checkpoint of another timeline says nothing about this one.
+            actions.push(Action::Release(replica));
+            actions.push(Action::Record(
+                replica,
+                record(current, Role::Replica(Enrollment::Failback)),
+            ));
+        }
+
+        let protected = Role::Primary { has_replica: true };
+        if self.topology.role(primary) != Some(protected) {
+            actions.push(Action::Record(primary, record(current, protected)));
+        }
+        actions.push(Action::ReplicateTo(replica));
+        Ok(actions)
+    }
+
+    fn resume(&self) -> Decided {
+        let replica = self.destination();
+        self.require_answer(replica)?;
+
+        // A hold at the primary has come back with a dump, and holds nothing.
+        if self.evidence.hold.is_none() || self.topology.primary() == Some(replica) {
+            return Ok(Vec::new());
+        }
+        self.follow(replica)?;
+        Ok(vec![Action::AcceptHold(replica)])
+    }
+
+    fn restore(&self, to: Site, at: Option<Timestamp>, from: TimelineId) -> Decided {
+        self.require_answer(to)?;
+
+        let mut actions = vec![
+            Action::Record(
+                to,
+                record(self.topology.current(), Role::Restoring { to: at }),
+            ),
+            Action::Release(to),
+        ];
+        // The other site may be the last good copy, and must not follow a half-written one.
+        if self.topology.reading(to.other()).is_answer() {
+            actions.push(Action::Fence(to.other()));
+        }
+        actions.push(Action::Restore(to));
+        actions.extend(self.make_primary(&self.begin_timeline(to, ForkCause::Restore, from, at)));
+        Ok(actions)
+    }
+
+    /// The sites keep their records: these protect the primary from any later file.
+    fn forget(&self) -> Decided {
+        let site = self.destination();
+        self.require_answer(site)?;
+        Site::BOTH
+            .into_iter()
+            .try_for_each(|site| self.refuse_restoring(site))?;
+
+        match &self.evidence.hold {
+            Some(hold) if self.topology.primary() != Some(site) => {
+                Err(Refusal::Held(hold.clone().into()))
+            }
+            _ => Ok(vec![Action::Release(site)]),
+        }
+    }
+
+    /// Opens without the other site: a lost region must never keep the primary from restarting.
+    fn gate(&self, site: Site) -> Decided {
+        self.require_answer(site)?;
+        self.refuse_restoring(site)?;
+
+        if self.topology.is_replica(site) {
+            return Err(Refusal::StillReplica(site));
+        }
+        if self.primary()? != site {
+            return Err(Refusal::NoReplica(site));
+        }
+        self.refuse_lost(site)?;
+        Ok(vec![Action::OpenGate(site)])
+    }
+
+    /// Brings lost and outdated records up to date. Changes no role.
+    fn repairs(&self) -> Vec<Action> {
+        let topology = self.topology;
+        let (Some(primary), Some(fork)) = (topology.primary(), topology.timeline().fork()) else {
+            return Vec::new();
+        };
+        let mut actions = Vec::new();
+
+        let has_lost_record = match topology.reading(primary) {
+            SiteReading::Record(_) => !matches!(topology.role(primary), Some(Role::Primary { .. })),
+            // A source that was never promoted gets no record (P8).
+            SiteReading::Absent => fork.cause != ForkCause::Overwrite,
+            SiteReading::Unreachable | SiteReading::Unreadable => false,
+        };
+        if has_lost_record && self.evidence.content[primary] == SiteContent::Intact {
+            let has_replica =
+                topology.role(primary.other()) == Some(Role::Replica(Enrollment::Failback));
+            actions.push(Action::Inform(
+                primary,
+                record(topology.current(), Role::Primary { has_replica }),
+            ));
+        }
+
+        if topology
+            .reading(primary.other())
+            .record()
+            .is_some_and(SiteRecord::is_primary)
+        {
+            actions.push(Action::Inform(
+                primary.other(),
+                record(topology.current(), Role::Demoted),
+            ));
+        }
+        actions
+    }
+
+    fn begin_timeline(
+        &self,
+        site: Site,
+        cause: ForkCause,
+        parent: TimelineId,
+        rewound_to: Option<Timestamp>,
+    ) -> PrimaryClaim {
+        let primary = self.topology.pair().location(site);
+        let fork = Fork {
+            parent,
+            rewound_to,
+            began: self.evidence.now,
+            cause,
+            location: primary.clone(),
+            cluster: self.evidence.cluster.clone(),
+        };
+
+        PrimaryClaim {
+            timeline: Timeline::after(self.timelines(), self.evidence.fresh_id, fork),
+            primary,
+        }
+    }
+
+    /// Commits a new timeline at its primary, and then shuts the gate of the other site.
+    fn make_primary(&self, claim: &PrimaryClaim) -> Vec<Action> {
+        let site = claim.primary.site;
+        let other = site.other();
+        let mut actions = vec![Action::Record(
+            site,
+            record(claim, Role::Primary { has_replica: false }),
+        )];
+
+        let role = match self.topology.reading(other) {
+            // A file may name the primary of another cluster by mistake.
+            SiteReading::Record(own) if self.is_foreign(own) => None,
+            SiteReading::Record(own) if matches!(own.role, Role::Restoring { .. }) => {
+                Some(own.role)
+            }
+            SiteReading::Record(_) => Some(Role::Demoted),
+            SiteReading::Absent
+                if other == Site::Dst && self.evidence.content.dst == SiteContent::Intact =>
+            {
+                Some(Role::Demoted)
+            }
+            _ => None,
+        };
+        actions.extend(role.map(|role| Action::Inform(other, record(claim, role))));
+        actions
+    }
+
+    fn is_foreign(&self, record: &SiteRecord) -> bool {
+        let theirs = record
+            .timeline()
+            .fork()
+            .and_then(|fork| fork.cluster.as_ref());
+        theirs
+            .zip(self.evidence.cluster.as_ref())
+            .is_some_and(|(theirs, ours)| theirs != ours)
+    }
+
+    /// Returns the timeline whose items a site holds.
+    fn timeline_in(&self, site: Site) -> TimelineId {
+        let Some(own) = self.topology.reading(site).record() else {
+            return TimelineId::INITIAL;
+        };
+        match own.timeline().fork() {
+            Some(fork) if own.role == Role::Demoted => fork.parent,
+            _ => own.timeline().id(),
+        }
+    }
+
+    fn timelines(&self) -> impl Iterator<Item = &Timeline> {
+        self.topology.known().iter().map(|claim| &claim.timeline)
+    }
+
+    fn destination(&self) -> Site {
+        self.topology.direction().source.other()
+    }
+
+    /// Returns the site that has the cluster's current state.
+    fn source(&self) -> Result<Site, Refusal> {
+        if self.topology.is_cascade() {
+            return Ok(Site::Src);
+        }
+        self.primary()
+    }
+
+    fn primary(&self) -> Result<Site, Refusal> {
+        match self.topology.primary() {
+            Some(site) => self.refuse_restoring(site).map(|()| site),
+            None if self.topology.certainty() == Certainty::SplitBrain => Err(Refusal::SplitBrain),
+            None => Err(Refusal::MovedAway(
+                self.topology.current().primary.address().to_owned(),
+            )),
+        }
+    }
+
+    fn require_answer(&self, site: Site) -> Result<(), Refusal> {
+        match self.topology.reading(site).is_answer() {
+            true => Ok(()),
+            false => Err(Refusal::Unreachable(site)),
+        }
+    }
+
+    fn refuse_restoring(&self, site: Site) -> Result<(), Refusal> {
+        match self.topology.reading(site).record().map(SiteRecord::role) {
+            Some(Role::Restoring { to }) => Err(Refusal::Restoring(site, to)),
+            _ => Ok(()),
+        }
+    }
+
+    fn refuse_lost(&self, primary: Site) -> Result<(), Refusal> {
+        match self.evidence.content[primary] {
+            SiteContent::Lost => Err(Refusal::PrimaryLost(primary)),
+            SiteContent::Intact | SiteContent::Unknown => Ok(()),
+        }
+    }
+
+    /// Fails if `dst` is a primary that has nothing to do with `src`: the file is a mistake.
+    fn refuse_foreign_primary(&self) -> Result<(), Refusal> {
+        let topology = self.topology;
+        if let Some(own) = topology.reading(Site::Dst).record()
+            && let Some(fork) = own.timeline().fork()
+            && own.is_primary()
+            && !topology.pair().is_same(&own.claim.primary.pair)
+            && topology.primary() != Some(Site::Src)
+            && !topology.is_replica(Site::Src)
+        {
+            return Err(Refusal::ForeignPrimary(fork.began));
+        }
+        Ok(())
+    }
+}
+
+fn record(claim: &PrimaryClaim, role: Role) -> Box<SiteRecord> {
+    Box::new(SiteRecord {
+        role,
+        claim: claim.clone(),
+    })
+}

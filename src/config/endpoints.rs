@@ -1,0 +1,66 @@
+//! Opens the sides and the backup that a configuration names. Connects to nothing.
+
+use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint};
+use driftless_core::error::Result;
+use driftless_journal::backup::Repository;
+
+use crate::config::{Backup, Config, Destination, Pipeline};
+
+impl Config {
+    /// Opens the source of a pipeline, without its filters. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config if the settings of `src` are wrong.
+    pub fn open_source(&self, pipeline: &Pipeline<impl Destination>) -> Result<SourceEndpoint> {
+        pipeline
+            .src
+            .open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
+    }
+
+    /// Opens the destination of a pipeline. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config if the settings of `dst` are wrong.
+    pub fn open_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
+        pipeline
+            .dst
+            .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
+    }
+
+    /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
+    pub(crate) fn open_source_as_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
+        let options = pipeline_options(self, pipeline, &pipeline.name);
+        pipeline.src.open_sink(&PipelineOptions {
+            source: &*pipeline.dst,
+            sink: Some(&*pipeline.src),
+            ..options
+        })
+    }
+}
+
+impl Backup {
+    /// Opens the backup. Connects to nothing.
+    pub(crate) fn open(&self) -> Result<Repository> {
+        Repository::open(self.location.clone(), self.keys.clone())
+    }
+}
+
+fn pipeline_options<'a>(
+    config: &Config,
+    pipeline: &'a Pipeline<impl Destination>,
+    name: &'a str,
+) -> PipelineOptions<'a> {
+    PipelineOptions {
+        name,
+        source: &*pipeline.src,
+        sink: pipeline.dst.settings(),
+        state_dir: config.state_dir.join(&pipeline.name),
+        memory: config.memory_of_one(),
+        parallel: pipeline.parallel,
+        max_retained: pipeline.max_retained,
+        manage: pipeline.manage,
+        readers: pipeline.shares.len(),
+        journaled: pipeline.is_journaled(),
+        heartbeat_prefix: driftless_teleport::guard::AUTH_SERVERS,
+    }
+}

@@ -1,0 +1,141 @@
+//! How a command borrows a cluster from the `run` of its machine.
+//!
+//! The command locks the file `command` in the cluster's folder. The controller leaves the cluster
+//! alone while that is locked. The kernel releases the lock, so replication goes on after every
+//! refusal, and after `kill -9`.
+//!
+//! The controller in turn shares a lock on `term` while it works on the cluster. Each takes its own
+//! lock before it looks at the other's, so they never both go ahead.
+
+use std::collections::BTreeSet;
+use std::fs::{File, TryLockError};
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::Limits;
+
+use crate::config::Config;
+use crate::ops::owner::{self, Ownership};
+use crate::ops::shared;
+use crate::state_dir::{StateDir, unusable};
+
+const COMMAND: &str = "command";
+const TERM: &str = "term";
+
+const MAKE_WAY: &str = "the running process to finish its writes";
+
+/// How often to poll a lock.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Keeps the controller of this machine from some clusters, until it is dropped.
+pub(crate) struct CommandLock {
+    _files: Vec<File>,
+}
+
+impl CommandLock {
+    /// Takes the clusters of `config`, and those that share a journal with one. Returns when their
+    /// pipelines have stopped.
+    ///
+    /// # Errors
+    /// Transient, if another command has one, or if the running process does not let go.
+    pub(crate) async fn take(config: &Config) -> Result<Self> {
+        let limits = &config.timing.limits;
+        let mut folders = BTreeSet::new();
+        for pipeline in &config.pipelines {
+            folders.extend(shared::folders(config, pipeline));
+            folders.insert(StateDir::new(&config.state_dir, pipeline.cluster_name()));
+        }
+
+        let mut files = Vec::new();
+        for folder in &folders {
+            folder.make()?;
+            let busy = || {
+                Error::transient(
+                    "another command of this machine works on the cluster; let it end, and try again",
+                )
+            };
+            files.push(
+                waiting(
+                    "another command to end",
+                    poll(limits, || try_lock(folder, COMMAND)),
+                )
+                .await?
+                .ok_or_else(busy)?,
+            );
+        }
+
+        for folder in &folders {
+            waiting(MAKE_WAY, poll(limits, || try_lock(folder, TERM)))
+                .await?
+                .ok_or_else(|| stuck(folder))?;
+            drop(own(folder, limits).await?);
+            let closed = poll(limits, || Ok(folder.lock_journals().ok())).await?;
+            closed.ok_or_else(|| {
+                let folder = folder.dir().display();
+                Error::config(format!("a process still writes the journal in {folder}; stop the service, and try again"))
+            })?;
+        }
+        Ok(Self { _files: files })
+    }
+}
+
+/// Keeps commands waiting until the result is dropped. Returns `None` if one has the cluster already.
+///
+/// # Errors
+/// Config, if the folder cannot be used.
+pub(super) fn begin_term(folder: &StateDir) -> Result<Option<File>> {
+    folder.make()?;
+    let file = folder.open(TERM)?;
+    match file.try_lock_shared() {
+        Ok(()) => Ok((!is_held(folder)).then_some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(unusable("lock", &folder.file(TERM), error)),
+    }
+}
+
+/// Whether a command has the cluster with this folder.
+pub(super) fn is_held(folder: &StateDir) -> bool {
+    let file = File::open(folder.file(COMMAND));
+    file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Makes this process the owner of a pipeline, once the controller has yielded to its
+/// [`CommandLock`].
+///
+/// # Errors
+/// Transient, if that does not happen.
+pub(crate) async fn own(folder: &StateDir, limits: &Limits) -> Result<Ownership> {
+    let acquired = poll(limits, || owner::acquire(folder));
+    waiting(MAKE_WAY, acquired)
+        .await?
+        .ok_or_else(|| stuck(folder))
+}
+
+fn stuck(folder: &StateDir) -> Error {
+    Error::transient(format!(
+        "the process that runs this pipeline does not make way; find it with `fuser {}/*`, end it, and try again",
+        folder.dir().display()
+    ))
+}
+
+fn try_lock(folder: &StateDir, name: &str) -> Result<Option<File>> {
+    let file = folder.open(name)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(unusable("lock", &folder.file(name), error)),
+    }
+}
+
+/// Repeats `attempt` until it has a result, for at most `Limits::progress`.
+async fn poll<T>(limits: &Limits, attempt: impl Fn() -> Result<Option<T>>) -> Result<Option<T>> {
+    let begun = Instant::now();
+    loop {
+        let result = attempt()?;
+        if result.is_some() || begun.elapsed() >= limits.progress {
+            return Ok(result);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,542 @@
+//! The loop of `run`: observe, resolve, and do what the topology asks, until that changes.
+//!
+//! Each such stretch is a *term*. It opens its pipelines anew, as a new process would, so nothing
+//! of one direction survives into the next. The controller never promotes, and overwrites nothing
+//! but a replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::backoff;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Slice;
+use driftless_engine::reason::Reason;
+use driftless_engine::report;
+use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_lifecycle::{Action, Certainty, Command, Direction, Refusal, Site, SiteReading};
+use futures_util::future::{join_all, try_join_all};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Config;
+use crate::config::Pipeline;
+use crate::daemon::{command_lock, protect};
+use crate::ops::run::{Pipelines, Roster, RosterEntry};
+use crate::ops::work::Stops;
+use crate::recovery::direction::{self, Directions};
+use crate::recovery::execute::Receipts;
+use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::sites::ClusterSites;
+
+/// How often to look for a command of this machine, and for a pipeline that has failed.
+const POLL: Duration = Duration::from_millis(100);
+
+/// LIMIT: the longest pause before a failed pipeline is tried again. Each try interrupts the others.
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// What the controller does for one cluster during a term.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Duty {
+    Replicate,
+    /// Keeps the history and the backup of a primary that has no replica. Holds the reason.
+    Protect(String),
+    /// Does nothing until an operator has decided. Holds the reason.
+    Wait(String),
+    /// Leaves the cluster to a command of this machine.
+    Yield,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Assignment {
+    duty: Duty,
+    direction: Direction,
+}
+
+/// The assignment of each of the controller's clusters.
+#[derive(Clone)]
+struct Plan {
+    assignments: Vec<Assignment>,
+    /// Whether no site that could be asked has yet to answer.
+    is_confirmed: bool,
+}
+
+/// Whom a plan asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Inquiry {
+    Brief,
+    Sites,
+    SitesAndBackup,
+}
+
+/// Runs the pipelines of one file.
+pub(crate) struct Controller {
+    written: Config,
+    clusters: Vec<ClusterSites>,
+    /// They outlive the terms, so that the terminal can show them.
+    statuses: BTreeMap<String, StatusHandle>,
+    roster: watch::Sender<Roster>,
+    /// How many terms in a row have had a pipeline that failed.
+    failed_terms: u32,
+}
+
+impl Controller {
+    /// Opens every pipeline, to find mistakes in the file. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config, for the first pipeline that cannot be opened.
+    pub(crate) fn open(written: &Config) -> Result<Self> {
+        let roster =
+            Pipelines::open(&Arc::new(written.clone()), &[], &mut StatusHandle::new)?.roster();
+        let statuses = roster
+            .entries
+            .iter()
+            .map(|entry| (entry.status.get().name, entry.status.clone()));
+
+        Ok(Self {
+            written: written.clone(),
+            clusters: ClusterSites::all(written)?,
+            statuses: statuses.collect(),
+            roster: watch::Sender::new(roster),
+            failed_terms: 0,
+        })
+    }
+
+    /// Returns the pipelines of the current term, whenever it is asked.
+    pub(crate) fn roster(&self) -> watch::Receiver<Roster> {
+        self.roster.subscribe()
+    }
+
+    /// Runs terms until `stop` is cancelled.
+    ///
+    /// # Errors
+    /// Once every pipeline has failed, and no change of the topology explains it: the first error.
+    pub(crate) async fn run(mut self, stop: &CancellationToken) -> Result<()> {
+        // A restart must not wait for a lost source. A new machine knows nothing, and must ask.
+        let is_restart = self
+            .clusters
+            .iter()
+            .all(|sites| !sites.state_dir.sides().is_empty());
+        let inquiry = if is_restart && !self.written.permissions.replace_copy {
+            Inquiry::Brief
+        } else {
+            Inquiry::SitesAndBackup
+        };
+
+        let mut next = stop
+            .run_until_cancelled(self.plan(inquiry, None))
+            .await
+            .transpose()?;
+        while let Some(plan) = next {
+            next = Box::pin(self.term(&plan, stop)).await?;
+
+            // These options were meant for what the operator saw at the start.
+            self.written.permissions.takeover = false;
+            self.written.permissions.replace_copy = false;
+
+            if let Some(next) = &next {
+                stop.run_until_cancelled(self.let_failback_begin(&plan, next))
+                    .await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Carries out `plan`. Returns the next one, or `None` if told to stop.
+    async fn term(&mut self, plan: &Plan, stop: &CancellationToken) -> Result<Option<Plan>> {
+        let mut plan = plan.clone();
+        let mut locks = Vec::new();
+        for (sites, assignment) in self
+            .clusters
+            .iter()
+            .zip(&mut plan.assignments)
+            .filter(|(_, one)| one.duty != Duty::Yield)
+        {
+            match command_lock::begin_term(&sites.state_dir)? {
+                Some(lock) => locks.push(lock),
+                None => assignment.duty = Duty::Yield,
+            }
+        }
+        let plan = &plan;
+
+        let stops = Stops::below(stop);
+        let (pipelines, idle) = self.open_term(plan)?;
+        let running: Vec<_> = pipelines.statuses();
+
+        let replicating = async {
+            let ended = pipelines.run(&stops).await;
+            if !running.is_empty() {
+                stops.term.cancel();
+            }
+            ended
+        };
+        let protecting = join_all(
+            self.assigned(plan)
+                .filter(|(_, one)| matches!(one.duty, Duty::Protect(_)))
+                .map(|(sites, one)| {
+                    Box::pin(protect::protect(
+                        &self.written,
+                        sites,
+                        one.direction,
+                        &idle,
+                        &stops.term,
+                    ))
+                }),
+        );
+        let watching = async {
+            let next = stops
+                .term
+                .run_until_cancelled(Box::pin(self.watch(plan, &running)))
+                .await;
+            let has_failure = running.iter().any(has_stopped);
+            stops.term.cancel();
+            (next, has_failure)
+        };
+        let (ended, _, (next, has_failure)) =
+            tokio::join!(Box::pin(replicating), protecting, watching);
+        drop(locks);
+        self.failed_terms = if has_failure {
+            self.failed_terms + 1
+        } else {
+            0
+        };
+
+        match (next, ended) {
+            (_, ended) if stop.is_cancelled() => ended.map(|()| None),
+            (Some(next), _) => next.map(Some),
+            (None, Ok(())) => Ok(None),
+            (None, Err(error)) => match stop
+                .run_until_cancelled(self.explain(plan, &error))
+                .await
+                .flatten()
+            {
+                Some(next) => Ok(Some(next)),
+                None => Err(error),
+            },
+        }
+    }
+
+    /// Opens the pipelines that replicate, and shows all. Also returns the statuses of the others.
+    fn open_term(&mut self, plan: &Plan) -> Result<(Pipelines, Vec<StatusHandle>)> {
+        let idle: BTreeMap<_, _> = self
+            .assigned(plan)
+            .filter(|(_, one)| one.duty != Duty::Replicate)
+            .map(|(sites, one)| (sites.name().to_owned(), one.clone()))
+            .collect();
+        let directions: Directions = self
+            .assigned(plan)
+            .filter(|(_, one)| one.duty == Duty::Replicate)
+            .map(|(sites, one)| (sites.name().to_owned(), one.direction))
+            .collect();
+
+        let mut config = direction::apply(&self.written, &directions)?;
+        let mut resting = Vec::new();
+        for pipeline in config
+            .pipelines
+            .extract_if(.., |one| idle.contains_key(one.cluster_name()))
+        {
+            let own = ClusterSites::open(
+                &self.written,
+                &Pipeline {
+                    leader: None,
+                    ..pipeline.clone()
+                },
+            )?;
+            let sides = Site::BOTH.map(|site| own.pair.addresses[site].clone());
+            resting.push((
+                Slice::pipeline(&pipeline.name).to_owned(),
+                sides,
+                pipeline.lag_budget,
+                &idle[pipeline.cluster_name()],
+            ));
+        }
+        resting.dedup_by(|one, other| one.0 == other.0);
+        config.object_pipelines.retain(|pipeline| {
+            let assignment = self
+                .written
+                .cluster_of_objects(pipeline)
+                .and_then(|cluster| idle.get(cluster));
+            let sides = [pipeline.src.to_string(), pipeline.dst.to_string()];
+            resting.extend(
+                assignment.map(|one| (pipeline.name.clone(), sides, pipeline.lag_budget, one)),
+            );
+            assignment.is_none()
+        });
+
+        let mut fresh_status = |name: &str| {
+            let status = self
+                .statuses
+                .entry(name.to_owned())
+                .or_insert_with(|| StatusHandle::new(name));
+            status.reset();
+            status.clone()
+        };
+        let pipelines = Pipelines::open(&Arc::new(config), &[], &mut fresh_status)?;
+
+        let mut roster = pipelines.roster();
+        let mut statuses = Vec::new();
+        for (name, mut sides, lag_budget, assignment) in resting {
+            let status = fresh_status(&name);
+            status.update(|status| show(&assignment.duty, status));
+            if assignment.direction.source == Site::Dst {
+                sides.reverse();
+            }
+            statuses.push(status.clone());
+            roster.entries.push(RosterEntry {
+                status,
+                lag_budget,
+                sides,
+            });
+        }
+        self.roster.send_replace(roster);
+
+        for (pipeline, assignment) in &idle {
+            match &assignment.duty {
+                Duty::Protect(why) | Duty::Wait(why) => {
+                    tracing::warn!(pipeline, "not replicating: {why}")
+                }
+                _ => tracing::info!(
+                    pipeline,
+                    "pausing while a command of this machine works on the cluster"
+                ),
+            }
+        }
+        Ok((pipelines, statuses))
+    }
+
+    /// Returns the plan of the next term, once there is a reason for one.
+    async fn watch(&self, plan: &Plan, running: &[StatusHandle]) -> Result<Plan> {
+        let command = async {
+            while self
+                .assigned(plan)
+                .all(|(sites, one)| self.is_yielding(sites) == (one.duty == Duty::Yield))
+            {
+                sleep(POLL).await;
+            }
+        };
+
+        tokio::select! {
+            () = command => self.plan(Inquiry::Brief, Some(plan)).await,
+            next = self.watch_topology(plan, running) => next,
+        }
+    }
+
+    /// A running pipeline asks its destination itself, so a healthy cluster costs no request here.
+    async fn watch_topology(&self, plan: &Plan, running: &[StatusHandle]) -> Result<Plan> {
+        let periods = self.written.timing.periods;
+        let is_idle = plan
+            .assignments
+            .iter()
+            .any(|one| one.duty != Duty::Replicate);
+        let mut inquiry = if plan.is_confirmed {
+            Inquiry::Sites
+        } else {
+            Inquiry::SitesAndBackup
+        };
+        let mut is_confirmed = plan.is_confirmed;
+        let mut retry_at = None;
+
+        loop {
+            sleep(periods.tick).await;
+            if retry_at.is_none() && running.iter().any(has_stopped) {
+                retry_at = Some(
+                    Instant::now()
+                        + backoff::pause(periods.retry, LONGEST_PAUSE, self.failed_terms),
+                );
+            }
+            // A pipeline that waits for a site, or for an operator, may point the wrong way by now.
+            let is_stuck = running.iter().any(|status| {
+                status.update(|status| status.phase == Phase::Held || !status.stall.is_zero())
+            });
+            if is_confirmed && !is_idle && !is_stuck && retry_at.is_none() {
+                continue;
+            }
+
+            let next = self.plan(inquiry, Some(plan)).await?;
+            if next.assignments != plan.assignments
+                || retry_at.is_some_and(|at| at <= Instant::now())
+            {
+                return Ok(next);
+            }
+            is_confirmed |= next.is_confirmed;
+            inquiry = Inquiry::Sites;
+            sleep(if is_idle { periods.tick } else { periods.guard }).await;
+        }
+    }
+
+    /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`.
+    async fn explain(&self, plan: &Plan, error: &Error) -> Option<Plan> {
+        if error.fault() == Fault::Fenced {
+            for (sites, one) in self.assigned(plan) {
+                if sites
+                    .is_borrowed(one.direction.source.other())
+                    .await
+                    .unwrap_or_default()
+                {
+                    return self.plan(Inquiry::Brief, Some(plan)).await.ok();
+                }
+            }
+        }
+
+        for inquiry in [Inquiry::Brief, Inquiry::Sites] {
+            let next = self.plan(inquiry, Some(plan)).await.ok()?;
+            if next.assignments != plan.assignments {
+                return Some(next);
+            }
+        }
+        None
+    }
+
+    /// Gives a `failback` on another machine the time to claim the pipelines: it has the operator's
+    /// options, and reports what it replaces. If it has died, this process does its work.
+    async fn let_failback_begin(&self, ended: &Plan, next: &Plan) {
+        let timing = self.written.timing;
+        for ((sites, before), after) in self.assigned(ended).zip(&next.assignments) {
+            if matches!(before.duty, Duty::Protect(_) | Duty::Wait(_))
+                && after.duty == Duty::Replicate
+            {
+                let claimed = async {
+                    while matches!(
+                        sites.pipeline_owner(after.direction.source.other()).await,
+                        Ok(None)
+                    ) {
+                        sleep(timing.periods.tick).await;
+                    }
+                };
+                drop(tokio::time::timeout(timing.limits.takeover, claimed).await);
+            }
+        }
+    }
+
+    async fn plan(&self, inquiry: Inquiry, current: Option<&Plan>) -> Result<Plan> {
+        let assign = |(index, sites)| {
+            let current = current.map(|plan: &Plan| &plan.assignments[index]);
+            Box::pin(self.assign(sites, inquiry, current))
+        };
+        let all = try_join_all(self.clusters.iter().enumerate().map(assign)).await?;
+
+        Ok(Plan {
+            is_confirmed: all.iter().all(|(_, is_confirmed)| *is_confirmed),
+            assignments: all.into_iter().map(|(assignment, _)| assignment).collect(),
+        })
+    }
+
+    /// Observes one cluster. Also returns whether that has left no site to be asked.
+    async fn assign(
+        &self,
+        sites: &ClusterSites,
+        inquiry: Inquiry,
+        current: Option<&Assignment>,
+    ) -> Result<(Assignment, bool)> {
+        if self.is_yielding(sites) {
+            let direction = current.map_or_else(|| sites.cached_direction(), |one| one.direction);
+            return Ok((
+                Assignment {
+                    duty: Duty::Yield,
+                    direction,
+                },
+                true,
+            ));
+        }
+
+        let mut view = match inquiry {
+            Inquiry::Brief => sites.observe_briefly().await,
+            Inquiry::Sites => sites.observe_sites().await,
+            Inquiry::SitesAndBackup => sites.observe().await,
+        };
+        let assignment = self.decide(&mut view).await?;
+        let topology = &view.topology;
+        let is_confirmed = Site::BOTH
+            .iter()
+            .all(|site| *topology.reading(*site) != SiteReading::Unreachable);
+
+        // A replica that does not answer is an outage, which its pipeline sits out.
+        let outlasting = current.filter(|one| {
+            one.duty == Duty::Replicate
+                && one.direction.timeline == topology.timeline().id()
+                && topology.certainty() == Certainty::Unconfirmed
+                && !topology.reading(one.direction.source.other()).is_answer()
+                && !matches!(assignment.duty, Duty::Wait(_))
+        });
+        Ok((outlasting.cloned().unwrap_or(assignment), is_confirmed))
+    }
+
+    async fn decide(&self, view: &mut ClusterView) -> Result<Assignment> {
+        let name = view.sites.name().to_owned();
+        let actions = match view.verdict(Command::Run, CommandFacts::default()).await? {
+            Ok(actions) => actions,
+            Err(refusal @ Refusal::ForeignPrimary(_)) => {
+                return Err(view.error(&refusal).during(format!("run {name}")));
+            }
+            Err(refusal) => {
+                view.remember()?;
+                let duty = Duty::Wait(view.error(&refusal).to_string());
+                return Ok(Assignment {
+                    duty,
+                    direction: view.topology.direction(),
+                });
+            }
+        };
+        // A site that could not be informed is informed by a later plan.
+        view.record(&actions, &Receipts::new()).await?;
+        view.remember()?;
+
+        let (source, obstacle) = match actions.last() {
+            Some(Action::ReplicateTo(Site::Dst)) => (Site::Src, None),
+            Some(Action::ReplicateTo(Site::Src)) => (
+                Site::Dst,
+                direction::refuse_one_way_cluster(&self.written, &name).err(),
+            ),
+            Some(Action::Protect(primary)) => (
+                *primary,
+                Some(view.error(&Refusal::NoReplica(primary.other()))),
+            ),
+            _ => {
+                return Err(Error::bug(
+                    "cannot run a pipeline: the life cycle has no work for it",
+                ));
+            }
+        };
+        let duty = obstacle.map_or(Duty::Replicate, |error| Duty::Protect(error.to_string()));
+        Ok(Assignment {
+            duty,
+            direction: view.topology.direction_from(source),
+        })
+    }
+
+    fn is_yielding(&self, sites: &ClusterSites) -> bool {
+        command_lock::is_held(&sites.state_dir)
+    }
+
+    fn assigned<'a>(
+        &'a self,
+        plan: &'a Plan,
+    ) -> impl Iterator<Item = (&'a ClusterSites, &'a Assignment)> {
+        self.clusters.iter().zip(&plan.assignments)
+    }
+}
+
+fn has_stopped(status: &StatusHandle) -> bool {
+    status.update(|status| status.phase == Phase::Stopped)
+}
+
+/// Sets the status of a pipeline that does not replicate in this term.
+fn show(duty: &Duty, status: &mut Status) {
+    match duty {
+        Duty::Replicate => {}
+        Duty::Protect(why) => {
+            status.phase = Phase::Promoted;
+            status.problem = Some(why.clone());
+        }
+        Duty::Wait(why) => {
+            status.phase = Phase::Stopped;
+            status.reason = Some(Reason::Problem(why.clone()));
+        }
+        Duty::Yield => {
+            status.phase = Phase::Passive;
+            status.reason = Some(Reason::Yielding);
+        }
+    }
+    report::status(&report::Gauges::new(&status.name), status);
+}

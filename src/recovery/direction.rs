@@ -1,0 +1,276 @@
+//! Turns the pipelines of a file. One file serves both directions: a pipeline keeps its name and
+//! its settings, and only its [`Direction`] changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Slice;
+use driftless_lifecycle::{Direction, PrimaryClaim, Site, Timeline};
+use driftless_teleport::filter::classes::Class;
+use jiff::Timestamp;
+
+use crate::config::{AnyPipeline, Config, Lanes, ObjectPipeline, Pipeline, Rules, Snapshot};
+use crate::recovery::sites::ClusterSites;
+
+/// The direction of each cluster, by [`Pipeline::cluster_name`].
+pub(crate) type Directions = BTreeMap<String, Direction>;
+
+/// Returns the pipelines of the `written` file as they point in these `directions`.
+///
+/// # Errors
+/// Config, if a pipeline that applies a topic is reversed, and the file lacks the topic's capture.
+pub(crate) fn apply(written: &Config, directions: &Directions) -> Result<Config> {
+    let direction_of = |cluster: &str| {
+        directions
+            .get(cluster)
+            .copied()
+            .unwrap_or(Direction::INITIAL)
+    };
+    let mut turned = Config {
+        pipelines: Vec::new(),
+        ..written.clone()
+    };
+
+    for slices in written.replicas() {
+        let direction = direction_of(slices[0].cluster_name());
+        // The way back leaves out the topic, which may be lost too.
+        let slices = if direction.source == Site::Dst {
+            &slices[..1]
+        } else {
+            slices
+        };
+        for pipeline in slices {
+            turned.pipelines.push(turn(written, pipeline, direction)?);
+        }
+    }
+
+    for pipeline in &mut turned.object_pipelines {
+        if written
+            .cluster_of_objects(pipeline)
+            .is_some_and(|cluster| direction_of(cluster).source == Site::Dst)
+        {
+            *pipeline = reversed_objects(pipeline);
+        }
+    }
+    Ok(turned)
+}
+
+/// Returns one pipeline of the `written` file as it points in `direction`.
+pub(crate) fn turn(
+    written: &Config,
+    pipeline: &Pipeline,
+    direction: Direction,
+) -> Result<Pipeline> {
+    let mut turned = match direction.source {
+        Site::Src => pipeline.clone(),
+        Site::Dst => {
+            let origin = written.origin_of(pipeline).ok_or_else(|| {
+                Error::config(format!(
+                    "cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the \
+                     capture to it, and choose what `run` runs with `-p`",
+                    Slice::pipeline(&pipeline.name)
+                ))
+            })?;
+            reader_of(written, pipeline, direction).with_dst(Arc::clone(&origin.src))
+        }
+    };
+
+    turned.direction = direction;
+    // Who overwrites a primary says in the file what becomes of its items.
+    if direction.is_seeded && !written.permissions.overwrite_live_cluster
+        || direction.source == Site::Dst
+    {
+        turned.snapshot = Snapshot::Diff;
+        turned.force = false;
+    }
+    Ok(turned)
+}
+
+/// Returns the pipeline that only reads the source of `direction`, for its journal and its backup.
+pub(crate) fn reader_of(
+    written: &Config,
+    pipeline: &Pipeline,
+    direction: Direction,
+) -> AnyPipeline {
+    let origin = written.origin_of(pipeline).unwrap_or(pipeline);
+    let name = Slice::pipeline(&pipeline.name).to_owned();
+    let src = match direction.source {
+        Site::Src => Arc::clone(&origin.src),
+        Site::Dst => pipeline
+            .dst
+            .as_source(&*origin.src)
+            .unwrap_or_else(|| Arc::clone(&pipeline.dst)),
+    };
+
+    Pipeline {
+        lanes: if src.traits().one_lane.is_some() {
+            Lanes::Auto
+        } else {
+            pipeline.lanes
+        },
+        src,
+        direction,
+        reader: Slice::pipeline(&pipeline.reader).to_owned(),
+        shares: vec![name.clone()],
+        name,
+        backup: origin.backup.clone(),
+        journal: origin.journal.clone(),
+        max_retained: origin.max_retained,
+        manage: origin.manage,
+        ..pipeline.clone()
+    }
+    .with_dst(None)
+}
+
+/// Returns the pipeline that copies the objects of `pipeline` back.
+pub(crate) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
+    ObjectPipeline {
+        is_reversed: !pipeline.is_reversed,
+        src: pipeline.dst.clone(),
+        dst: pipeline.src.clone(),
+        ..pipeline.clone()
+    }
+}
+
+/// Returns the `written` file with every pipeline pointing from `dst` to `src`.
+pub(crate) fn all_reversed(written: &Config) -> Result<Config> {
+    let back = Direction {
+        source: Site::Dst,
+        ..Direction::INITIAL
+    };
+    let clusters = written
+        .leaders()
+        .into_iter()
+        .map(|leader| (leader.cluster_name().to_owned(), back));
+    apply(written, &clusters.collect())
+}
+
+/// Returns the `written` file as this machine has last seen it point. Asks no backend.
+pub(crate) fn as_cached(written: &Config) -> Result<Config> {
+    let clusters = written
+        .leaders()
+        .into_iter()
+        .filter_map(|leader| ClusterSites::open(written, leader).ok());
+    apply(
+        written,
+        &clusters
+            .map(|sites| (sites.name().to_owned(), sites.cached_direction()))
+            .collect(),
+    )
+}
+
+/// Returns the timeline that a running pipeline reads, for its backup; `None` if it has no second site.
+pub(crate) fn timeline_read(
+    config: &Config,
+    pipeline: &AnyPipeline,
+) -> Result<Option<PrimaryClaim>> {
+    let fills_topic = pipeline.dst.as_ref().is_some_and(|dst| dst.is_topic());
+    let Some(replica) = config.replica_of(pipeline).filter(|_| !fills_topic) else {
+        return Ok(None);
+    };
+
+    let sites = ClusterSites::open(config, replica)?;
+    let initial = PrimaryClaim {
+        timeline: Timeline::INITIAL,
+        primary: sites.pair.location(Site::Src),
+    };
+    let mut known = std::iter::once(initial).chain(sites.cached_timelines());
+    Ok(known.find(|claim| claim.timeline.id() == pipeline.direction.timeline))
+}
+
+/// Returns the reader of each timeline that this machine has seen of a `written` pipeline, the
+/// oldest first, with the time at which that began.
+pub(crate) fn readers_by_timeline(
+    written: &Config,
+    pipeline: &AnyPipeline,
+) -> Vec<(Timestamp, AnyPipeline)> {
+    let mut all = vec![(Timestamp::MIN, pipeline.clone())];
+    let Some(replica) = written.replica_of(pipeline) else {
+        return all;
+    };
+    let Ok(sites) = ClusterSites::open(written, replica) else {
+        return all;
+    };
+
+    for PrimaryClaim { timeline, primary } in sites.cached_timelines() {
+        let Some(fork) = timeline.fork() else {
+            continue;
+        };
+        // A replica of a replica reads `src`, wherever the primary is.
+        let source = sites.pair.find(&primary).unwrap_or(Site::Src);
+        let direction = Direction {
+            source,
+            timeline: timeline.id(),
+            ..Direction::INITIAL
+        };
+        let reader = match source {
+            // The capture of a topic has no timelines.
+            Site::Src if replica.name != pipeline.name => pipeline.clone(),
+            Site::Src => Pipeline {
+                direction,
+                ..pipeline.clone()
+            },
+            Site::Dst => reader_of(written, replica, direction),
+        };
+        all.push((fork.began, reader));
+    }
+    all
+}
+
+/// Returns the reader of the timeline that was current at `time`; by default, of the newest one.
+pub(crate) fn reader_at(
+    written: &Config,
+    pipeline: &AnyPipeline,
+    time: Option<Timestamp>,
+) -> AnyPipeline {
+    let mut all = readers_by_timeline(written, pipeline).into_iter();
+    let current = all.rfind(|(began, _)| time.is_none_or(|time| *began <= time));
+    current.map_or_else(|| pipeline.clone(), |(_, reader)| reader)
+}
+
+/// Fails if a pipeline of `cluster` in the `written` file must not run from `dst` to `src`.
+pub(crate) fn refuse_one_way_cluster(written: &Config, cluster: &str) -> Result<()> {
+    let members = written
+        .pipelines
+        .iter()
+        .filter(|one| one.cluster_name() == cluster);
+    members
+        .flat_map(|one| written.origin_of(one).into_iter().chain([one]))
+        .try_for_each(refuse_one_way)
+}
+
+/// Fails if the replica of a pipeline must not be copied back over its source.
+pub(crate) fn refuse_one_way(one: &Pipeline) -> Result<()> {
+    let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
+    let Rules {
+        include,
+        exclude,
+        drop,
+        profile,
+        rename,
+        replace,
+        pseudonyms: _,
+    } = &one.rules;
+    let one_way = [
+        ("profile", profile.is_some()),
+        ("rename", !rename.is_empty()),
+        ("replace", !replace.is_empty()),
+    ];
+    if let Some((key, _)) = one_way.iter().find(|(_, is_set)| *is_set) {
+        return refused(format!(
+            "`{key}` changes the replica, so it must not be copied back over the original"
+        ));
+    }
+    if !include.is_empty()
+        || !exclude.is_empty()
+        || drop.iter().any(|class| *class != Class::Presence)
+    {
+        return refused(
+            "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \
+                 delete them from the old backend; to accept that, remove these keys from the file and try again"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,289 @@
+//! Carries out the actions that change a site's records. No other code writes a site's record.
+//!
+//! The actions that copy items need a pipeline, so their commands carry them out.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use driftless_core::control::{ControlRecord, Lease};
+use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
+use driftless_core::model::{Claim, LaneRecord, Owner, PipelineId, PipelineRecord};
+use driftless_lifecycle::{Action, Site, SiteReading, SiteRecord};
+use serde_json::Value;
+
+use crate::recovery::observe::{ClusterView, reading_in};
+use crate::recovery::sites::ClusterSites;
+
+/// Pause between two attempts to claim the lanes.
+const POLL: Duration = Duration::from_millis(50);
+
+/// LIMIT: attempts to claim the lanes. An attempt fails if another process claims them at the same time.
+const TRIES: u32 = 20;
+
+/// What `promote` has printed for each pipeline.
+pub(crate) type Receipts = BTreeMap<String, Value>;
+
+impl ClusterView {
+    /// Carries out those of `actions` that fence, release or record, in order and as `owner`.
+    ///
+    /// # Errors
+    /// Transient, if a site does not answer, or if another command has changed its record.
+    pub(crate) async fn execute(&mut self, actions: &[Action], owner: &Owner) -> Result<()> {
+        for action in actions {
+            match action {
+                Action::Fence(site) => {
+                    self.sites.borrow(*site, owner).await?;
+                    let backend = self.sites.backend(*site)?;
+                    for id in &backend.pipelines {
+                        fence(&backend.endpoint, id, owner, None).await?;
+                    }
+                }
+                Action::Release(site) => {
+                    let control = ControlRecord::read(self.sites.control(*site)?).await?;
+                    if reading_in(&control)? != *self.topology.reading(*site) {
+                        return Err(self.overtaken(*site));
+                    }
+                    let backend = self.sites.backend(*site)?;
+                    for id in &backend.pipelines {
+                        release(&backend.endpoint, id, owner, None).await?;
+                    }
+                }
+                _ => {
+                    for warning in self
+                        .record(std::slice::from_ref(action), &Receipts::new())
+                        .await?
+                    {
+                        tracing::warn!("{warning}");
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Carries out those of `actions` that write a record. A primary stores `receipts` with its
+    /// record. Returns a warning for each site that could not be informed.
+    ///
+    /// # Errors
+    /// Those of [`ClusterView::execute`].
+    pub(crate) async fn record(
+        &mut self,
+        actions: &[Action],
+        receipts: &Receipts,
+    ) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for action in actions {
+            match action {
+                Action::Record(site, record) => {
+                    self.write(*site, record, receipts).await?;
+                    failpoint::reach("site-recorded");
+                    warnings.extend(self.remember().err().map(|error| {
+                        format!("this machine will not remember which site is primary: {error}")
+                    }));
+                }
+                Action::Inform(site, record) => {
+                    let limit = self.sites.timing.limits.answer;
+                    let written =
+                        tokio::time::timeout(limit, self.write(*site, record, receipts)).await;
+                    if !matches!(written, Ok(Ok(()))) {
+                        let address = &self.sites.pair.addresses[*site];
+                        warnings.push(format!("{address} has not recorded which site is primary; `driftless run` tries again"));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Adds `receipts` to those of a site that is the primary already.
+    pub(crate) async fn add_receipts(&self, site: Site, receipts: &Receipts) -> Result<()> {
+        let add = |control: &mut ControlRecord| {
+            control.receipts.extend(receipts.clone());
+            Ok(())
+        };
+        ControlRecord::edit(self.sites.control(site)?, add).await
+    }
+
+    /// Compares and sets the record of a site. Holds and leases may change meanwhile.
+    async fn write(&mut self, site: Site, record: &SiteRecord, receipts: &Receipts) -> Result<()> {
+        let replace = |control: &mut ControlRecord| {
+            let stored = reading_in(control)?;
+            if stored != *self.topology.reading(site) && stored.record() != Some(record) {
+                return Err(self.overtaken(site));
+            }
+
+            if stored
+                .record()
+                .is_none_or(|stored| stored.timeline() != record.timeline())
+            {
+                control.receipts.clear();
+                control.lease = None;
+            }
+            if record.is_primary() {
+                control.receipts.extend(receipts.clone());
+            }
+            record.store_in(control);
+            Ok(())
+        };
+        ControlRecord::edit(self.sites.control(site)?, replace).await?;
+
+        self.topology = self
+            .topology
+            .with(site, SiteReading::Record(record.clone().into()));
+        Ok(())
+    }
+
+    /// Returns the error for a site whose record is no longer the one that a decision rests on.
+    pub(crate) fn overtaken(&self, site: Site) -> Error {
+        let address = &self.sites.pair.addresses[site];
+        Error::transient(format!(
+            "another command has just changed the role of {address}; try again"
+        ))
+    }
+}
+
+impl ClusterSites {
+    /// Says that a command of `owner` is about to claim the pipelines that write to `site`. The
+    /// process that loses them then stands by, and does not exit.
+    pub(crate) async fn borrow(&self, site: Site, owner: &Owner) -> Result<()> {
+        if self
+            .pipeline_owner(site)
+            .await?
+            .is_none_or(|current| current == *owner)
+        {
+            return Ok(());
+        }
+
+        let note = |control: &mut ControlRecord| {
+            control.lease = Some(Lease::renewed(control.lease.as_ref(), owner));
+            Ok(())
+        };
+        ControlRecord::edit(self.control(site)?, note).await
+    }
+
+    /// Whether a command, and no other `run`, has taken the pipelines that write to `site`.
+    pub(crate) async fn is_borrowed(&self, site: Site) -> Result<bool> {
+        let lease = ControlRecord::read(self.control(site)?).await?.lease;
+        let owner = self.pipeline_owner(site).await?;
+        Ok(lease.is_some_and(|lease| owner.is_none_or(|owner| owner.0 == lease.owner)))
+    }
+
+    /// Returns who has last claimed the pipeline that writes to `site`.
+    pub(crate) async fn pipeline_owner(&self, site: Site) -> Result<Option<Owner>> {
+        let backend = self.backend(site)?;
+        let record = backend.endpoint.sink.inspect(&backend.pipelines[0]).await?;
+        Ok(record.map(|record| record.owner))
+    }
+
+    /// Takes or renews the lease of a primary that has no replica. Takes another owner's lease only
+    /// if it is `expired`. Returns the lease as it is then; `None` if the site is no primary.
+    pub(crate) async fn renew_lease(
+        &self,
+        site: Site,
+        owner: &Owner,
+        expired: Option<&Lease>,
+    ) -> Result<Option<Lease>> {
+        let renew = |control: &mut ControlRecord| {
+            if !reading_in(control)?
+                .record()
+                .is_some_and(SiteRecord::is_primary)
+            {
+                return Ok(None);
+            }
+
+            let current = control.lease.as_ref();
+            if current.is_none_or(|lease| lease.owner == owner.0) || current == expired {
+                control.lease = Some(Lease::renewed(current, owner));
+            }
+            Ok(control.lease.clone())
+        };
+        ControlRecord::edit(self.control(site)?, renew).await
+    }
+}
+
+/// Claims every lane of a pipeline, so that no earlier process can commit any more. Returns the pipeline's record, or
+/// `None` if there is none. No new claim is needed if the last one has `own_epoch`, under which this process has run.
+pub(crate) async fn fence(
+    destination: &SinkEndpoint,
+    id: &PipelineId,
+    owner: &Owner,
+    own_epoch: Option<u64>,
+) -> Result<Option<PipelineRecord>> {
+    let sink = &destination.sink;
+    for _ in 0..TRIES {
+        let Some(record) = sink.inspect(id).await? else {
+            return Ok(None);
+        };
+        if record.owner == *owner
+            && record
+                .lanes
+                .iter()
+                .all(|lane| Some(lane.epoch) == own_epoch)
+        {
+            return Ok(Some(record));
+        }
+        let claimed = async {
+            for claim in claims(id, &record, owner) {
+                drop(sink.claim(&claim).await?);
+            }
+            sink.inspect(id).await
+        };
+        match claimed.await {
+            Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
+            result => return result,
+        }
+    }
+    Err(Error::transient(format!(
+        "cannot claim {id}: other processes keep claiming the pipeline; stop them"
+    )))
+}
+
+/// Removes a pipeline's record and its hold from the destination. Needs no claim if the caller has
+/// just `fenced` it. Retries if another process claims the pipeline at the same time.
+pub(crate) async fn release(
+    destination: &SinkEndpoint,
+    id: &PipelineId,
+    owner: &Owner,
+    mut fenced: Option<PipelineRecord>,
+) -> Result<()> {
+    loop {
+        let record = if fenced.is_some() {
+            fenced.take()
+        } else {
+            fence(destination, id, owner, None).await?
+        };
+        let Some(record) = record else { break };
+        failpoint::reach("promote-releasing");
+        match destination.sink.forget(id, &record).await {
+            Err(error) if error.fault() == Fault::Fenced => {}
+            forgotten => break forgotten?,
+        }
+    }
+
+    let Some(control) = &destination.control else {
+        return Ok(());
+    };
+    ControlRecord::edit_hold(&**control, id.as_str(), |_| None)
+        .await
+        .map(drop)
+}
+
+/// Returns one claim for each lane of `record`. With these claims, `owner` takes the pipeline over.
+pub(crate) fn claims(pipeline: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
+    let claim = |(lane, known): (u16, &LaneRecord)| {
+        let (pipeline, owner, scope) = (pipeline.clone(), owner.clone(), record.scope.clone());
+        Claim {
+            pipeline,
+            lane,
+            owner,
+            scope,
+            seen_epoch: Some(known.epoch),
+            seen_commit: None,
+            foreign: record.foreign,
+        }
+    };
+    (0..).zip(&record.lanes).map(claim).collect()
+}

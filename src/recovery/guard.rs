@@ -1,0 +1,221 @@
+//! Puts each step of a running pipeline to the life cycle: its claim, its first write, and the
+//! opening of its source's stream.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::guard::{CheckpointEdit, Guard};
+use driftless_core::model::{Batch, Checkpoint, PipelineId, PipelineRecord};
+use driftless_core::pool::Pool;
+use driftless_core::source::{Feed, Fut, Source, Tail};
+use driftless_engine::pipeline::Demote;
+use driftless_lifecycle::{Action, Command, Direction, Overrides, Site, SiteReading};
+use driftless_teleport::guard::ClusterGuard;
+
+use crate::recovery::execute::Receipts;
+use crate::recovery::observe::{CommandFacts, own_record};
+use crate::recovery::sites::ClusterSites;
+
+/// Why a pipeline may write to its destination.
+#[derive(Clone)]
+pub(crate) enum WritePermit {
+    /// The destination is this site, and must be the replica.
+    Replica(Arc<ClusterSites>, Site),
+    /// It gets a past state, and must be no primary.
+    NoPrimary(Box<SinkEndpoint>),
+    /// The command has had its decision, or the destination can never be a primary.
+    Granted,
+}
+
+impl WritePermit {
+    /// Fails if the permit no longer holds. Asks the source only if the destination raises a doubt.
+    pub(crate) async fn check(&self, pipeline: &PipelineId) -> Result<()> {
+        let refusal = match self {
+            Self::Granted => None,
+            Self::Replica(sites, to) => {
+                let view = sites.observe_only(&[*to]).await;
+                view.require_answer(*to)?;
+                match view.decide(Command::Follow(*to)).await {
+                    Ok(_) => None,
+                    Err(_) => Box::pin(sites.observe_sites())
+                        .await
+                        .decide(Command::Follow(*to))
+                        .await
+                        .err(),
+                }
+            }
+            Self::NoPrimary(destination) => {
+                let record = own_record(destination)
+                    .await?
+                    .filter(|record| record.is_primary());
+                let fork = record.as_ref().and_then(|record| record.timeline().fork());
+                fork.map(|fork| {
+                    Error::new(
+                        Fault::Live,
+                        format!(
+                            "it was promoted at {:.0}, so a cluster runs on it",
+                            fork.began
+                        ),
+                    )
+                })
+            }
+        };
+        refusal.map_or(Ok(()), |error| Err(refused(error, pipeline)))
+    }
+}
+
+fn refused(error: Error, pipeline: &PipelineId) -> Error {
+    error.during(format!("write to the destination of {pipeline}"))
+}
+
+/// Keeps a pipeline from writing to a primary, and from writing under running auth servers.
+pub(crate) struct DestinationGuard {
+    pub pipeline: PipelineId,
+    pub permit: WritePermit,
+    /// `None` if the operator lets driftless write under them.
+    pub servers: Option<ClusterGuard>,
+}
+
+impl Guard for DestinationGuard {
+    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
+        Box::pin(async move {
+            self.permit.check(&self.pipeline).await?;
+            match &self.servers {
+                Some(servers) => servers.before_claim(record).await,
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn after_claim(&self) -> Fut<'_, ()> {
+        Box::pin(self.permit.check(&self.pipeline))
+    }
+
+    fn check(&self) -> Fut<'_, ()> {
+        Box::pin(async {
+            self.permit.check(&self.pipeline).await?;
+            match &self.servers {
+                Some(servers) => servers.check().await,
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn note(&self, batch: &Batch) {
+        self.servers.iter().for_each(|servers| servers.note(batch));
+    }
+
+    fn unwritten(&self, routed: &Checkpoint) -> Option<CheckpointEdit> {
+        self.servers.as_ref()?.unwritten(routed)
+    }
+}
+
+/// Asks both sites before a copy or a resync, and records that the destination is a replica.
+pub(crate) struct ReplicaEnrollment {
+    pub pipeline: PipelineId,
+    pub sites: Arc<ClusterSites>,
+    pub to: Site,
+    pub overwrites_primary: bool,
+}
+
+impl Demote for ReplicaEnrollment {
+    fn demote(&self, resumes: bool) -> Fut<'_, ()> {
+        Box::pin(async move {
+            // The journal may have changes of a source that is lost. `PrimarySource` guards the rest.
+            if resumes {
+                return Ok(());
+            }
+
+            let overrides = Overrides {
+                overwrite_live_cluster: self.overwrites_primary,
+                ..Overrides::default()
+            };
+            let facts = CommandFacts {
+                overrides,
+                ..CommandFacts::default()
+            };
+            let mut view = self.sites.observe_only(&Site::BOTH).await;
+            let actions = view.decide_with(Command::Copy(self.to), facts).await;
+            let actions = actions.map_err(|error| refused(error, &self.pipeline))?;
+            view.record(&actions, &Receipts::new()).await.map(drop)
+        })
+    }
+}
+
+/// A source whose stream opens only while it is the primary of the pipeline's timeline. It may have
+/// been silent when the direction was chosen, and know better.
+pub(crate) struct PrimarySource {
+    pub source: Arc<dyn Source>,
+    pub sites: Arc<ClusterSites>,
+    pub direction: Direction,
+}
+
+impl PrimarySource {
+    async fn confirm(&self) -> Result<()> {
+        let site = self.direction.source;
+        let view = self.sites.observe_only(&[site]).await;
+        match view.topology.reading(site) {
+            SiteReading::Record(_) => {}
+            SiteReading::Unreachable => view.require_answer(site)?,
+            SiteReading::Absent | SiteReading::Unreadable => return Ok(()),
+        }
+
+        let is_primary = view.decide(Command::Backup).await? == [Action::Protect(site)];
+        if is_primary && view.topology.timeline().id() == self.direction.timeline {
+            return Ok(());
+        }
+        let number = view.topology.timeline().number();
+        Err(Error::new(
+            Fault::Live,
+            format!("cannot follow {site}: the cluster is on timeline {number} now; try again"),
+        ))
+    }
+}
+
+impl Source for PrimarySource {
+    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+        Box::pin(async move {
+            // If both fail, the source's own error says more.
+            let confirmed = async { Ok(self.confirm().await) };
+            let (tail, confirmed) = tokio::try_join!(self.source.tail(from, pool), confirmed)?;
+            confirmed.map(|()| tail)
+        })
+    }
+
+    fn head(&self) -> Fut<'_, Checkpoint> {
+        self.source.head()
+    }
+
+    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+        self.source.snapshot_position()
+    }
+
+    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+        self.source.resync_position()
+    }
+
+    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+        self.source.kept()
+    }
+
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+        self.source.keep(from)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.source.problem()
+    }
+
+    fn unfollowed(&self) -> Vec<String> {
+        self.source.unfollowed()
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.source.is_near_limit()
+    }
+
+    fn feed(&self) -> Option<Feed> {
+        self.source.feed()
+    }
+}

@@ -1,0 +1,475 @@
+//! Asks the sites, this machine's cache and the backup, and puts commands to `decide`.
+//! No other code reads a site's record.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use driftless_core::control::{self, ControlRecord};
+use driftless_core::endpoint::SinkEndpoint;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Hold;
+use driftless_core::pages::any_row;
+use driftless_lifecycle::{
+    Action, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides, PrimaryClaim,
+    Refusal, Role, Site, SiteContent, SiteReading, SiteRecord, TimelineId, Topology, decide,
+    resolve,
+};
+use driftless_teleport::cluster::read_authorities;
+use jiff::Timestamp;
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::recovery::sites::ClusterSites;
+use crate::state_dir::TopologyCache;
+
+/// A cluster, as it was seen at one moment.
+#[derive(Clone)]
+pub(crate) struct ClusterView {
+    pub sites: ClusterSites,
+    pub topology: Topology,
+    answers: BySite<SiteAnswer>,
+    /// The timelines of the cache from which the topology was resolved.
+    recalled: Vec<TimelineId>,
+}
+
+#[derive(Clone)]
+struct SiteAnswer {
+    reading: SiteReading,
+    receipts: BTreeMap<String, Value>,
+    /// Why there is no answer, if the site was asked.
+    failure: Option<(Fault, String)>,
+}
+
+/// What only a command knows, of all that a decision needs.
+#[derive(Clone, Default)]
+pub(crate) struct CommandFacts {
+    pub overrides: Overrides,
+    /// See [`Evidence::hold`].
+    pub hold: Option<Hold>,
+    /// See [`Evidence::can_rewind`].
+    pub can_rewind: bool,
+    /// See [`Evidence::cluster`].
+    pub cluster: Option<Uuid>,
+}
+
+impl SiteAnswer {
+    const UNASKED: Self = Self {
+        reading: SiteReading::Unreachable,
+        receipts: BTreeMap::new(),
+        failure: None,
+    };
+
+    fn of_error(error: &Error) -> Self {
+        let is_final = matches!(error.fault(), Fault::Refused | Fault::Config)
+            || error.code() == Some(control::STANDBY);
+        Self {
+            reading: if is_final {
+                SiteReading::Unreadable
+            } else {
+                SiteReading::Unreachable
+            },
+            failure: Some((error.fault(), error.to_string())),
+            ..Self::UNASKED
+        }
+    }
+}
+
+async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
+    let control = match &endpoint.control {
+        Some(store) => ControlRecord::read(&**store).await?,
+        None => ControlRecord::default(),
+    };
+    Ok(SiteAnswer {
+        reading: reading_in(&control)?,
+        receipts: control.receipts,
+        failure: None,
+    })
+}
+
+/// Returns what `control` says about its site.
+pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteReading> {
+    SiteRecord::of(control).map(SiteReading::from)
+}
+
+/// Returns the record of a backend that need not be a site of this file.
+pub(crate) async fn own_record(endpoint: &SinkEndpoint) -> Result<Option<SiteRecord>> {
+    Ok(read(endpoint).await?.reading.record().cloned())
+}
+
+impl ClusterSites {
+    /// Asks both sites and the backup at once. A silent one takes `Limits::answer`.
+    pub(crate) async fn observe(&self) -> ClusterView {
+        let limit = self.timing.limits.answer;
+        let (src, dst, backup) = tokio::join!(
+            self.ask_within(Site::Src, limit),
+            self.ask_within(Site::Dst, limit),
+            self.ask_backup()
+        );
+        self.view(BySite { src, dst }, backup)
+    }
+
+    /// The same without the backup, for a caller that asks again and again.
+    pub(crate) async fn observe_sites(&self) -> ClusterView {
+        Self {
+            backup: None,
+            ..self.clone()
+        }
+        .observe()
+        .await
+    }
+
+    /// Asks only the site at which the pipelines last pointed, if that confirms their direction.
+    /// In a disaster, only that site answers.
+    pub(crate) async fn observe_briefly(&self) -> ClusterView {
+        let source = self.cached_direction().source;
+        let mut asking = Box::pin(self.ask_within(source.other(), self.timing.limits.answer));
+        let confirmed = |answer: SiteAnswer| {
+            let view = self.view_of_one(source.other(), answer);
+            let is_confirmed = view.topology.reading(source.other()).is_answer()
+                && view.topology.primary().is_some()
+                && view.topology.direction().source == source;
+            is_confirmed.then_some(view)
+        };
+
+        match tokio::time::timeout(self.timing.periods.tick, &mut asking)
+            .await
+            .map(confirmed)
+        {
+            Ok(Some(view)) => view,
+            Ok(None) => self.observe().await,
+            // It may be far, or lost.
+            Err(_) => tokio::select! {
+                Some(view) = async { confirmed(asking.await) } => view,
+                view = self.observe() => view,
+            },
+        }
+    }
+
+    /// Asks the sites `asked`, and waits as long as their backends do.
+    pub(crate) async fn observe_only(&self, asked: &[Site]) -> ClusterView {
+        let ask = |site| async move {
+            if asked.contains(&site) {
+                self.ask(site).await
+            } else {
+                SiteAnswer::UNASKED
+            }
+        };
+        let (src, dst) = tokio::join!(ask(Site::Src), ask(Site::Dst));
+        self.view(BySite { src, dst }, None)
+    }
+
+    /// Returns the direction that this machine has last seen.
+    pub(crate) fn cached_direction(&self) -> Direction {
+        let Some(cache) = self.cache() else {
+            return Direction::INITIAL;
+        };
+        // The operator may have swapped the sides, or replaced one.
+        match self.pair.find(&cache.pair.location(cache.direction.source)) {
+            Some(source) => Direction {
+                source,
+                ..cache.direction
+            },
+            None => Direction {
+                timeline: cache.direction.timeline,
+                ..Direction::INITIAL
+            },
+        }
+    }
+
+    /// Returns the timelines that this machine has seen.
+    pub(crate) fn cached_timelines(&self) -> Vec<PrimaryClaim> {
+        self.cache()
+            .map(|cache| cache.timelines)
+            .unwrap_or_default()
+    }
+
+    /// Two files without a `name` share a folder, and have no site in common.
+    fn cache(&self) -> Option<TopologyCache> {
+        let is_ours = |cache: &TopologyCache| {
+            Site::BOTH
+                .iter()
+                .any(|site| self.pair.site_at(&cache.pair.addresses[*site]).is_some())
+        };
+        self.state_dir.state().topology.filter(is_ours)
+    }
+
+    async fn ask(&self, site: Site) -> SiteAnswer {
+        let answer = async { read(&self.backend(site)?.endpoint).await };
+        Box::pin(answer)
+            .await
+            .unwrap_or_else(|error| SiteAnswer::of_error(&error))
+    }
+
+    async fn ask_within(&self, site: Site, limit: Duration) -> SiteAnswer {
+        tokio::time::timeout(limit, self.ask(site))
+            .await
+            .unwrap_or(SiteAnswer::UNASKED)
+    }
+
+    /// Returns the timeline of the backup's newest entry. No command fails for a bucket.
+    async fn ask_backup(&self) -> Option<PrimaryClaim> {
+        let repository = self.backup.as_ref()?.open().ok()?;
+        let newest = tokio::time::timeout(self.timing.limits.answer, Box::pin(repository.newest()));
+        newest
+            .await
+            .ok()?
+            .ok()??
+            .origin
+            .timeline
+            .map(|claim| *claim)
+    }
+
+    fn view_of_one(&self, site: Site, answer: SiteAnswer) -> ClusterView {
+        let mut answers = BySite::from_fn(|_| SiteAnswer::UNASKED);
+        answers[site] = answer;
+        self.view(answers, None)
+    }
+
+    fn view(&self, answers: BySite<SiteAnswer>, backup: Option<PrimaryClaim>) -> ClusterView {
+        let mut witnesses = self.cached_timelines();
+        let recalled = witnesses.iter().map(|claim| claim.timeline.id()).collect();
+        witnesses.extend(backup);
+
+        let readings = BySite::from_fn(|site| answers[site].reading.clone());
+        let topology = resolve(Observation {
+            pair: self.pair.clone(),
+            readings,
+            witnesses,
+        });
+        ClusterView {
+            sites: self.clone(),
+            topology,
+            answers,
+            recalled,
+        }
+    }
+}
+
+impl ClusterView {
+    /// Asks `site` again, and waits as long as its backend does.
+    pub(crate) async fn refresh(&mut self, site: Site) {
+        self.answers[site] = self.sites.ask(site).await;
+        self.topology = self.topology.with(site, self.answers[site].reading.clone());
+    }
+
+    /// The same, only if it was too slow before. For a site without which a command cannot work.
+    pub(crate) async fn insist_on(&mut self, site: Site) {
+        if *self.topology.reading(site) == SiteReading::Unreachable
+            && self.answers[site].failure.is_none()
+        {
+            self.refresh(site).await;
+        }
+    }
+
+    /// Returns the site at which the pipelines point: the replica, or the primary until it has one.
+    ///
+    /// # Errors
+    /// If only an operator can say which site that is.
+    pub(crate) async fn replica_site(&mut self) -> Result<Site> {
+        self.insist_on(self.direction().source.other()).await;
+        if self.topology.certainty() == Certainty::SplitBrain {
+            return Err(self.error(&Refusal::SplitBrain));
+        }
+        Ok(self.direction().source.other())
+    }
+
+    /// Returns which way the pipelines point. Only a site can say whether a failback has followed the
+    /// promotion, so the cache stands in for one that is silent.
+    pub(crate) fn direction(&self) -> Direction {
+        let found = self.topology.direction();
+        let cached = self.sites.cached_direction();
+        let is_unasked = cached.timeline == found.timeline
+            && self.topology.primary() == Some(cached.source)
+            && !self.topology.reading(cached.source.other()).is_answer();
+        if is_unasked { cached } else { found }
+    }
+
+    /// Fails with the error of `site`, if it has not answered.
+    pub(crate) fn require_answer(&self, site: Site) -> Result<()> {
+        match self.topology.reading(site).is_answer() {
+            true => Ok(()),
+            false => Err(self.error(&Refusal::Unreachable(site))),
+        }
+    }
+
+    /// Says so if `site` is taken for the primary without the word of the other site.
+    pub(crate) fn warn_if_unconfirmed(&self, site: Site) {
+        if *self.topology.reading(site.other()) == SiteReading::Unreachable {
+            let other = &self.sites.pair.addresses[site.other()];
+            tracing::warn!(
+                "unconfirmed: {other} does not answer, and nothing else knows of a later promotion there"
+            );
+        }
+    }
+
+    /// Returns what the promotion of `site` has printed about a pipeline.
+    pub(crate) fn receipt(&self, site: Site, pipeline: &str) -> Option<&Value> {
+        self.topology
+            .role(site)
+            .and(self.answers[site].receipts.get(pipeline))
+    }
+
+    /// Returns the actions of a command that knows nothing else.
+    pub(crate) async fn decide(&self, command: Command) -> Result<Vec<Action>> {
+        self.decide_with(command, CommandFacts::default()).await
+    }
+
+    /// Returns the actions of `command`.
+    ///
+    /// # Errors
+    /// Its refusal, with the remedies.
+    pub(crate) async fn decide_with(
+        &self,
+        command: Command,
+        facts: CommandFacts,
+    ) -> Result<Vec<Action>> {
+        self.verdict(command, facts)
+            .await?
+            .map_err(|refusal| self.error(&refusal))
+    }
+
+    /// Reads the items that the decision on `command` depends on, and makes it.
+    ///
+    /// # Errors
+    /// If these cannot be read.
+    pub(crate) async fn verdict(
+        &self,
+        command: Command,
+        facts: CommandFacts,
+    ) -> Result<Result<Vec<Action>, Refusal>> {
+        let mut content = BySite::default();
+        for site in Site::BOTH {
+            if self.depends_on_content(command, site) {
+                let read = Box::pin(self.content(site)).await;
+                let is_needed = command != Command::Run && self.topology.is_promoted(site);
+                content[site] = if is_needed {
+                    read?
+                } else {
+                    read.unwrap_or_default()
+                };
+            }
+        }
+
+        let evidence = Evidence {
+            content,
+            cluster: facts.cluster.map(|id| id.to_string()),
+            hold: facts.hold,
+            can_rewind: facts.can_rewind,
+            // LIMIT: 53 bits, which every reader of JSON keeps exact.
+            fresh_id: TimelineId((Uuid::new_v4().as_u64_pair().1 % (1 << 53)).max(1)),
+            now: Timestamp::now(),
+        };
+        Ok(decide(&self.topology, &evidence, command, facts.overrides))
+    }
+
+    /// Returns the error that shows `refusal`. For a site that has failed, that is its own error.
+    pub(crate) fn error(&self, refusal: &Refusal) -> Error {
+        if let Refusal::Unreachable(site) = refusal
+            && let Some((fault, message)) = &self.answers[*site].failure
+        {
+            return Error::new(*fault, message.clone());
+        }
+        refusal.to_error(&self.sites.pair, &self.sites.selector)
+    }
+
+    /// Notes the topology on this machine, for the time when no site knows it any more.
+    ///
+    /// # Errors
+    /// If `state_dir` cannot be written.
+    pub(crate) fn remember(&self) -> Result<()> {
+        if self.topology.timeline().fork().is_none() {
+            return Ok(());
+        }
+
+        let mut direction = self.direction();
+        self.sites.state_dir.make()?;
+        self.sites.state_dir.update(|state| {
+            let mut timelines = self.topology.known().to_vec();
+            // Another process may have learned more since.
+            let is_news = |claim: &PrimaryClaim| {
+                let id = claim.timeline.id();
+                !self.recalled.contains(&id)
+                    && self
+                        .topology
+                        .known()
+                        .iter()
+                        .all(|known| known.timeline.id() != id)
+            };
+            if let Some(cache) = state
+                .topology
+                .take()
+                .filter(|cache| cache.pair == self.sites.pair)
+            {
+                if cache.timelines.iter().any(is_news) {
+                    direction = cache.direction;
+                }
+                timelines.extend(cache.timelines.into_iter().filter(is_news));
+            }
+
+            timelines.sort_by_key(|claim| (claim.timeline.number(), claim.timeline.id()));
+            state.topology = Some(TopologyCache {
+                pair: self.sites.pair.clone(),
+                direction,
+                timelines,
+            });
+        })
+    }
+
+    /// The same for a command that may run without a `state_dir` of its own.
+    pub(crate) fn try_to_remember(&self) {
+        if let Err(error) = self.remember() {
+            tracing::debug!(%error, "cannot note the topology on this machine");
+        }
+    }
+
+    fn has_primary_record(&self, site: Site) -> bool {
+        matches!(self.topology.role(site), Some(Role::Primary { .. }))
+    }
+
+    fn depends_on_content(&self, command: Command, site: Site) -> bool {
+        let reading = self.topology.reading(site);
+        let is_primary = self.topology.primary() == Some(site) && reading.is_answer();
+
+        match command {
+            Command::Promote { to, .. } | Command::Restore { to, .. } if to != site => {
+                site == Site::Dst && *reading == SiteReading::Absent
+            }
+            Command::Gate(asked) => is_primary && asked == site,
+            Command::Promote { .. } | Command::Failback => {
+                is_primary && self.topology.is_promoted(site)
+            }
+            Command::Run => {
+                is_primary && self.topology.is_promoted(site) && !self.has_primary_record(site)
+            }
+            _ => false,
+        }
+    }
+
+    async fn content(&self, site: Site) -> Result<SiteContent> {
+        let backend = self.sites.backend(site)?;
+        let store = &*backend.endpoint.store;
+
+        let is_intact = match &backend.codec {
+            // An application may empty its own tables.
+            None if self.has_primary_record(site) => return Ok(SiteContent::Unknown),
+            None => any_row(store, |_| Ok(true)).await?,
+            Some(codec) => {
+                let found = read_authorities(store, &**codec).await?;
+                let expected = self
+                    .topology
+                    .timeline()
+                    .fork()
+                    .and_then(|fork| fork.cluster.as_ref());
+                let is_other = expected
+                    .zip(found.id)
+                    .is_some_and(|(expected, id)| *expected != id.to_string());
+                found.refusals().is_empty() && !is_other
+            }
+        };
+        Ok(if is_intact {
+            SiteContent::Intact
+        } else {
+            SiteContent::Lost
+        })
+    }
+}

@@ -1,0 +1,438 @@
+//! Local state of a pipeline: the directory `state_dir/<name>/`, which other users cannot open.
+//!
+//! The directory holds the control socket, the journal if there is one, and the owner id with which this machine claims
+//! the pipeline. If the id is lost, the next start waits ten seconds for the old claim to expire. The pipeline's
+//! checkpoint is not here: it is in the destination, beside the data.
+//!
+//! All else is one record, [`CachedState`], and only ever a cache: a new machine does without it.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Micros;
+use driftless_core::model::document;
+use driftless_engine::status::ObjectStatus;
+use driftless_lifecycle::{Direction, PrimaryClaim, SitePair, TimelineId};
+use driftless_teleport::cluster::Contents;
+use jiff::Timestamp;
+use rustix::fs::{Access, OFlags};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The file of the [`CachedState`].
+pub(crate) const STATE: &str = "state.json";
+
+/// The file of the [`Progress`].
+const PROGRESS: &str = "progress.json";
+
+/// The folder of the journal of timeline 1. That of a later one ends with its id.
+const JOURNAL: &str = "journal";
+
+/// What this machine remembers of a pipeline. Each change is atomic and durable.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CachedState {
+    /// Set for the pipeline of a cluster's state, once that has left timeline 1.
+    pub topology: Option<TopologyCache>,
+    /// The source and the destination, once driftless has connected to both.
+    sides: String,
+    /// The error that ended the pipeline's last process.
+    ended: String,
+    /// How two sides differed at the last `verify`. Another file may compare others under this name.
+    differences: BTreeMap<String, String>,
+    /// The last difference that `run` has found. It stays until an operator runs `verify`.
+    pub found: Option<String>,
+    /// When a comparison last found no difference.
+    pub verified: Option<Micros>,
+    /// When a drill last passed.
+    pub drilled: Option<Micros>,
+    /// The authorities that the pipeline first saw. Their pins are public.
+    pub first_authorities: Option<Contents>,
+    /// The same as the replica has them now, if `run` watches it.
+    pub authorities: Option<Contents>,
+    /// When `resume` last ran, for a backup that has its own brake.
+    pub resumed: Option<Timestamp>,
+    /// Whether the clock went back, and the replica is not repaired yet.
+    pub has_clock_stepped: bool,
+    /// What the last listing of objects has found.
+    pub listed: ObjectStatus,
+}
+
+/// The topology as this machine has last seen it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TopologyCache {
+    pub pair: SitePair,
+    pub direction: Direction,
+    /// By their numbers.
+    pub timelines: Vec<PrimaryClaim>,
+}
+
+/// What changes every second. Each change is atomic, but no pipeline waits until it is durable.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Progress {
+    /// The time up to which the copy is complete.
+    complete: Option<Micros>,
+    /// The last object that a listing has processed.
+    cursor: String,
+    /// What the clock has last shown.
+    pub clock: Micros,
+}
+
+/// The directory of one pipeline.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct StateDir(PathBuf);
+
+impl StateDir {
+    /// Returns the directory of a pipeline. Does not create it.
+    pub(crate) fn new(state_dir: &Path, pipeline: &str) -> Self {
+        Self(state_dir.join(pipeline))
+    }
+
+    /// Fails if the directory, or an entry in it, is a symbolic link. driftless creates none there.
+    ///
+    /// # Errors
+    /// Config, with the name of the link.
+    pub(crate) fn refuse_links(&self) -> Result<()> {
+        let entries = std::fs::read_dir(&self.0)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let Some(link) = std::iter::once(self.0.clone())
+            .chain(entries)
+            .find(|path| path.is_symlink())
+        else {
+            return Ok(());
+        };
+        Err(Error::config(format!(
+            "cannot use {}: it is a symbolic link, and driftless follows none below `state_dir`; remove the link. To \
+             keep the state on another disk, change `state_dir`",
+            link.display()
+        )))
+    }
+
+    /// Creates the directory with mode 0700. If it exists, takes away the rights of other users.
+    ///
+    /// # Errors
+    /// Config, with the name of the directory.
+    pub(crate) fn make(&self) -> Result<()> {
+        self.refuse_links()?;
+        let wrong = |error: std::io::Error| self.refused(error);
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0)
+            .map_err(wrong)?;
+        // Only the pipeline's own directory: `state_dir` itself may be shared with other users.
+        std::fs::set_permissions(&self.0, std::fs::Permissions::from_mode(0o700)).map_err(wrong)
+    }
+
+    /// Checks whether [`StateDir::make`] would succeed. Creates nothing.
+    ///
+    /// # Errors
+    /// Those of [`StateDir::make`].
+    pub(crate) fn may_make(&self) -> Result<()> {
+        // Make the path absolute: the last ancestor of a relative path is empty, and no such folder exists.
+        let dir = std::path::absolute(&self.0).map_err(|error| self.refused(error))?;
+        let there = dir
+            .ancestors()
+            .find(|ancestor| ancestor.symlink_metadata().is_ok())
+            .unwrap_or(&dir);
+        let may = rustix::fs::access(there.join("."), Access::WRITE_OK | Access::EXEC_OK);
+        match there.metadata() {
+            // `make` changes the mode of an existing folder, which only its owner may, and on a writable file system.
+            Ok(found) if there == dir && found.is_dir() && may != Err(Errno::ROFS) => {
+                let is_ours = geteuid().is_root() || geteuid().as_raw() == found.uid();
+                if is_ours {
+                    Ok(())
+                } else {
+                    Err(self.refused(Errno::PERM.into()))
+                }
+            }
+            _ => may.map_err(|error| self.refused(error.into())),
+        }
+    }
+
+    fn refused(&self, error: std::io::Error) -> Error {
+        let (dir, why) = (self.0.display(), error.kind());
+        if why == std::io::ErrorKind::PermissionDenied && self.0.is_dir() {
+            let advice = "give it to the user who runs driftless, with `chown -R`, or choose another `state_dir`";
+            return Error::config(format!("cannot use {dir}: {why}; {advice}"));
+        }
+        unusable("create", &self.0, error)
+    }
+
+    /// Returns what the operator can do if another process has locked this directory. The text includes the path.
+    pub(crate) fn lock_advice(&self) -> String {
+        let dir = std::path::absolute(&self.0).unwrap_or_else(|_| self.0.clone());
+        format!(
+            "it uses {}; stop that process, or set another `name` or `state_dir` if it runs another configuration",
+            dir.display()
+        )
+    }
+
+    /// Returns the path of the pipeline's file `name`.
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Returns the path of the directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the contents of the pipeline's file `name`, if it can be read.
+    pub(crate) fn read(&self, name: &str) -> Option<String> {
+        let mut text = String::new();
+        no_follow()
+            .open(self.file(name))
+            .ok()?
+            .read_to_string(&mut text)
+            .ok()
+            .map(|_| text)
+    }
+
+    /// Returns the record; an empty one if it is missing or damaged.
+    pub(crate) fn state(&self) -> CachedState {
+        self.decode(STATE)
+    }
+
+    /// Changes the record.
+    ///
+    /// # Errors
+    /// If the directory is missing, or cannot be written.
+    pub(crate) fn update(&self, edit: impl FnOnce(&mut CachedState)) -> Result<()> {
+        self.replace(STATE, File::sync_all, edit)
+    }
+
+    /// The same for a note that no decision depends on. Logs an error, such as a full disk.
+    pub(crate) fn note(&self, edit: impl FnOnce(&mut CachedState)) {
+        if self.0.is_dir()
+            && let Err(error) = self.update(edit)
+        {
+            tracing::warn!(%error, "cannot save a note for `status`");
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        self.decode(PROGRESS)
+    }
+
+    /// Changes the progress. If that fails, an older one stays, which claims less.
+    pub(crate) fn note_progress(&self, edit: impl FnOnce(&mut Progress)) {
+        if let Err(error) = self.replace(PROGRESS, |_| Ok(()), edit) {
+            tracing::debug!(%error, "cannot save the progress");
+        }
+    }
+
+    fn decode<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+        self.read(name)
+            .and_then(|text| document::decode(text.as_bytes()).ok())
+            .unwrap_or_default()
+    }
+
+    /// Replaces a file by its edited self, under a lock of the directory.
+    fn replace<T: Serialize + DeserializeOwned + Default>(
+        &self,
+        name: &str,
+        sync: fn(&File) -> std::io::Result<()>,
+        edit: impl FnOnce(&mut T),
+    ) -> Result<()> {
+        let failed = |error| unusable("write", &self.file(name), error);
+        let folder = self.lock().map_err(failed)?;
+
+        let mut record = self.decode(name);
+        let before = document::encode(&record);
+        edit(&mut record);
+        let after = document::encode(&record);
+        if after == before {
+            return Ok(());
+        }
+
+        let temporary = format!("{name}.new");
+        let mut file = self.open(&temporary)?;
+        let mut write = || {
+            file.set_len(0)?;
+            file.write_all(after.as_bytes())?;
+            sync(&file)?;
+            std::fs::rename(self.file(&temporary), self.file(name))?;
+            sync(&folder)
+        };
+        write().map_err(failed)
+    }
+
+    fn lock(&self) -> std::io::Result<File> {
+        /// LIMIT: a writer holds the lock for two syncs. One that is frozen must not hang a command.
+        const PATIENCE: Duration = Duration::from_secs(10);
+
+        let folder = File::open(&self.0)?;
+        let begun = Instant::now();
+        loop {
+            match folder.try_lock() {
+                Err(TryLockError::WouldBlock) if begun.elapsed() < PATIENCE => {
+                    std::thread::sleep(Duration::from_millis(2))
+                }
+                Err(TryLockError::WouldBlock) => return Err(std::io::ErrorKind::TimedOut.into()),
+                // NFS locks no directory. The rename is atomic even so.
+                Ok(()) | Err(TryLockError::Error(_)) => return Ok(folder),
+            }
+        }
+    }
+
+    /// Saves the error that ended the pipeline's process. When a process starts, it saves an empty text.
+    pub(crate) fn save_end_reason(&self, why: &str) {
+        self.note(|state| state.ended = why.to_owned());
+    }
+
+    /// Returns the text that [`StateDir::save_end_reason`] saved last, unless it is empty.
+    pub(crate) fn end_reason(&self) -> Option<String> {
+        Some(self.state().ended).filter(|why| !why.is_empty())
+    }
+
+    /// Saves a sentence about the differences that a comparison of `sides` found. `None` removes the saved sentence.
+    pub(crate) fn save_differences(&self, sides: &str, found: Option<&str>) {
+        self.note(|state| {
+            state.differences.remove(sides);
+            state
+                .differences
+                .extend(found.map(|found| (sides.to_owned(), found.to_owned())));
+        });
+    }
+
+    /// Returns the sentence that [`StateDir::save_differences`] saved last.
+    pub(crate) fn differences(&self, sides: &str) -> Option<String> {
+        self.state().differences.remove(sides)
+    }
+
+    /// Saves the time up to which the copy is complete.
+    pub(crate) fn save_complete(&self, at: Micros) {
+        self.note_progress(|progress| progress.complete = Some(at));
+    }
+
+    /// Returns the time that [`StateDir::save_complete`] saved last.
+    pub(crate) fn complete(&self) -> Option<Micros> {
+        self.progress().complete
+    }
+
+    /// Removes the time that [`StateDir::save_complete`] saved. Call it when the copy starts over.
+    pub(crate) fn forget_complete(&self) {
+        // If this fails, the next call of `save_complete` replaces the old time.
+        self.note_progress(|progress| progress.complete = None);
+    }
+
+    /// Saves the name of the last object that a listing has processed. A finished listing saves an empty text.
+    pub(crate) fn save_cursor(&self, name: &str) {
+        self.note_progress(|progress| progress.cursor = name.to_owned());
+    }
+
+    /// Returns the name that [`StateDir::save_cursor`] saved last.
+    pub(crate) fn cursor(&self) -> String {
+        self.progress().cursor
+    }
+
+    /// Saves the names of both sides once driftless has connected to them.
+    pub(crate) fn save_sides(&self, sides: &str) {
+        self.note(|state| state.sides = sides.to_owned());
+    }
+
+    /// Returns the text that [`StateDir::save_sides`] saved last. Empty if there is none.
+    pub(crate) fn sides(&self) -> String {
+        self.state().sides
+    }
+
+    /// Returns the folder of the journal of `timeline`. Each has its own, so that none continues a
+    /// position of another.
+    pub(crate) fn journal(&self, timeline: TimelineId) -> PathBuf {
+        match timeline {
+            TimelineId::INITIAL => self.file(JOURNAL),
+            later => self.file(&format!("{JOURNAL}-{later}")),
+        }
+    }
+
+    /// Returns the folders of all journals in this directory.
+    pub(crate) fn journals(&self) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let is_journal = |name: &str| match name.split_once('-') {
+            Some((stem, id)) => {
+                stem == JOURNAL && id.len() == 16 && u64::from_str_radix(id, 16).is_ok()
+            }
+            None => name == JOURNAL,
+        };
+        entries
+            .filter(|entry| entry.file_name().to_str().is_some_and(is_journal))
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    /// Locks the journals in this directory, which keeps other processes from writing them.
+    ///
+    /// # Errors
+    /// `WouldBlock`, while a process writes one.
+    pub(crate) fn lock_journals(&self) -> std::result::Result<Vec<File>, TryLockError> {
+        let locks = self
+            .journals()
+            .into_iter()
+            .filter_map(|journal| no_follow().open(journal.join("lock")).ok());
+        locks
+            .map(|lock| match lock.try_lock() {
+                Err(TryLockError::WouldBlock) => Err(TryLockError::WouldBlock),
+                _ => Ok(lock),
+            })
+            .collect()
+    }
+
+    /// Opens a file for reading and writing; creates it with mode 0600 if it is missing.
+    ///
+    /// # Errors
+    /// Config, with the name of the file.
+    pub(crate) fn open(&self, name: &str) -> Result<std::fs::File> {
+        let path = self.file(name);
+        no_follow()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)
+            .map_err(|error| unusable("open", &path, error))
+    }
+}
+
+/// Returns options that open a file for reading, unless it is a symbolic link.
+fn no_follow() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options
+        .read(true)
+        .custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    options
+}
+
+/// Returns the error for an `attempt` to use `path`, which is below `state_dir`.
+pub(crate) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Error {
+    let (what, kind) = (format!("cannot {attempt} {}", path.display()), error.kind());
+    match Error::config(&what).because(error) {
+        passing if passing.fault().is_transient() => passing,
+        _ => Error::config(format!("{what}: {kind}; choose another `state_dir`")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_folder_may_be_a_bare_name() {
+        StateDir::new(Path::new("driftless-state-that-no-test-makes"), "s")
+            .may_make()
+            .unwrap();
+    }
+}

@@ -1,0 +1,598 @@
+//! The life cycle with the real program: each transition once, and what follows the first failover.
+
+use std::path::Path;
+use std::process::Command;
+
+use driftless_testkit::audit::{Kind, Log, events};
+use driftless_testkit::port;
+use driftless_testkit::program::{Finished, Running, Site, get};
+use driftless_testkit::sqlite::Locked;
+use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use serde_json::{Value, json};
+
+use crate::brake::held;
+use crate::promote::{assert_says, cluster_items, heartbeat, item};
+
+const ROLES: usize = 12;
+
+/// A cluster on `a` with its replica on `b`, and the machine that has set them up.
+struct Installation {
+    pod: Site,
+    a: SqliteDb,
+    b: SqliteDb,
+    yaml: String,
+}
+
+impl Installation {
+    fn new(name: &str) -> Self {
+        let pod = Site::new(name, "");
+        let roles = (0..ROLES).map(|n| item(&role(n), &json!({"kind": "role"})));
+        let a = SqliteDb::create(
+            pod.folder().join("a"),
+            &roles.chain(cluster_items()).collect::<Vec<_>>(),
+        );
+        let b = SqliteDb::at(pod.folder().join("b"));
+        let yaml = format!(
+            "pipelines:\n- name: state\n  src: {}\n  dst: {}\n",
+            a.yaml(),
+            b.yaml()
+        );
+
+        pod.configure(&yaml);
+        Self { pod, a, b, yaml }
+    }
+
+    fn with(mut self, more: &str) -> Self {
+        self.yaml += more;
+        self.pod.configure(&self.yaml);
+        self
+    }
+
+    fn with_backup(self) -> Self {
+        let backup = format!(
+            "  backup: {{ uri: '{}', recipients: [{}] }}\n",
+            self.bucket(),
+            self.pod.recipient()
+        );
+        self.with(&backup)
+    }
+
+    fn with_audit(self, [old, new]: &[Log; 2]) -> Self {
+        self.with(&format!(
+            "- {{ name: audit, src: {}, dst: {} }}\n",
+            old.yaml(),
+            new.yaml()
+        ))
+    }
+
+    fn bucket(&self) -> String {
+        format!("file://{}/bucket", self.pod.folder().display())
+    }
+
+    /// A machine with an empty `state_dir`, which does not wait long for a dead owner.
+    fn new_pod(&self) -> Site {
+        let pod = Site::new("new-pod", &self.yaml);
+        pod.timing("takeover=1s,owner_watch=200ms");
+        pod
+    }
+
+    /// Starts `run`, and waits until the replica and the journal have the cluster.
+    fn run(&self) -> Running {
+        let running = self.pod.start("run", &[]);
+        self.pod.wait("the journal has a snapshot", PATIENCE, || {
+            self.pod.log().contains("has a new snapshot")
+        });
+        self.pod.until_caught_up(PATIENCE);
+        running
+    }
+
+    fn delete_roles(&self) {
+        (0..ROLES).for_each(|n| self.a.delete(&role(n)));
+    }
+
+    /// Restores the backup without a file, into `to`.
+    fn restore(&self, to: &SqliteDb) -> Finished {
+        let to = format!("sqlite://{}", to.folder.display());
+        self.pod.run_alone(
+            "restore",
+            &[
+                "--from",
+                &self.bucket(),
+                "--identity",
+                "identity",
+                "--to",
+                &to,
+            ],
+        )
+    }
+
+    fn backup_has(&self, key: &str) -> bool {
+        let folder = tempfile::tempdir().unwrap();
+        let copy = SqliteDb::at(folder.path());
+        self.restore(&copy).code == Some(0) && has(&copy, key)
+    }
+
+    fn assert_equal(&self) {
+        assert_same(&self.a.dump(now_us()), &self.b.dump(now_us()));
+    }
+}
+
+fn role(n: usize) -> String {
+    format!("/roles/r{n}/params")
+}
+
+fn put(db: &SqliteDb, key: &str) {
+    db.put(&item(key, &json!({"kind": "planted"})));
+}
+
+fn has(db: &SqliteDb, key: &str) -> bool {
+    db.query(&format!("select count(*) from kv where key = '{key}'")) == "1"
+}
+
+fn roles(db: &SqliteDb) -> usize {
+    db.query("select count(*) from kv where key like '/roles/%'")
+        .parse()
+        .unwrap()
+}
+
+/// Writes `key` to `from`, and waits until some process has brought it to `to`.
+fn replicates(pod: &Site, from: &SqliteDb, to: &SqliteDb, key: &str) {
+    put(from, key);
+    pod.wait(key, PATIENCE, || has(to, key));
+}
+
+/// Returns the time, once every later change has a later one.
+fn moment() -> String {
+    let now = jiff::Timestamp::now();
+    until("the clock moves on", || {
+        jiff::Timestamp::now().duration_since(now).as_millis() > 10
+    });
+    now.to_string()
+}
+
+fn replace_folder(from: &Path, to: &Path) {
+    drop(std::fs::remove_dir_all(to));
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+/// Runs a command that must be refused with `why`, and then its remedy number `index`.
+fn follow_advice(pod: &Site, command: &[&str], why: &str, index: usize) {
+    let refused = pod.run(command[0], &[&command[1..], &["--json"]].concat());
+    assert_says(&refused, 2, &[why]);
+
+    let error: Value = serde_json::from_str(refused.stderr.lines().last().unwrap()).unwrap();
+    let words: Vec<_> = error["remedies"][index]["command"]
+        .as_str()
+        .unwrap()
+        .split(' ')
+        .collect();
+    pod.done(words[1], &words[2..]);
+}
+
+/// Waits until the `running` process says that its primary has no replica, and then stops it.
+pub fn outlives_promotion(pod: &Site, running: Running) {
+    pod.wait("the process has seen the promotion", PATIENCE, || {
+        pod.log()[running.log_start..].contains("not replicating")
+    });
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+fn gate(pod: &Site) -> Option<i32> {
+    pod.run("gate", &[]).code
+}
+
+#[test]
+fn one_process_follows_the_cluster_there_and_back() {
+    let address = format!("127.0.0.1:{}", port::free());
+    let all = Installation::new("there-and-back")
+        .with_backup()
+        .with(&format!("listen: {address}\n"));
+    let Installation { pod, a, b, .. } = &all;
+    let page = |path| get(address.parse().unwrap(), path).expect("the page answers");
+    let running = all.run();
+
+    for (round, (old, new)) in [(a, b), (b, a)].into_iter().enumerate() {
+        pod.done("promote", &[]);
+        assert_eq!(gate(pod), Some(round as i32));
+        pod.wait("the page says so", PATIENCE, || {
+            page("/").contains("has no replica")
+        });
+        assert!(page("/readyz").contains("driftless failback"));
+
+        let key = format!("/alone/{round}");
+        put(new, &key);
+        pod.wait("the backup follows the new primary", PATIENCE, || {
+            all.backup_has(&key)
+        });
+        assert!(
+            !has(old, &key),
+            "only `failback` overwrites the old primary"
+        );
+
+        assert_eq!(pod.done("failback", &[])["pipeline"], "state");
+        replicates(pod, new, old, &format!("/together/{round}"));
+    }
+
+    all.assert_equal();
+    assert_says(&pod.run("history", &["/alone/"]), 0, &[]);
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
+fn a_time_after_the_disaster_is_refused_and_so_is_a_second_one() {
+    let all = Installation::new("too-late");
+    let Installation { pod, a, b, .. } = &all;
+    let _running = all.run();
+    let earlier = moment();
+    replicates(pod, a, b, "/unwanted");
+    moment();
+    all.delete_roles();
+    held(pod);
+
+    follow_advice(pod, &["promote", "--at", &moment()], "is too late", 0);
+    assert_eq!((roles(b), has(b, "/unwanted")), (ROLES, true));
+
+    b.put(&item("/locks/newer", &json!({"kind": "lock"})));
+    follow_advice(
+        pod,
+        &["promote", "--at", &earlier],
+        "live backend already",
+        0,
+    );
+    assert_eq!(
+        (roles(b), has(b, "/unwanted"), has(b, "/locks/newer")),
+        (ROLES, false, true)
+    );
+    assert_eq!(gate(pod), Some(0));
+}
+
+#[test]
+fn a_disaster_that_only_the_journal_has_is_refused_too() {
+    let all = Installation::new("unjudged");
+    let Installation { pod, b, .. } = &all;
+    assert!(all.run().stop(PATIENCE).success());
+    let capturing = pod.capture();
+    all.delete_roles();
+    pod.wait("the journal has it", PATIENCE, || {
+        crate::history::count(pod, "/roles/") >= ROLES
+    });
+    assert!(capturing.stop(PATIENCE).success());
+
+    follow_advice(pod, &["promote", "--at", &moment()], "is too late", 1);
+    assert_eq!(roles(b), 0, "the operator has accepted it");
+}
+
+#[test]
+fn under_a_hold_no_machine_forgets_and_promote_chooses_the_moment_before() {
+    let all = Installation::new("forget-held");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    a.delete(&role(0));
+    pod.wait("one deletion passes", PATIENCE, || roles(b) < ROLES);
+    (1..ROLES).for_each(|n| a.delete(&role(n)));
+    held(pod);
+    running.kill();
+
+    for machine in [&all.new_pod(), pod] {
+        assert_says(
+            &machine.run("forget", &[]),
+            2,
+            &["the brake holds", "driftless resume"],
+        );
+    }
+    assert_says(
+        &pod.run("promote", &["--source-lost", "--dry-run"]),
+        0,
+        &["rewind dst to"],
+    );
+    pod.done("promote", &["--source-lost"]);
+    assert_eq!(roles(b), ROLES);
+}
+
+#[test]
+fn backup_reads_the_primary_after_each_turn() {
+    let all = Installation::new("backup-primary").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+
+    for (key, primary) in [("/on-b", b), ("/on-a", a)] {
+        pod.done("promote", &[]);
+        pod.done("failback", &[]);
+        put(primary, key);
+        all.new_pod().done("backup", &[]);
+        assert!(all.backup_has(key), "{key}");
+    }
+}
+
+#[test]
+fn a_primary_that_lost_its_record_stays_primary() {
+    let all = Installation::new("lost-record");
+    let Installation { pod, a, b, .. } = &all;
+    assert!(all.run().stop(PATIENCE).success());
+    let dump = pod.folder().join("dump");
+    replace_folder(&b.folder, &dump);
+    pod.done("promote", &[]);
+    pod.done("failback", &[]);
+
+    replace_folder(&dump, &b.folder);
+    put(b, "/locks/late");
+    let new_pod = all.new_pod();
+    assert_eq!(gate(&new_pod), Some(0));
+    let _running = new_pod.start("run", &["--replace-copy"]);
+    new_pod.wait("the lock arrives", PATIENCE, || has(a, "/locks/late"));
+    assert!(has(b, "/locks/late"));
+    assert!(
+        b.query("select record from driftless_control")
+            .contains(r#""role":{"primary""#)
+    );
+}
+
+#[test]
+fn the_backup_alone_remembers_a_promotion() {
+    let all = Installation::new("witness").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    let dump = pod.folder().join("dump");
+    replace_folder(&b.folder, &dump);
+    pod.done("promote", &[]);
+    pod.done("backup", &[]);
+
+    replace_folder(&dump, &b.folder);
+    put(b, "/locks/late");
+    assert_says(
+        &all.new_pod().run("clone", &["--replace-copy"]),
+        2,
+        &["is the primary"],
+    );
+    let new_pod = all.new_pod();
+    outlives_promotion(&new_pod, new_pod.start("run", &["--replace-copy"]));
+    assert!(has(b, "/locks/late"));
+}
+
+#[test]
+fn a_restore_into_a_site_makes_it_the_primary_and_a_rehearsal_does_not() {
+    let all = Installation::new("restored").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("backup", &[]);
+    assert!(all.backup_has(&role(0)));
+    assert_eq!(gate(pod), Some(1));
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    assert_says(&all.restore(b), 0, &["is the primary now, on timeline 2"]);
+    assert_eq!(gate(&all.new_pod()), Some(0));
+    assert_says(&pod.run("promote", &[]), 0, &["is the live backend since"]);
+
+    put(a, "/abandoned");
+    put(b, "/live");
+    pod.done("backup", &[]);
+    assert!(all.backup_has("/live"));
+    pod.done("failback", &[]);
+    assert!(has(a, "/live") && !has(a, "/abandoned"));
+}
+
+#[test]
+fn a_killed_restore_in_place_harms_no_replica_and_is_finished() {
+    let all = Installation::new("in-place");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    all.delete_roles();
+    held(pod);
+    let kept = b.dump(now_us());
+
+    assert_says(
+        &pod.run("restore", &["--to", "src"]),
+        2,
+        &["--force --servers-stopped"],
+    );
+    let restore = pod.command("restore", &["--to", "src", "--force", "--servers-stopped"]);
+    pod.spawn_until(restore, "restore-recorded", 1).kill();
+    follow_advice(pod, &["failback"], "is not finished", 0);
+    assert_eq!((roles(a), gate(pod)), (ROLES, Some(1)));
+    assert_same(&kept, &b.dump(now_us()));
+
+    pod.done("failback", &[]);
+    replicates(pod, a, b, "/after");
+    all.assert_equal();
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
+fn in_a_split_brain_nothing_is_overwritten_until_the_operator_chooses() {
+    let all = Installation::new("split");
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &["--source-lost"]);
+
+    let away = pod.folder().join("away");
+    std::fs::rename(&b.folder, &away).unwrap();
+    all.new_pod()
+        .done("promote", &["--to", "src", "--source-lost"]);
+    std::fs::rename(&away, &b.folder).unwrap();
+    put(a, "/on-a");
+    put(b, "/on-b");
+
+    let _running = pod.start("run", &[]);
+    assert_says(&pod.run("gate", &[]), 1, &["split brain"]);
+    assert_says(&pod.run("status", &[]), 0, &["split brain"]);
+    assert_says(
+        &pod.run("failback", &["--replace-copy"]),
+        2,
+        &["split brain"],
+    );
+    follow_advice(pod, &["promote"], "split brain", 1);
+    assert!(has(a, "/on-a") && has(b, "/on-b"));
+
+    pod.done("failback", &[]);
+    replicates(pod, b, a, "/after");
+    all.assert_equal();
+}
+
+#[test]
+fn a_mistaken_promotion_is_undone_on_request() {
+    let all = Installation::new("undone")
+        .with_backup()
+        .with("  snapshot: diff\n");
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &[]);
+    pod.done("backup", &[]);
+
+    let running = pod.start("run", &["--overwrite-live-cluster"]);
+    pod.wait("the gate shuts", PATIENCE, || gate(pod) == Some(1));
+    pod.until_caught_up(PATIENCE);
+    replicates(pod, a, b, "/again");
+
+    // The option was for that promotion alone.
+    pod.done("promote", &[]);
+    outlives_promotion(pod, running);
+    assert_eq!(gate(pod), Some(0));
+}
+
+#[test]
+fn replication_goes_on_after_a_promotion_that_is_refused_or_killed() {
+    let all = Installation::new("goes-on");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+
+    assert_says(
+        &pod.run("promote", &["--planned"]),
+        2,
+        &["nothing was promoted"],
+    );
+    replicates(pod, a, b, "/after-refusal");
+    pod.spawn_until(pod.command("promote", &[]), "promote-fenced", 1)
+        .kill();
+    replicates(pod, a, b, "/after-kill");
+
+    assert_eq!(gate(pod), Some(1));
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_command_of_another_machine_ends_no_process() {
+    let all = Installation::new("borrowed");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    let other = all.new_pod();
+
+    assert_says(
+        &other.run("promote", &["--planned"]),
+        2,
+        &["nothing was promoted"],
+    );
+    replicates(pod, a, b, "/after-refusal");
+    other.done("promote", &[]);
+    other.done("failback", &[]);
+    replicates(pod, b, a, "/after-failback");
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_stalled_replica_does_not_keep_the_process_from_making_way() {
+    let all = Installation::new("stalled");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+
+    let promote = pod.spawn_until(
+        pod.command("promote", &["--source-lost"]),
+        "promote-confirmed",
+        1,
+    );
+    let lock = Locked::by_another_process(&b.file(), "begin immediate");
+    put(a, "/backlog");
+    pod.wait("the journal has it", PATIENCE, || {
+        crate::history::count(pod, "/backlog") > 0
+    });
+    promote.thaw();
+    pod.wait("the process makes way", PATIENCE, || {
+        pod.log().contains("pausing while a command")
+    });
+
+    drop(lock);
+    assert!(promote.ended(PATIENCE).success(), "{}", pod.log());
+    assert!(has(b, "/backlog"));
+    outlives_promotion(pod, running);
+}
+
+fn audit_logs() -> [Log; 2] {
+    let logs = [Log::create(Kind::Files), Log::absent(Kind::Files)];
+    logs[0].emit(&events(0..5));
+    logs
+}
+
+#[test]
+fn the_owner_of_the_state_owns_the_audit_events() {
+    let logs = audit_logs();
+    let all = Installation::new("one-owner").with_audit(&logs);
+    let first = all.pod.start("run", &["-p", "state"]);
+    all.pod.until_caught_up(PATIENCE);
+
+    // Nobody has claimed the audit events, and the second process must not either.
+    let second = Site::new("one-owner-second", &all.yaml);
+    let _second = second.start("run", &[]);
+    second.wait("both of its pipelines stand by", PATIENCE, || {
+        let status = second.done("status", &[]);
+        assert_eq!(status["pipelines"][1]["epoch"], 0, "{status}");
+        status["pipelines"][1]["state"] == "passive"
+    });
+
+    second.done("promote", &[]);
+    outlives_promotion(&all.pod, first);
+}
+
+#[test]
+fn missing_audit_events_are_named_and_copied_later() {
+    for selection in [&[][..], &["-p", "state"]] {
+        let logs = audit_logs();
+        let all = Installation::new("audit-behind").with_audit(&logs);
+        let pod = &all.pod;
+        pod.done("clone", &["-p", "state"]);
+
+        assert_says(
+            &pod.run("promote", &["-p", "audit"]),
+            2,
+            &["it follows state"],
+        );
+        assert_says(
+            &pod.run("promote", selection),
+            0,
+            &["audit events", "driftless failback"],
+        );
+        assert_eq!(gate(pod), Some(0));
+
+        logs[1].emit(&events(5..7));
+        pod.done("failback", &[]);
+        logs.iter()
+            .for_each(|log| assert_eq!(log.dump().len(), 7, "{}", pod.log()));
+    }
+}
+
+#[test]
+fn a_pipeline_that_has_failed_comes_back_and_is_promoted_alone() {
+    let logs = audit_logs();
+    let all = Installation::new("comes-back").with_audit(&logs);
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+
+    b.put(&heartbeat("stray"));
+    pod.wait("the state's pipeline ends", PATIENCE, || {
+        pod.log().contains("a pipeline has stopped")
+    });
+    b.delete("/authservers/stray");
+    replicates(pod, a, b, "/after");
+
+    pod.done("promote", &["-p", "state"]);
+    assert_eq!(gate(pod), Some(0));
+    outlives_promotion(pod, running);
+}
