@@ -1,0 +1,195 @@
+//! What must hold in every state. The machines are alike, so most properties ask only the first.
+
+use driftless_lifecycle::{Action, Advice, Command, Refusal, Site};
+use stateright::Property;
+
+use crate::Bounds;
+use crate::interned::Interned;
+use crate::world::{
+    Items, MACHINES, Request, Step, Violation, World, operator_requests, plain, promote, restore,
+};
+
+pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
+    let mut all = vec![
+        Property::<Bounds>::always("no write to a primary", |_, world| {
+            world.violation != Some(Violation::WriteToPrimary)
+        }),
+        Property::<Bounds>::always("nothing unjudged passes a hold", |_, world| {
+            world.violation != Some(Violation::Unjudged)
+        }),
+        Property::always(
+            "two gates are open only if one cannot know of the other",
+            two_gates_are_explained,
+        ),
+        Property::always(
+            "a gate opens only on whole items",
+            gates_open_on_whole_items,
+        ),
+        Property::always("a backup reads the primary", backup_reads_the_primary),
+        Property::always("each command can be repeated", commands_can_be_repeated),
+        Property::always("the advice leads to a protected cluster", has_no_dead_end),
+        Property::<Bounds>::sometimes("sometimes all timelines are used", |bounds, world| {
+            world.committed.len() == usize::from(bounds.timelines)
+        }),
+    ];
+
+    // Without such states, the properties above would be empty.
+    if bounds.timelines > 1 {
+        all.push(Property::<Bounds>::sometimes(
+            "sometimes the brain splits",
+            |_, world| {
+                world
+                    .ask(0, plain(Command::Run))
+                    .is_err_and(|refusal| *refusal == Refusal::SplitBrain)
+            },
+        ));
+    }
+    if bounds.disasters > 1 {
+        all.push(Property::<Bounds>::sometimes(
+            "sometimes a hold follows an acceptance",
+            |_, world| {
+                world
+                    .sites
+                    .dst
+                    .pending_hold()
+                    .is_some_and(|hold| !hold.earlier.is_empty())
+            },
+        ));
+    }
+    all
+}
+
+/// Each gate may or may not reach the other site.
+fn two_gates_are_explained(_: &Bounds, world: &World) -> bool {
+    let open_gates = |site: Site, machine: usize| {
+        [None, Some(site.other())]
+            .into_iter()
+            .filter_map(move |silent| {
+                let mut view = world.clone();
+                view.silent = silent;
+                let plan = view.ask(machine, plain(Command::Gate(site))).ok()?;
+                Some((view, plan.current))
+            })
+    };
+
+    let [first, second] = MACHINES;
+    open_gates(Site::Src, first).all(|(at_src, of_src)| {
+        open_gates(Site::Dst, second).all(|(at_dst, of_dst)| {
+            !at_src.can_know(first, &of_dst.timeline) || !at_dst.can_know(second, &of_src.timeline)
+        })
+    })
+}
+
+fn gates_open_on_whole_items(_: &Bounds, world: &World) -> bool {
+    Site::BOTH.into_iter().all(|site| {
+        world.sites[site].items == Items::Whole || world.ask(0, plain(Command::Gate(site))).is_err()
+    })
+}
+
+fn backup_reads_the_primary(_: &Bounds, world: &World) -> bool {
+    let Ok(plan) = world.ask(0, plain(Command::Backup)) else {
+        return true;
+    };
+    matches!(plan.actions[..], [(Action::Protect(site), _)] if !world.is_primary_for(0, site.other()))
+}
+
+/// Runs a command to its end. Returns false if the program's own checks refuse it.
+fn run(world: &mut World, request: Request) -> Result<bool, Interned<Refusal>> {
+    let has_started = world.start(0, request)?;
+    while world.machines[0].process.is_some() {
+        world.act(0);
+    }
+    Ok(has_started)
+}
+
+/// A command that died after any action, or has finished, succeeds again and leaves the same roles.
+fn commands_can_be_repeated(bounds: &Bounds, world: &World) -> bool {
+    if world.processes().next().is_some() {
+        return true;
+    }
+
+    operator_requests(bounds).into_iter().all(|request| {
+        let outcome = |world: &World| {
+            let gates = Site::BOTH.map(|site| world.ask(0, plain(Command::Gate(site))).is_ok());
+            let replicas =
+                Site::BOTH.map(|site| world.ask(0, plain(Command::Follow(site))).is_ok());
+            // Each restore begins a timeline.
+            let is_restore = matches!(request.0, Command::Restore { .. });
+            (
+                gates,
+                replicas,
+                (!is_restore).then_some(world.committed.len()),
+            )
+        };
+
+        let mut undisturbed = world.clone();
+        if run(&mut undisturbed, request) != Ok(true) {
+            return true;
+        }
+
+        let mut first = world.clone();
+        first.take(Step::Start(0, request));
+        while first.machines[0].process.is_some() {
+            first.act(0);
+
+            let mut again = first.clone();
+            again.take(Step::Crash(0));
+            if run(&mut again, request) != Ok(true) || outcome(&again) != outcome(&undisturbed) {
+                return false;
+            }
+        }
+        true
+    })
+}
+
+/// P17. Once both sites answer, and one has whole items, an operator needs only what we print.
+fn has_no_dead_end(_: &Bounds, world: &World) -> bool {
+    let has_good_copy = Site::BOTH
+        .iter()
+        .any(|site| world.sites[*site].items == Items::Whole);
+    let is_at_rest = world.silent.is_none() && world.processes().next().is_none();
+    !(has_good_copy && is_at_rest) || can_be_protected(world.clone(), 5)
+}
+
+fn can_be_protected(mut world: World, commands: u8) -> bool {
+    let Some(refusal) = complaint(&mut world) else {
+        return true;
+    };
+
+    let is_restoring = matches!(refusal, Refusal::Restoring(..));
+    commands > 0
+        && refusal.advice().into_iter().any(|advice| {
+            let request = match advice {
+                Advice::Promote => promote(Site::Dst, None, false),
+                Advice::PromoteSite(site) => promote(site, None, false),
+                Advice::PromoteBeforeDamage(at) => promote(Site::Dst, at, false),
+                Advice::PromoteWithDamage(at) => promote(Site::Dst, Some(at), true),
+                Advice::Failback => plain(Command::Failback),
+                Advice::Resume => plain(Command::Resume),
+                // Only an earlier restore shows that there is a history.
+                Advice::Restore(site, _) if is_restoring => restore(site),
+                Advice::Restore(..) => return false,
+            };
+            let mut next = world.clone();
+            run(&mut next, request) == Ok(true) && can_be_protected(next, commands - 1)
+        })
+}
+
+/// Starts `run`, and returns what keeps the cluster from being protected.
+fn complaint(world: &mut World) -> Option<Refusal> {
+    let mut primary = Site::Src;
+    let checked = run(world, plain(Command::Run)).and_then(|_| {
+        primary = world.ask(0, plain(Command::Backup))?.current.primary.site;
+        world.ask(0, plain(Command::Gate(primary)))?;
+        world.ask(0, plain(Command::Copy(primary.other())))
+    });
+    if let Err(refusal) = checked {
+        return Some(Refusal::clone(&refusal));
+    }
+
+    let replica = world.sites[primary.other()];
+    match replica.pending_hold() {
+        Some(hold) => Some(Refusal::Held(Box::new((*hold).clone()))),
+        None => (replica.items != Items::Whole).then_some(Refusal::NoReplica(primary.other())),
+    }
+}
