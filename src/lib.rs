@@ -12,11 +12,15 @@
 //! `examples/own_sink` and `examples/own_backend` show how.
 #![warn(unreachable_pub)]
 
+mod backup;
 #[doc(hidden)] // Only for `main.rs`.
 pub mod cli;
+mod commands;
 pub mod config;
 mod daemon;
-mod ops;
+mod objects;
+mod pipeline;
+mod pitr;
 mod recovery;
 mod registry;
 mod replicator;
@@ -25,11 +29,31 @@ mod state_dir;
 pub use driftless_core::endpoint::Side;
 pub use driftless_core::error::{Error, Fault, Remedy, Result};
 pub use driftless_core::model::{Consent, Level};
-#[cfg(feature = "dynamodb")]
-pub use driftless_dynamodb as dynamodb;
 pub use driftless_engine::admit::Permissions;
 pub use driftless_engine::reason::Reason;
 pub use driftless_engine::status::BackupStatus;
+pub use tokio_util::sync::CancellationToken;
+
+pub use self::backup::BackedUp;
+pub use self::commands::failback::FailedBack;
+pub use self::commands::failover::Failover;
+pub use self::commands::gate::Gate;
+pub use self::commands::job::{Job, VerifyOptions};
+pub use self::commands::promote::{
+    Confirmed, FailoverOptions, Objects, Promoted, Receipt, Step, StopServers,
+};
+pub use self::commands::restore_site::{RestoreOptions, RestoredSite};
+pub use self::commands::resume::{Held, HoldPreview, Resumption};
+pub use self::config::{Config, Pipeline};
+pub use self::pipeline::outcome::{CheckResult, Copied, Restored, Verified};
+pub use self::pipeline::reasons::Reasons;
+pub use self::pipeline::replaced::LostItems;
+pub use self::pipeline::source_health::Source;
+pub use self::pipeline::view::{State, View};
+pub use self::registry::Registry;
+pub use self::replicator::Replicator;
+#[cfg(feature = "dynamodb")]
+pub use driftless_dynamodb as dynamodb;
 #[cfg(feature = "etcd")]
 pub use driftless_etcd as etcd;
 #[cfg(feature = "files")]
@@ -40,22 +64,3 @@ pub use driftless_firestore as firestore;
 pub use driftless_postgres as postgres;
 #[cfg(feature = "sqlite")]
 pub use driftless_sqlite as sqlite;
-pub use tokio_util::sync::CancellationToken;
-
-pub use self::config::{Config, Pipeline};
-pub use self::ops::backup::BackedUp;
-pub use self::ops::failback::FailedBack;
-pub use self::ops::failover::Failover;
-pub use self::ops::gate::Gate;
-pub use self::ops::hold::{Held, HoldPreview, Resumption};
-pub use self::ops::job::{Job, VerifyOptions};
-pub use self::ops::outcome::Restored;
-pub use self::ops::outcome::{CheckResult, Copied, Verified};
-pub use self::ops::promote::{FailoverOptions, Objects, Receipt, Source, StopServers};
-pub use self::ops::reasons::Reasons;
-pub use self::ops::replaced::LostItems;
-pub use self::ops::restore_site::{RestoreOptions, RestoredSite};
-pub use self::ops::standby::{Confirmed, Promoted, Step};
-pub use self::ops::view::{State, View};
-pub use self::registry::Registry;
-pub use self::replicator::Replicator;

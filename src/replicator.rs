@@ -4,32 +4,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::error::Fault;
-use driftless_core::error::Result;
-use driftless_core::model::Consent;
-use driftless_core::model::Slice;
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Consent, Slice};
 use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::Command;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::{self, BackedUp};
+use crate::commands::failback::{self, FailedBack};
+use crate::commands::failover::Failover;
+use crate::commands::gate::{self, Gate};
+use crate::commands::job::{Job, VerifyOptions};
+use crate::commands::promote::FailoverOptions;
+use crate::commands::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
+use crate::commands::resume::{Held, Resumption};
+use crate::commands::{check, forget};
 use crate::config::Config;
 use crate::daemon::controller::Controller;
+use crate::daemon::pipelines::Pipelines;
 use crate::daemon::protect;
-use crate::ops::backup::BackedUp;
-use crate::ops::failback::{self, FailedBack};
-use crate::ops::failover::Failover;
-use crate::ops::gate::{self, Gate};
-use crate::ops::hold::{Held, Resumption};
-use crate::ops::job::{Job, VerifyOptions};
-use crate::ops::outcome::{CheckResult, Copied, Verified};
-use crate::ops::promote::FailoverOptions;
-use crate::ops::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
-use crate::ops::run::Pipelines;
-use crate::ops::shared;
-use crate::ops::view::View;
-use crate::ops::{backup, check};
-use crate::ops::{control, forget};
+use crate::pipeline::outcome::{CheckResult, Copied, Verified};
+use crate::pipeline::view::View;
+use crate::pipeline::{control, shared};
 use crate::recovery::direction::{self, Directions};
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
@@ -226,7 +223,7 @@ impl Replicator {
     /// # Errors
     /// If a replica does not answer.
     pub async fn clear_alarms(&self) -> Result<Vec<(String, TamperAlarm)>> {
-        Box::pin(crate::ops::tamper_alarm::clear(&self.config)).await
+        Box::pin(crate::pipeline::tamper_alarm::clear(&self.config)).await
     }
 
     /// Finds out what the brake holds, so that an operator can see it before accepting it. Changes nothing.

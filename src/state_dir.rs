@@ -16,8 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
-use driftless_core::model::document;
+use driftless_core::model::{Micros, document};
 use driftless_engine::status::ObjectStatus;
 use driftless_lifecycle::{Direction, PrimaryClaim, SitePair, TimelineId};
 use driftless_teleport::cluster::Contents;

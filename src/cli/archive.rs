@@ -10,11 +10,11 @@ use driftless_journal::backup::{Download, Keyring, Window};
 use jiff::Timestamp;
 use tempfile::TempDir;
 
+use crate::backup::{configured, read};
 use crate::cli::args::{ArchiveArgs, Target};
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
-use crate::ops::backup::{configured, read};
-use crate::ops::journal::Bound;
-use crate::ops::shared::Log;
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::Bound;
 
 /// What the options of such a command name.
 pub(super) struct Archive {

@@ -8,12 +8,12 @@ use driftless_journal::backup::{Report, Repository, SnapshotInfo};
 use serde_json::json;
 
 use crate::Replicator;
+use crate::backup::{self, BackedUp};
 use crate::cli::archive::Archive;
 use crate::cli::args::{Backup, BackupCommand};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach, size};
 use crate::cli::{block_on, load};
-use crate::ops::backup::{self, BackedUp};
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
     let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify(args))) = &options.command

@@ -7,8 +7,7 @@
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
 
-use driftless_core::error::Remedy;
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, Fault, Remedy};
 use driftless_core::yaml::write::printable;
 
 use crate::cli::args::version;

@@ -10,23 +10,27 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Consent;
 use serde_json::json;
 
-use crate::FailoverOptions;
-use crate::cli::args::Drill;
-use crate::cli::args::{Gate, Promote};
+use crate::cli::args::{Drill, Gate, Promote};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, line};
 use crate::cli::receipt;
+use crate::commands::promote::Receipt;
+use crate::commands::resume::Held;
+use crate::config::{Config, Keyring};
+use crate::pipeline::source_health::Source;
+use crate::recovery::direction;
+use crate::{Failover, FailoverOptions, Permissions, Replicator};
+
 #[cfg(feature = "sqlite")]
 use crate::cli::signals;
-use crate::config::{Config, Keyring};
 #[cfg(feature = "sqlite")]
-use crate::ops::drill::{self, Program, Rehearsal};
+use crate::commands::drill;
 #[cfg(feature = "sqlite")]
-use crate::ops::gate;
-use crate::ops::hold::Held;
-use crate::ops::promote::{Receipt, Source};
-use crate::recovery::direction;
-use crate::{Failover, Permissions, Replicator, ops};
+use crate::commands::drill::Program;
+#[cfg(feature = "sqlite")]
+use crate::commands::drill::Rehearsal;
+#[cfg(feature = "sqlite")]
+use crate::commands::gate;
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
 pub(super) async fn promote(
@@ -356,7 +360,7 @@ pub(super) async fn failback(
     if print_iam {
         let config = replicator.config();
 
-        ops::check::policies(&[config, &direction::all_reversed(config)?])?
+        crate::commands::check::policies(&[config, &direction::all_reversed(config)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
@@ -507,7 +511,7 @@ pub(super) fn write_like(
     printer: Printer,
 ) -> Result<()> {
     if let Some(output) = output {
-        return ops::init::save(output, text).map(|file| protect_like(original, &file));
+        return crate::commands::init::save(output, text).map(|file| protect_like(original, &file));
     }
     if let Ok(stdout) = std::io::stdout().as_fd().try_clone_to_owned() {
         protect_like(original, &stdout.into());

@@ -30,10 +30,10 @@ use tokio_util::sync::CancellationToken;
 use super::telemetry;
 use crate::cli::page::history::History;
 use crate::cli::page::{PipelineInfo, page};
-use crate::ops::overview::{Overview, RecentChanges};
-use crate::ops::run::{Roster, RosterEntry};
-use crate::ops::serve::serve;
-use crate::ops::view::{State, View, Views, unready};
+use crate::daemon::pipelines::{Roster, RosterEntry};
+use crate::pipeline::overview::{Overview, RecentChanges};
+use crate::pipeline::serve::serve;
+use crate::pipeline::view::{State, View, Views, unready};
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);

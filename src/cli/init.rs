@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::cli::args::Init;
 use crate::cli::failover::ask_yes_no;
 use crate::cli::print::Printer;
-use crate::ops::init;
+use crate::commands::init;
 
 const STREAM_QUESTION: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \

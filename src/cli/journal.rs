@@ -10,8 +10,8 @@ use crate::cli::args::{Journal, Target};
 use crate::cli::exit::Exit;
 use crate::cli::load;
 use crate::cli::print::{Printer, columns, line, number, size};
-use crate::ops::journal::{self, Checked, Listing};
-use crate::ops::shared::Log;
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::{self, Checked, Listing};
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.
 pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {

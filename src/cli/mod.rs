@@ -37,7 +37,6 @@ use driftless_core::model::Level;
 use driftless_core::telemetry::waits;
 use driftless_engine::admit::Permissions;
 use driftless_engine::reason::Reason;
-pub use exit::Exit;
 use print::Printer;
 use rustix::process::geteuid;
 use watch::Screen;
@@ -45,10 +44,12 @@ use watch::Screen;
 use self::telemetry::Format;
 use crate::cli::args::Reverse;
 use crate::config::{self, Config};
-use crate::ops::view::Views;
+use crate::pipeline::view::Views;
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
-use crate::{Replicator, State, View, ops};
+use crate::{Replicator, State, View};
+
+pub use exit::Exit;
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
@@ -245,7 +246,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
 fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
     let (all, text) = (
         read(target)?,
-        ops::reverse::reverse(target.config.path(), &target.pipelines),
+        crate::commands::reverse::reverse(target.config.path(), &target.pipelines),
     );
     // Only that thread changes its user: only root may be able to write beside the configuration.
     let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
@@ -256,7 +257,8 @@ fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exi
 }
 
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
-    let dropped = ops::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
+    let dropped =
+        crate::commands::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
     dropped
         .iter()
         .try_for_each(|dropped| printer.dropped(dropped))?;
@@ -270,7 +272,7 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
 async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
     if print_iam {
-        ops::check::policies(&[replicator.config()])?
+        crate::commands::check::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);

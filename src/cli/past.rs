@@ -7,8 +7,7 @@ use std::time::Instant;
 
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Hold;
-use driftless_core::model::{Layout, commit_time};
+use driftless_core::model::{Hold, Layout, commit_time};
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Download;
 use driftless_teleport::cluster::read_authorities;
@@ -17,22 +16,19 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::Permissions;
+use crate::backup::{files, read};
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach};
-use crate::cli::receipt;
-use crate::cli::{progress, signals, test_cluster};
-use crate::config::AnyPipeline;
-use crate::config::destination;
-use crate::config::{Config, Pipeline, aimed};
-use crate::ops::backup::{files, read};
-use crate::ops::journal::Bound;
-use crate::ops::outcome::{PlannedChanges, Replayed, Restored};
-use crate::ops::replay::{self, ReplayOptions, dry_run};
-use crate::ops::restore;
-use crate::ops::restore_site::{RestoreSource, RestoredSite, SiteRestore};
-use crate::ops::shared::Log;
+use crate::cli::{progress, receipt, signals, test_cluster};
+use crate::commands::restore_site::{RestoreSource, RestoredSite, SiteRestore};
+use crate::config::{AnyPipeline, Config, Pipeline, aimed, destination};
+use crate::pipeline::outcome::{PlannedChanges, Replayed, Restored};
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::Bound;
+use crate::pitr::replay::{self, ReplayOptions, dry_run};
+use crate::pitr::restore;
 use crate::registry::codec;
 
 pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer) -> Result<Exit> {

@@ -6,21 +6,18 @@
 //! Names and messages from a backend may hold control characters. Build a line that has one with [`line`].
 
 use std::io::{ErrorKind, IsTerminal as _, Write};
-use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Level, time};
+use driftless_core::model::Level;
 use driftless_core::source::Evidence;
-use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{BackupStatus, ObjectStatus};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::watch::{Screen, cut};
-use crate::ops::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
-use crate::ops::view::{LEFT_OUT, State, View, Views};
+use crate::pipeline::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
+use crate::pipeline::view::{LEFT_OUT, State, View, Views};
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -60,15 +57,6 @@ impl Printer {
         } else {
             table(&views.pipelines)
         })
-    }
-
-    /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
-    /// if stdout is closed.
-    pub(crate) fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
-        match width().filter(|_| !self.json) {
-            Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
-            None => self.status(views),
-        }
     }
 
     /// Prints the result of a copy.
@@ -536,7 +524,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Returns the number of columns of the terminal; `None` if stdout is not a terminal, or reports no width.
-fn width() -> Option<usize> {
+pub(super) fn width() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
     Some(usize::from(size.ws_col)).filter(|width| *width > 0)
 }
@@ -568,6 +556,17 @@ pub(super) fn write(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<bool> {
             error.kind()
         ))),
     }
+}
+
+/// Returns at most `width` characters of `text`, ending in `…` if it was longer.
+pub(super) fn cut(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
+        return text.to_owned();
+    }
+    text.chars()
+        .take(width.saturating_sub(1))
+        .chain(['…'])
+        .collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use driftless_teleport::freeze::shell_word;
 use driftless_teleport::rewind::Consequences;
 
 use crate::cli::print::{line, number};
-use crate::ops::hold::{Held, HoldPreview};
+use crate::commands::resume::{Held, HoldPreview};
 use crate::{Confirmed, FailedBack, Receipt, Step};
 
 /// Formats what a promotion did, or would do.

@@ -7,8 +7,8 @@ use driftless_teleport::filter::pseudonyms::Pseudonyms;
 use driftless_teleport::filter::rules::Profile;
 use uuid::Uuid;
 
+use crate::commands::init::save;
 use crate::config::Config;
-use crate::ops::init::save;
 
 /// Lets through only what a test cluster may have.
 pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<Config> {

@@ -8,18 +8,17 @@ use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 
+use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, json_line, line, number, write};
 use crate::cli::{block_on, require_rows};
+use crate::commands::history::show::{Deletion, Shown};
+use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
-use crate::ops::backup::read;
-use crate::ops::history::show::{Deletion, Shown};
-use crate::ops::history::{self, Diff, Entry, Query, Summary, readable};
-use crate::ops::journal::Bound;
-use crate::ops::journal::journaled_readers;
-use crate::ops::shared::Log;
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::{Bound, journaled_readers};
 use crate::recovery::direction;
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use driftless_core::error::Result;
+use driftless_core::model::time;
+use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 
-use crate::cli::print::{lag, number};
+use crate::cli::print::{Printer, cut, lag, number, width, write};
 use crate::cli::progress::left;
-use crate::ops::view::{State, View, Views};
+use crate::pipeline::view::{State, View, Views};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -112,17 +115,6 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
     format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
 }
 
-/// Returns at most `width` characters of `text`, ending in `…` if it was longer.
-pub(super) fn cut(text: &str, width: usize) -> String {
-    if text.chars().count() <= width {
-        return text.to_owned();
-    }
-    text.chars()
-        .take(width.saturating_sub(1))
-        .chain(['…'])
-        .collect()
-}
-
 /// Returns the ANSI colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
 /// needs an operator.
 fn colour(view: &View) -> u8 {
@@ -139,6 +131,17 @@ fn colour(view: &View) -> u8 {
         State::Passive => 0,
         State::Starting | State::Snapshot | State::CatchingUp | State::Gap | State::Following => 33,
         _ => 31,
+    }
+}
+
+impl Printer {
+    /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
+    /// if stdout is closed.
+    pub(crate) fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
+        match width().filter(|_| !self.json) {
+            Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
+            None => self.status(views),
+        }
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn run(
         tokio::spawn(server.serve(dashboard, over));
     }
     if options.target.pipelines.is_empty() {
-        crate::ops::journal::warn_of_unread(config).await;
+        crate::pitr::journal::warn_of_unread(config).await;
     }
     let running = Box::pin(replicator.control(controller, &stopped));
     progress::during(shown, !printer.json, running)

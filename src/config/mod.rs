@@ -24,15 +24,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use backup::Backup;
-use driftless_core::endpoint::Settings;
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Slice;
 use driftless_core::timing::Timing;
 use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 use driftless_engine::admit::Permissions;
+
+use crate::registry::Registry;
+
+pub use backup::Backup;
 pub use driftless_engine::brake::Threshold;
 pub use driftless_journal::backup::Keyring;
 pub use driftless_teleport::filter::classes::Class;
@@ -41,8 +43,6 @@ pub use objects::ObjectPipeline;
 pub use pipeline::{AnyPipeline, Enabled, Journal, Lanes, Pipeline, Snapshot};
 pub use side::Destination;
 pub use standby::StandbyConfig;
-
-use crate::registry::Registry;
 
 /// The pipelines of one process, and what they have in common.
 #[derive(Clone, Debug)]

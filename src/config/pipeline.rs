@@ -12,8 +12,8 @@ use driftless_lifecycle::{Direction, Site};
 use driftless_teleport::filter::rules::Rules;
 
 use crate::config::backup::{self, Backup};
-use crate::config::side::Destination;
-use crate::config::{rules, side};
+use crate::config::rules;
+use crate::config::side::{self, Destination};
 use crate::registry::Registry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.

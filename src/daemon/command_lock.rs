@@ -16,8 +16,8 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
 
 use crate::config::Config;
-use crate::ops::owner::{self, Ownership};
-use crate::ops::shared;
+use crate::pipeline::owner::{self, Ownership};
+use crate::pipeline::shared;
 use crate::state_dir::{StateDir, unusable};
 
 const COMMAND: &str = "command";

@@ -20,11 +20,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Config;
-use crate::config::Pipeline;
+use crate::config::{Config, Pipeline};
+use crate::daemon::pipelines::{Pipelines, Roster, RosterEntry};
 use crate::daemon::{command_lock, protect};
-use crate::ops::run::{Pipelines, Roster, RosterEntry};
-use crate::ops::work::Stops;
+use crate::pipeline::work::Stops;
 use crate::recovery::direction::{self, Directions};
 use crate::recovery::execute::Receipts;
 use crate::recovery::observe::{ClusterView, CommandFacts};

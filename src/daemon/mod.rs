@@ -1,5 +1,10 @@
 //! What `run` does: its loop, its pipelines, and the monitors beside them.
 
+mod clock;
 pub(crate) mod command_lock;
 pub(crate) mod controller;
+mod group;
+mod opposite;
+pub(crate) mod pipelines;
 pub(crate) mod protect;
+mod watch;

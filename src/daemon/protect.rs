@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{AnyPipeline, Config};
-use crate::ops::run::Pipelines;
-use crate::ops::work::Stops;
-use crate::ops::{halt_on, owner};
+use crate::daemon::pipelines::Pipelines;
+use crate::pipeline::owner;
+use crate::pipeline::work::{Stops, halt_on};
 use crate::recovery::direction;
 use crate::recovery::sites::ClusterSites;
 

@@ -50,7 +50,7 @@ fn is_pure(path: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|path| path.split_once("/src/"))
     else {
-        return ["src/ops/objects/schedule.rs", "src/ops/standby/steps.rs"].contains(&path);
+        return ["src/objects/schedule.rs", "src/commands/promote/steps.rs"].contains(&path);
     };
     match package {
         "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",
@@ -66,6 +66,7 @@ fn is_pure(path: &str) -> bool {
         .contains(&file),
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
         "journal" if ["backup/lines.rs", "backup/plan.rs"].contains(&file) => true,
+        "lifecycle" => true,
         "objects" => file == "layout.rs",
         "kafka" if file == "state.rs" => true,
         _ => file.starts_with("wire/") || BACKENDS.contains(&name),
@@ -140,7 +141,16 @@ const SPAWNERS: &[(&str, &str)] = &[
         "a lane runs on a thread of its own",
     ),
     ("src/cli/", "the runtime, the status server, signals"),
-    ("src/ops/", "one task per pipeline"),
+    ("src/daemon/pipelines.rs", "one task per pipeline"),
+    (
+        "src/backup/",
+        "no pipeline waits for a bucket, and reading files blocks",
+    ),
+    (
+        "src/pipeline/",
+        "the socket answers while its pipeline is busy",
+    ),
+    ("src/commands/", "other programs run beside a command"),
     (
         "crates/journal/src/relay/",
         "a capture runs whether or not a stream follows it, and waiting for a disk blocks",

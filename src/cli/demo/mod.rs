@@ -21,9 +21,9 @@ use self::cluster::{Cluster, ROLE};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, number};
 use crate::cli::{args, signals};
+use crate::commands::init::save;
 use crate::config::Keyring;
-use crate::ops::control::{self, Process};
-use crate::ops::init::save;
+use crate::pipeline::control::{self, Process};
 use crate::state_dir::StateDir;
 use crate::{State, View};
 

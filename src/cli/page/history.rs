@@ -8,7 +8,7 @@ use driftless_core::model::Micros;
 use driftless_engine::status::{Phase, Status};
 
 use crate::cli::progress::left;
-use crate::ops::view::{has_been_consistent, is_source_silent};
+use crate::pipeline::view::{has_been_consistent, is_source_silent};
 
 /// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers
 /// twice as much, until they span six hours.

@@ -16,10 +16,10 @@ use minijinja::{Environment, HtmlEscape, Value, context};
 use self::chart::chart;
 use self::history::{History, risk};
 use crate::cli::print::number;
-use crate::ops::overview::Overview;
-use crate::ops::owner::host;
-use crate::ops::reasons::Reasons;
-use crate::ops::view::{State, has_been_consistent, is_source_silent, reasons, unready};
+use crate::pipeline::overview::Overview;
+use crate::pipeline::owner::host;
+use crate::pipeline::reasons::Reasons;
+use crate::pipeline::view::{State, has_been_consistent, is_source_silent, reasons, unready};
 
 /// The HTML template. It escapes every value.
 const PAGE: &str = include_str!("page.html");

@@ -8,7 +8,7 @@ use minijinja::{Value, context};
 
 use super::span;
 use crate::cli::print::number;
-use crate::ops::overview::{Changed, Overview};
+use crate::pipeline::overview::{Changed, Overview};
 
 /// The ages in seconds at which the alerts of a backup and of a drill fire.
 const OLD_BACKUP: f64 = 300.0;

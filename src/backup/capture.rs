@@ -1,0 +1,98 @@
+//! Runs a pipeline without a destination: reads its source into the journal, for its backup. The source may forget the
+//! changes that the journal has.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Fault, Result};
+use driftless_engine::reason::Reason;
+use driftless_engine::retry::{self, Reaction};
+use driftless_engine::status::StatusHandle;
+use driftless_journal::relay::Relay;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Config;
+use crate::pipeline::control::{self, Process, Server};
+use crate::pipeline::view::{State, View};
+use crate::pipeline::work;
+use crate::state_dir::StateDir;
+
+/// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
+const STEADY: Duration = Duration::from_secs(60);
+
+/// Captures a source until told to stop.
+///
+/// # Errors
+/// An error that a retry cannot help.
+pub(crate) async fn run(
+    config: &Config,
+    reader: &Arc<Relay>,
+    [source, backup]: &[String; 2],
+    status: &StatusHandle,
+    stop: CancellationToken,
+) -> Result<()> {
+    let local = StateDir::new(&config.state_dir, &status.get().name);
+    let phase = status.get().phase;
+    let _ownership = match work::own(&local, status, &stop).await {
+        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        owned => owned?,
+    };
+    status.update(|status| status.phase = phase);
+    local.save_end_reason("");
+    local.save_sides(&format!("{source}\n{backup}\n"));
+    let capturing = stop.run_until_cancelled(Box::pin(capture(
+        reader,
+        status,
+        config.timing.periods.retry,
+    )));
+    let ended = Server::bind(&local)?
+        .during(control::router(status.clone()), capturing)
+        .await;
+    ended.transpose().and(reader.stop().await)
+}
+
+/// Captures, and retries after temporary errors. `longest` caps the pause between two attempts.
+async fn capture(
+    reader: &Arc<Relay>,
+    status: &StatusHandle,
+    longest: Duration,
+) -> Result<Infallible> {
+    let (mut failures, mut has_worked, pipeline) = (0, false, status.get().name);
+    loop {
+        tracing::info!(pipeline, "capturing into the journal");
+        status.update(|status| status.reason = None);
+        let begun = Instant::now();
+        let Err(error) = reader.capture().await;
+        let was_steady = begun.elapsed() > STEADY;
+        has_worked |= was_steady;
+        failures = if was_steady { 1 } else { failures + 1 };
+        let pause = match retry::of_attempt(error.fault(), failures, has_worked, longest) {
+            Reaction::Stop => return Err(error.during(format!("capture {pipeline}"))),
+            // The journal records the gap, and the capture continues after it.
+            Reaction::Resync => retry::pause(failures, longest),
+            Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
+        };
+        tracing::warn!(pipeline, %error, ?pause, "capturing failed; retrying after a pause");
+        status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Asks the process of this machine that runs the pipeline `name`.
+pub(crate) async fn status(config: &Config, name: &str) -> Result<View> {
+    let local = StateDir::new(&config.state_dir, name);
+    Ok(
+        match control::status(&local, config.timing.limits.status).await? {
+            Process::Answers(view) => *view,
+            Process::Unresponsive => View::new(name, State::Unresponsive, [Reason::Unresponsive]),
+            Process::Absent => View::new(
+                name,
+                State::Stopped,
+                [Reason::NoProcess]
+                    .into_iter()
+                    .chain(local.end_reason().map(Reason::Ended)),
+            ),
+        },
+    )
+}

@@ -1,0 +1,517 @@
+//! `check`: finds problems before a pipeline runs. Changes nothing.
+//!
+//! One error does not hide another: after an error, `check` continues with every other check that is still possible.
+
+use driftless_core::endpoint::{Alignment, Capacity, Inspect, SinkEndpoint, SourceEndpoint};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::guard::Guard as _;
+use driftless_core::model::{Finding, Layout, Level, Owner, PipelineRecord, Slice};
+use driftless_core::pages::any_row;
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::preflight::{self, refusals};
+
+use crate::backup;
+use crate::commands::cost::{cost, monthly};
+use crate::commands::standby;
+use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
+use crate::objects::{self, ObjectRoute};
+use crate::pipeline::outcome::{CheckResult, Policy};
+use crate::pipeline::probe::{inspect, is_copied_once};
+use crate::pipeline::route::Route;
+use crate::pipeline::view::was_consistent;
+use crate::pipeline::{hold, owner, pair, shared, work};
+
+/// Returns the findings about a pipeline that copies objects.
+pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
+    match ObjectRoute::open(config, pipeline) {
+        Ok(route) => {
+            let found = waiting(
+                format!("the listings of {}", pipeline.name),
+                objects::check::check(&route),
+            )
+            .await;
+            found
+                .into_iter()
+                .for_each(|(side, finding)| findings.add_all(side, vec![finding]));
+        }
+        Err(error) => findings.error("", &error),
+    }
+    findings.list
+}
+
+/// Returns the findings about a pipeline that copies rows.
+pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
+    match Route::open(config, pipeline) {
+        Ok(route) => {
+            let what = format!("`src` and `dst` of {} to answer", pipeline.name);
+            waiting(
+                what,
+                Box::pin(findings.check_route(config, route, pipeline)),
+            )
+            .await;
+        }
+        Err(error) => findings.report_open_errors(&error, config, pipeline),
+    }
+    findings.with_history(config, pipeline).await
+}
+
+/// Returns the findings about a pipeline without a destination.
+pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec<CheckResult> {
+    let mut findings = Findings {
+        name: pipeline.name.clone(),
+        list: Vec::new(),
+        failed: Vec::new(),
+    };
+    match config.open_source(pipeline) {
+        Ok(source) => findings.check_source(&source, pipeline.src.layout()).await,
+        Err(error) => findings.error("src", &error),
+    }
+    findings.with_history(config, pipeline).await
+}
+
+/// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.
+pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
+    let general = |finding: &CheckResult| {
+        finding
+            .what
+            .replace(&finding.name, Slice::pipeline(&finding.name))
+    };
+    let mut all: Vec<CheckResult> = Vec::new();
+    for finding in siblings.into_iter().flatten() {
+        let what = general(&finding);
+        match all
+            .iter_mut()
+            .find(|known| known.name != finding.name && general(known) == what)
+        {
+            Some(known) => {
+                (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what)
+            }
+            None => all.push(finding),
+        }
+    }
+    all
+}
+
+/// Returns the smallest IAM policy of driftless, and that of the auth servers, for all pipelines of `configs`.
+///
+/// # Errors
+/// Config, if a pipeline cannot be opened.
+pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
+    let mut all = Vec::new();
+    for config in configs {
+        for pipeline in &config.pipelines {
+            let route = Route::open(config, pipeline)?;
+            let servers = route
+                .sink
+                .server_policy
+                .clone()
+                .filter(|_| route.is_cluster() || pipeline.is_audit());
+            all.push([route.source.policy, route.sink.policy, servers]);
+        }
+        for pipeline in &config.backup_pipelines {
+            all.push([config.open_source(pipeline)?.policy, None, None]);
+        }
+        #[cfg(feature = "buckets")]
+        for backup in config.sources().filter_map(|pipeline| pipeline.backup) {
+            use driftless_objects::bucket::iam;
+            all.push([
+                None,
+                iam::policy(&backup.location, iam::User::Shipper),
+                None,
+            ]);
+        }
+        #[cfg(feature = "buckets")]
+        all.extend(config.object_pipelines.iter().map(objects::check::policies));
+        all.push([None, None, config.standby.servers.key_policy()]);
+    }
+    let merged = |(role, sides): (&'static str, std::ops::Range<usize>)| {
+        let mut statements = Vec::new();
+        let documents = all.iter().flat_map(|one| &one[sides.clone()]).flatten();
+        for statement in documents
+            .filter_map(|policy| policy["Statement"].as_array())
+            .flatten()
+        {
+            if !statements.contains(&statement) {
+                statements.push(statement);
+            }
+        }
+        (!statements.is_empty()).then(|| Policy {
+            role,
+            policy: serde_json::json!({"Version": "2012-10-17", "Statement": statements}),
+        })
+    };
+    Ok([("driftless", 0..2), ("auth_servers", 2..3)]
+        .into_iter()
+        .filter_map(merged)
+        .collect())
+}
+
+/// Collects the findings of one pipeline.
+struct Findings {
+    name: String,
+    list: Vec<CheckResult>,
+    /// The sides for which a request failed.
+    failed: Vec<String>,
+}
+
+impl Findings {
+    /// Checks the journal and the backup, and returns all findings.
+    async fn with_history(
+        mut self,
+        config: &Config,
+        pipeline: &Pipeline<impl Destination>,
+    ) -> Vec<CheckResult> {
+        self.add_all("journal", shared::findings(config, pipeline));
+        if let Some(backup) = &pipeline.backup {
+            self.add_all("backup", Box::pin(backup::findings(backup)).await);
+        }
+        self.list
+    }
+
+    fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
+        let (name, side, what, advice) = (
+            self.name.clone(),
+            side.to_owned(),
+            what.into(),
+            advice.to_owned(),
+        );
+        // A check of the destination may also ask the source, and find the same error again.
+        if severity != Level::Error || !self.list.iter().any(|known| known.what == what) {
+            self.list.push(CheckResult {
+                name,
+                side,
+                severity,
+                what,
+                advice,
+            });
+        }
+    }
+
+    fn error(&mut self, side: &str, error: &Error) {
+        self.failed.push(side.to_owned());
+        self.add(side, Level::Error, error.to_string(), "");
+    }
+
+    /// Reports why a pipeline cannot be opened. Opens source and destination separately, and reports the error of each
+    /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
+    fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
+        let before = self.list.len();
+        for (side, failed) in [
+            ("src", config.open_source(pipeline).err()),
+            ("dst", config.open_sink(pipeline).err()),
+        ] {
+            if let Some(error) = failed {
+                self.error(side, &error);
+            }
+        }
+        if self.list.len() == before {
+            self.error("", error);
+        }
+    }
+
+    async fn check_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
+        if let Err(error) = owner::may_acquire(&route.local) {
+            self.error("", &error);
+        }
+        self.check_source(&route.source, pipeline.src.layout())
+            .await;
+        self.check_side("dst", &*route.sink.inspector).await;
+        if !self.has_no_errors("dst") {
+            return;
+        }
+        // Of a destination that does not exist yet, only the server can be checked.
+        if let Some(database) = &route.sink.database
+            && !database.exists().await.unwrap_or(true)
+        {
+            match standby::server_findings(config, &route).await {
+                Ok(findings) => self.add_all("standby", findings),
+                Err(error) => self.error("dst", &error),
+            }
+            return;
+        }
+        if self.has_answered("src")
+            && let Err(error) = route.connect().await
+        {
+            return self.error("", &error);
+        }
+        let record = inspect(&route).await;
+        self.check_live_cluster(&route, record.as_ref().ok().and_then(Option::as_ref))
+            .await;
+        let record = match record {
+            Ok(record) => record,
+            Err(error) => return self.error("dst", &error),
+        };
+        match &record {
+            Some(record) => self.check_record(&route, record).await,
+            None => self.check_contents(&route.sink, pipeline).await,
+        }
+        self.refusals(&route, config, record.as_ref()).await;
+        if pipeline.src.slice().is_none_or(|slice| slice.index == 0) {
+            match Box::pin(standby::review(config, &route, &route)).await {
+                Ok(review) => self.add_all("standby", review.findings),
+                Err(error) => self.error("dst", &error),
+            }
+        }
+        for (side, finding) in pair::warnings(&route).await {
+            self.add_all(side, vec![finding]);
+        }
+        if self.has_no_errors("src") {
+            self.check_unseen("src", &*route.source.inspector).await;
+            self.check_unseen("dst", &*route.sink.inspector).await;
+            // Keys and foreign keys are not missing while they wait for the rows.
+            if record
+                .as_ref()
+                .is_none_or(|record| is_copied_once(record) || was_consistent(&record.frontier()))
+            {
+                self.check_schema(&route).await;
+            }
+        }
+        if self.has_answered("src") {
+            self.check_cost(&route, pipeline.src.traits().is_billed, record.is_none())
+                .await;
+            if let Some(price) = route
+                .sink
+                .capacity
+                .as_ref()
+                .and_then(|capacity| capacity.unit_price)
+            {
+                self.add_all("dst", vec![Box::pin(monthly(&route, price)).await]);
+            }
+        }
+    }
+
+    /// Warns of each difference of the schemas. None keeps a pipeline from starting, which may remove some.
+    async fn check_schema(&mut self, route: &Route) {
+        match Box::pin(crate::pipeline::schema::align(
+            route,
+            None,
+            Alignment::Compare,
+        ))
+        .await
+        {
+            Err(error) => self.error("dst", &error),
+            Ok(mut all) => {
+                // A statement that is pasted twice fails.
+                all.retain(|one| {
+                    one.advice.is_empty()
+                        || !self.list.iter().any(|known| {
+                            known.severity == Level::Error && known.advice.ends_with(&one.advice)
+                        })
+                });
+                all.iter()
+                    .for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice));
+            }
+        }
+    }
+
+    /// Warns of data on one side that driftless does not copy, or that `verify` does not compare.
+    async fn check_unseen(&mut self, name: &str, side: &dyn Inspect) {
+        match side.unseen(false).await {
+            Err(error) => self.error(name, &error),
+            Ok(all) => all
+                .iter()
+                .for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
+        }
+    }
+
+    /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
+    async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
+        let pipeline = work::observer(route, config);
+        let found = refusals::refusals(&pipeline, record).await;
+        let is_reported =
+            |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
+        let source: Vec<Finding> = found
+            .source
+            .into_iter()
+            .filter(|finding| !is_reported(finding))
+            .collect();
+        if self.has_answered("src") {
+            self.add_all("src", source);
+        }
+        self.add_all("dst", found.sink);
+    }
+
+    /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
+    /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
+    async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
+        let needs_scan = route.pipeline.src.backend() != route.pipeline.dst.backend()
+            && route.is_cluster()
+            && !is_billed;
+        let Some(capacity @ Capacity { limit, .. }) =
+            route.sink.capacity.as_ref().filter(|_| needs_scan)
+        else {
+            return;
+        };
+
+        let cost = match cost(&*route.source.store, &*route.converter, capacity).await {
+            Ok(cost) => cost,
+            Err(error) => return self.error("src", &error),
+        };
+        if cost.too_large > 0 {
+            let named = cost.named.join(", ");
+            let what = format!(
+                "{} items are larger than the destination takes ({limit}), so the replica leaves them out: {named}",
+                cost.too_large
+            );
+            self.add(
+                "dst",
+                Level::Warning,
+                what,
+                "make them smaller at the source, or name them in `exclude`",
+            );
+        }
+        if let Some(units) = cost.units.filter(|_| is_first) {
+            let what = format!(
+                "an initial snapshot writes {} items and takes {units} write units",
+                cost.items
+            );
+            self.add("dst", Level::Note, what, "");
+        }
+    }
+
+    /// Returns whether no request to this side has failed.
+    fn has_answered(&self, side: &str) -> bool {
+        !self.failed.iter().any(|failed| failed == side)
+    }
+
+    /// Returns whether a side has no errors so far. After an error, further checks would only repeat it.
+    fn has_no_errors(&self, side: &str) -> bool {
+        !self
+            .list
+            .iter()
+            .any(|finding| finding.side == side && finding.severity == Level::Error)
+    }
+
+    /// Adds the findings that the backend itself reports about a side.
+    async fn check_side(&mut self, name: &str, side: &dyn Inspect) {
+        match side.findings().await {
+            Err(error) => self.error(name, &error),
+            Ok(findings) => self.add_all(name, findings),
+        }
+    }
+
+    fn add_all(&mut self, side: &str, findings: Vec<Finding>) {
+        for finding in findings {
+            self.add(side, finding.level, finding.what, &finding.advice);
+        }
+    }
+
+    /// Checks that the source can report its head and its tables.
+    async fn check_source(&mut self, source: &SourceEndpoint, layout: Layout) {
+        self.check_side("src", &*source.inspector).await;
+        if !self.has_no_errors("src") {
+            return;
+        }
+        if let Err(error) = source.source.head().await {
+            return self.error("src", &error);
+        }
+        if let Err(error) = source.store.tables().await {
+            self.error("src", &error);
+        } else if layout == Layout::Cluster
+            && source.topic.is_none()
+            && matches!(any_row(&*source.store, |_| Ok(true)).await, Ok(false))
+        {
+            self.add(
+                "src",
+                Level::Warning,
+                "it has no item to copy",
+                "compare `src` with `storage:` in teleport.yaml",
+            );
+        }
+    }
+
+    /// Reports an error if a cluster runs on the destination.
+    async fn check_live_cluster(&mut self, route: &Route, record: Option<&PipelineRecord>) {
+        let guard = route.guard();
+        if let Err(error) = guard.before_claim(record).await
+            && error.fault() == Fault::Live
+        {
+            self.error("dst", &error);
+        }
+    }
+
+    /// Reports what `run` will do to the data in a destination that has no record of this pipeline.
+    async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &Pipeline) {
+        // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
+        // that holds data.
+        if pipeline.force
+            || pipeline.snapshot != Snapshot::Diff
+            || !matches!(holds_data(sink).await, Ok(true))
+        {
+            return;
+        }
+        let extra = if pipeline.is_audit() {
+            "keeps"
+        } else {
+            "removes"
+        };
+        let what = format!(
+            "holds data: `run` overwrites what differs from the source, and {extra} what the source lacks"
+        );
+        self.add("dst", Level::Note, format!("{} {what}", sink.place), "");
+    }
+
+    async fn check_record(&mut self, route: &Route, record: &PipelineRecord) {
+        if let Ok(Some(hold)) = hold::pending(route).await {
+            self.add("dst", Level::Error, hold.to_string(), "");
+        }
+        if route.pipeline.lanes != crate::config::Lanes::Auto
+            && record.scope.lanes != route.scope.lanes
+        {
+            let what = format!(
+                "the pipeline has {} lanes, and `lanes` is now {}; `run` resyncs the replica",
+                record.scope.lanes, route.scope.lanes
+            );
+            self.add("dst", Level::Note, what, "");
+        }
+        if record.scope.extent != route.scope.extent {
+            let what = "the choice of what to copy (`tables`, `include`, `exclude`, `drop`, `replace`) has changed; \
+                        the next `run` resyncs the replica";
+            self.add("dst", Level::Warning, what, "");
+        }
+        // Several processes share the partitions of a topic.
+        if route.source.topic.is_none()
+            && let Some(owner) = self.live_owner(route, record).await
+        {
+            let what = format!("another process runs the pipeline, on {}", owner.host());
+            self.add(
+                "dst",
+                Level::Warning,
+                what,
+                "`run` would stand by; `run --takeover` takes over at once",
+            );
+        }
+    }
+
+    /// Returns the pipeline's owner if it is still running. Ignores an owner that uses the same state directory as this
+    /// process.
+    async fn live_owner(&self, route: &Route, record: &PipelineRecord) -> Option<Owner> {
+        if owner::peek(&route.local).as_ref() == Some(&record.owner) {
+            return None;
+        }
+        tokio::time::sleep(route.timing.limits.owner_watch).await;
+        let later = inspect(route).await.ok()??;
+        (later.activity() != record.activity()).then_some(later.owner)
+    }
+}
+
+/// Returns whether a destination has any row within the pipeline's tables.
+async fn holds_data(sink: &SinkEndpoint) -> Result<bool> {
+    let store = &sink.store;
+    for range in store.ranges(1).await? {
+        if preflight::has_rows(&**store, &range).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

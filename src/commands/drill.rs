@@ -1,0 +1,488 @@
+//! `drill`: rehearses a failover. Starts the user's own `teleport` on a scratch copy, and measures how long that takes.
+//!
+//! 1. Copy the destination into a new SQLite backend on this machine.
+//! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
+//! 3. Let it sign certificates, and start it again. Check that it has kept the cluster's name, authorities and users.
+//! 4. Stop the server, and remove everything.
+//!
+//! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
+//! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Layout, Level, Micros};
+use driftless_core::timing::wall_clock;
+use driftless_engine::status::StatusHandle;
+use driftless_teleport::cluster::{self, Contents};
+use driftless_teleport::filter::classes::Class;
+use driftless_teleport::guard::ClusterGuard;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+use tracing::instrument::WithSubscriber as _;
+use tracing::subscriber::NoSubscriber;
+
+use crate::commands::promote::{self, Receipt};
+use crate::commands::standby::isolated;
+use crate::config::{Config, Pipeline};
+use crate::pipeline::copy::copy;
+use crate::pipeline::pins;
+use crate::pipeline::route::Route;
+use crate::pipeline::scratch::Scratch;
+use crate::state_dir::{self, StateDir};
+
+/// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
+const TIMEOUT: Duration = Duration::from_secs(3 * 60);
+/// LIMIT: how long an auth server may take to stop, before driftless kills it.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the auth server is ready.
+const POLL: Duration = Duration::from_millis(500);
+/// LIMIT: how many characters of the server's last error to show.
+const SHOWN: usize = 300;
+
+/// A shell script that runs its arguments as a command, and stops that command when standard input closes. The input is
+/// a pipe from driftless. So the auth server ends when driftless ends, even after `kill -9`.
+const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- </dev/null"#;
+
+/// The auth server that a rehearsal starts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Program<'p> {
+    /// The `teleport` program.
+    pub teleport: &'p Path,
+    /// The license file, which Teleport Enterprise needs.
+    pub license: Option<&'p Path>,
+}
+
+/// Result of a rehearsal. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Rehearsal {
+    /// Pipeline name.
+    pub pipeline: String,
+    /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
+    pub passed: bool,
+    /// Why the rehearsal failed, in one sentence each.
+    pub problems: Vec<String>,
+    /// What the operator should know, in one sentence each.
+    pub warnings: Vec<String>,
+    /// What the destination holds.
+    #[serde(flatten)]
+    pub contents: Contents,
+    /// Seconds from the start of the auth server until it was ready.
+    pub start_seconds: f64,
+    /// Seconds that the whole rehearsal took.
+    pub seconds: f64,
+}
+
+/// Rehearses the failover of one pipeline.
+///
+/// # Errors
+/// Config, if `teleport` cannot be started, or if another `drill` of this pipeline runs. Transient, if told to stop.
+/// Otherwise the error of the destination.
+pub(crate) async fn drill(
+    config: &Config,
+    slices: &[Pipeline],
+    program: Program<'_>,
+    stop: CancellationToken,
+) -> Result<Rehearsal> {
+    let (begun, pipeline) = (Instant::now(), &slices[0]);
+    let state = StateDir::new(&config.state_dir, &pipeline.name);
+    let refused = |why: String| {
+        Error::config(format!(
+            "cannot rehearse the failover of {}: {why}",
+            pipeline.name
+        ))
+    };
+    if pipeline.dst.layout() != Layout::Cluster {
+        return Err(refused(
+            "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster"
+                .to_owned(),
+        ));
+    }
+    let version = isolated(program.teleport).arg("version").output();
+    version.map_err(|error| {
+        refused(format!(
+            "{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
+            program.teleport.display(),
+            error.kind()
+        ))
+    })?;
+    let Receipt {
+        pipeline: name,
+        contents,
+        refusals,
+        standby_errors,
+        warnings,
+        ..
+    } = promote::examine(config, slices).await?;
+    let mut rehearsal = Rehearsal {
+        pipeline: name,
+        passed: false,
+        problems: refusals
+            .into_iter()
+            .chain(standby_errors)
+            .chain(
+                config
+                    .standby
+                    .unreadable
+                    .iter()
+                    .filter(|one| one.level != Level::Error || slices[0].is_reversed())
+                    .map(|one| one.what.clone()),
+            )
+            .chain(unusable(&contents))
+            .chain(other_pins(&state, &contents))
+            .collect(),
+        warnings,
+        contents,
+        start_seconds: 0.0,
+        seconds: 0.0,
+    };
+    if rehearsal.problems.is_empty() {
+        let Some(scratch) = Scratch::new(&state, "drill")? else {
+            return Err(refused(
+                "another `drill` of this pipeline is running; wait until it ends".to_owned(),
+            ));
+        };
+        let config = scratch.copy(pipeline, stop.clone()).await?;
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return Err(stopped()),
+            done = scratch.rehearse(&config, program, &mut rehearsal) => done?,
+        }
+        scratch.remove()?;
+    }
+    rehearsal.passed = rehearsal.problems.is_empty();
+    if rehearsal.passed {
+        pins::save(&state, &rehearsal.contents);
+        state.note(|state| state.drilled = Some(wall_clock()));
+    }
+    rehearsal.seconds = begun.elapsed().as_secs_f64();
+    Ok(rehearsal)
+}
+
+fn stopped() -> Error {
+    Error::transient("the drill was stopped before its end; its files are removed")
+}
+
+impl Scratch {
+    /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
+    async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
+        let config = |one| Config {
+            state_dir: self.dir.join("state"),
+            ..Config::new([one])
+        };
+        let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), self.backend()?);
+        // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
+        fill.rules.drop = vec![Class::Presence, Class::Integrations];
+        let filling = config(fill);
+        let copying = copy(
+            &filling,
+            &filling.pipelines[0],
+            StatusHandle::new(&pipeline.name),
+            stop,
+        );
+        // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
+        let copied = copying.with_subscriber(NoSubscriber::default()).await?;
+        copied.ok_or_else(stopped)?;
+        Ok(filling)
+    }
+
+    /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
+    async fn rehearse(
+        &self,
+        config: &Config,
+        program: Program<'_>,
+        rehearsal: &mut Rehearsal,
+    ) -> Result<()> {
+        let route = Route::open(config, &config.pipelines[0])?;
+        let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
+        // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
+        let copy = cluster::read(&**store, &*bodies).await?;
+        let guard = route
+            .heartbeats()
+            .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
+        for is_restart in [false, true] {
+            let (begun, before) = (Instant::now(), guard.sink_servers().await?);
+            let mut server = Server::start(program, &self.dir, &copy.cluster)?;
+            let mut problem = server.until_ready(&guard, &before).await?;
+            if !is_restart && problem.is_none() {
+                rehearsal.start_seconds = begun.elapsed().as_secs_f64();
+                problem = self.sign(program).await.err();
+            }
+            if let Some(problem) = problem {
+                rehearsal.problems.push(if is_restart {
+                    format!("at its second start, {problem}")
+                } else {
+                    problem
+                });
+                return Ok(());
+            }
+        }
+        let running = cluster::read(&**store, &*bodies).await?;
+        rehearsal.problems.extend(differences(&copy, &running));
+        rehearsal
+            .warnings
+            .extend(created_authorities(&copy, &running));
+        Ok(())
+    }
+
+    /// Lets the running server sign with the host authority and with the user authority. Returns the problem if it
+    /// cannot.
+    async fn sign(&self, program: Program<'_>) -> Result<(), String> {
+        const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\n\
+            spec: {allow: {logins: [driftless-drill]}}\n---\n\
+            kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
+        let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| {
+            self.dir.join(name)
+        });
+        fs::write(file("user.yaml"), USER)
+            .map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))?;
+        // The certificates are real ones, so they name nothing that exists, and expire at once.
+        for (words, name) in [
+            ("create -f", "user.yaml"),
+            (
+                "auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --out",
+                "host",
+            ),
+            ("auth sign --user=driftless-drill --ttl=1m --out", "user"),
+        ] {
+            let mut command = tokio::process::Command::from(isolated(&tctl));
+            // A profile of `tsh` in the home folder would lead `tctl` to the real cluster.
+            command
+                .env("HOME", &self.dir)
+                .arg("-c")
+                .arg(file("teleport.yaml"))
+                .args(words.split(' '))
+                .arg(file(name));
+            let why = match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await
+            {
+                Ok(Ok(output)) if output.status.success() && file(name).exists() => continue,
+                Ok(Ok(output)) => last_error(&output.stderr),
+                Ok(Err(error)) => format!("{} does not start: {}", tctl.display(), error.kind()),
+                Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
+            };
+            return Err(format!("the auth server has signed no certificate: {why}"));
+        }
+        Ok(())
+    }
+}
+
+/// A running auth server. Dropping this value stops it.
+struct Server {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Server {
+    fn start(program: Program<'_>, dir: &Path, cluster: &str) -> Result<Self> {
+        let failed = |error: io::Error| {
+            Error::transient("cannot start an auth server for the drill").because(error)
+        };
+        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .and_then(|free| free.local_addr())
+            .map_err(failed)?;
+        let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
+        fs::write(
+            &file,
+            settings(dir, &port.to_string(), cluster, program.license),
+        )
+        .map_err(failed)?;
+        let output = File::create(&log).map_err(failed)?;
+        let mut command = isolated("sh");
+        command
+            .args(["-c", START, "sh"])
+            .arg(program.teleport)
+            .args(["start", "-c"])
+            .arg(&file);
+
+        // Use a separate process group. Otherwise a closing terminal sends SIGHUP, and Teleport restarts itself.
+        command.process_group(0);
+        command
+            .stdin(Stdio::piped())
+            .stdout(output.try_clone().map_err(failed)?)
+            .stderr(output);
+        Ok(Self {
+            process: command.spawn().map_err(failed)?,
+            log,
+        })
+    }
+
+    /// Waits until the server has written a heartbeat that is newer than those `before`. Returns the problem if it does
+    /// not.
+    async fn until_ready(
+        &mut self,
+        guard: &ClusterGuard,
+        before: &BTreeMap<String, Micros>,
+    ) -> Result<Option<String>> {
+        let (begun, logged) = (Instant::now(), || {
+            last_error(&fs::read(&self.log).unwrap_or_default())
+        });
+        while begun.elapsed() < TIMEOUT {
+            match guard.sink_servers().await {
+                Ok(servers)
+                    if servers
+                        .iter()
+                        .any(|(name, until)| before.get(name) < Some(until)) =>
+                {
+                    return Ok(None);
+                }
+                Err(error) if !error.fault().is_transient() => return Err(error),
+                // The server may have locked its database.
+                _ => {}
+            }
+            if let Ok(Some(status)) = self.process.try_wait() {
+                return Ok(Some(format!(
+                    "the auth server ended with {status}: {}",
+                    logged()
+                )));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(Some(format!(
+            "the auth server was not ready after {} s: {}",
+            TIMEOUT.as_secs(),
+            logged()
+        )))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop(self.process.stdin.take());
+        let begun = Instant::now();
+        while begun.elapsed() < STOP_TIMEOUT && matches!(self.process.try_wait(), Ok(None)) {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        // Both calls fail if the server has already ended.
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
+
+/// Returns the `teleport.yaml` of an auth server that uses the backend in `dir`.
+fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) -> String {
+    let path = |name| serde_json::Value::from(dir.join(name).display().to_string());
+    let license = license
+        .map(|file| format!("  license_file: {:?}\n", file.display().to_string()))
+        .unwrap_or_default();
+    let cluster = serde_json::Value::from(cluster);
+    format!(
+        "version: v3\n\
+         teleport:\n\
+         \x20 nodename: driftless-drill\n\
+         \x20 data_dir: {}\n\
+         \x20 storage: {{ type: sqlite, path: {} }}\n\
+         auth_service:\n\
+         \x20 enabled: true\n\
+         \x20 listen_addr: {address}\n\
+         \x20 cluster_name: {cluster}\n\
+         {license}\
+         proxy_service: {{ enabled: false }}\n\
+         ssh_service: {{ enabled: false }}\n",
+        path("data"),
+        path("backend")
+    )
+}
+
+/// Reports the authorities that a drill cannot use, because their keys are in a key management service. A second auth
+/// server must not get at that: it deletes the keys that it finds unused.
+fn unusable(contents: &Contents) -> Option<String> {
+    let kinds = contents.kept_elsewhere();
+    (!kinds.is_empty()).then(|| {
+        format!(
+            "a drill cannot use the private keys of {}: they are in a key management service",
+            kinds.join(", ")
+        )
+    })
+}
+
+/// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
+fn other_pins(state: &StateDir, contents: &Contents) -> Option<String> {
+    let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
+    (!kinds.is_empty()).then(|| {
+        format!(
+            "these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you \
+             have replaced them on purpose, remove {}",
+            state.file(state_dir::STATE).display()
+        )
+    })
+}
+
+/// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.
+fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
+    let mut all = Vec::new();
+    if copy.cluster != running.cluster {
+        all.push(format!(
+            "the auth server runs the cluster {}, not {}",
+            running.cluster, copy.cluster
+        ));
+    }
+    all.extend(
+        running
+            .replaced_since(copy)
+            .iter()
+            .map(|kind| format!("the auth server has changed the {kind} authority")),
+    );
+    let users = |contents: &Contents| {
+        contents
+            .classes
+            .get(Class::Users.name())
+            .copied()
+            .unwrap_or_default()
+    };
+    // Users of a single sign-on expire, so a few may be missing.
+    if users(running) < users(copy) / 2 {
+        all.push(format!(
+            "the auth server has {} users, and the replica has {}",
+            users(running),
+            users(copy)
+        ));
+    }
+    all
+}
+
+/// Returns a warning if the server has created types of authorities that the copy lacked.
+fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
+    let new = running
+        .authorities
+        .iter()
+        .filter(|one| !copy.authorities.iter().any(|known| known.kind == one.kind));
+    let kinds: Vec<&str> = new.map(|one| one.kind.as_str()).collect();
+    (!kinds.is_empty()).then(|| {
+        format!(
+            "the auth server created these certificate authorities, which the replica lacks: {}; that is normal if its \
+             version is newer than that of your cluster",
+            kinds.join(", ")
+        )
+    })
+}
+
+/// Returns the end of a log, from its last error on.
+fn last_error(log: &[u8]) -> String {
+    let log = String::from_utf8_lossy(log);
+    let log = log.trim_end();
+    let begin = log
+        .rfind("ERROR")
+        .or_else(|| log.rfind('\n'))
+        .unwrap_or_default();
+    // Leave out line ends and colours.
+    let words = log[begin..]
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
+    let plain = words
+        .split('\x1b')
+        .enumerate()
+        .map(|(index, part)| match part.split_once('m') {
+            Some((_, rest)) if index > 0 => rest,
+            _ => part,
+        });
+    plain.flat_map(str::chars).take(SHOWN).collect()
+}

@@ -1,0 +1,448 @@
+//! `failback`: makes the old backends the replica of the promoted ones. The next `promote` then goes back.
+//!
+//! 1. Ask both sides, and make every check that the pipelines would make.
+//! 2. Fetch the audit events and the objects that only the old side has.
+//! 3. Record that the old side is the replica, and start the pipelines in the new direction.
+//! 4. Wait until the replica is complete, and list what only the old side had.
+//!
+//! Invariant: every step may be repeated, and a second call does not turn the pipelines again.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
+use driftless_core::guard::Guard as _;
+use driftless_core::model::{Checkpoint, Level, Slice};
+use driftless_core::pages::any_row;
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
+use driftless_engine::preflight::refusals::refusals;
+use driftless_engine::status::{Phase, StatusHandle};
+use driftless_lifecycle::{Action, Advice, Command, Site};
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+use crate::commands::promote::seal::drop_slot;
+use crate::config::{Config, Pipeline, Snapshot};
+use crate::daemon::command_lock::CommandLock;
+use crate::daemon::pipelines::Pipelines;
+use crate::objects::{ObjectRoute, once};
+use crate::pipeline::replaced::{self, LostItems};
+use crate::pipeline::route::Route;
+use crate::pipeline::source_health::{Source, harm_since};
+use crate::pipeline::view::was_consistent;
+use crate::pipeline::{copy, hold, owner, probe, work};
+use crate::recovery::direction::{self, Directions};
+use crate::recovery::execute::release;
+use crate::recovery::guard::WritePermit;
+use crate::recovery::observe::ClusterView;
+use crate::recovery::sites::ClusterSites;
+use crate::state_dir::StateDir;
+
+/// What to do about an old backend that does not answer.
+const ABSENT: &str =
+    "try again when it is back. If it was deleted, add `--replace-copy` to create it";
+
+/// What a failback did to one pipeline. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub struct FailedBack {
+    /// The pipeline's name.
+    pub pipeline: String,
+    /// The live backend.
+    pub from: String,
+    /// The replica.
+    pub to: String,
+    /// Whether the pipeline now runs from the file's `dst` to its `src`.
+    pub reversed: bool,
+    /// What the replica had, and the live backend has not.
+    #[serde(flatten)]
+    pub lost: LostItems,
+}
+
+/// Turns each promoted pipeline of `config`, and completes its new replica.
+///
+/// # Errors
+/// Config, if a pipeline was not promoted or cannot be reversed, and whatever refuses `run`. Transient, if a side does
+/// not answer.
+pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
+    let written = &config.without_captures()?;
+    let mut turns = Vec::new();
+    for sites in ClusterSites::all(written)? {
+        let attempt = format!("fail back {}", sites.name());
+        turns.push(
+            Box::pin(Turn::decide(written, sites))
+                .await
+                .map_err(|error| with_rights(error).during(attempt))?,
+        );
+    }
+
+    let directions = |source: fn(Site) -> Site| -> Directions {
+        let one = |turn: &Turn| {
+            (
+                turn.view.sites.name().to_owned(),
+                turn.view.topology.direction_from(source(turn.replica)),
+            )
+        };
+        turns.iter().map(one).collect()
+    };
+    let before = direction::apply(written, &directions(|replica| replica))?;
+    let after = direction::apply(written, &directions(Site::other))?;
+
+    let mut routes = Vec::new();
+    for pipeline in &after.pipelines {
+        let route = Route::open(&after, pipeline)?;
+        refuse_stale_topic(&route).await?;
+        if let Some(turn) = turns.iter().find(|turn| turn.enrolls(pipeline)) {
+            Box::pin(turn.check(&before, &after, &route))
+                .await
+                .map_err(with_rights)?;
+        }
+        routes.push(route);
+    }
+
+    let _lock = CommandLock::take(&after).await?;
+    if after
+        .pipelines
+        .iter()
+        .any(|pipeline| turns.iter().any(|turn| turn.enrolls(pipeline)))
+    {
+        copy_objects(&before).await;
+    }
+    for turn in &mut turns {
+        Box::pin(turn.carry_out(&before, &routes))
+            .await
+            .map_err(with_rights)?;
+        failpoint::reach("failback-turned");
+    }
+    Box::pin(complete_replicas(&after, &routes))
+        .await
+        .map_err(with_rights)?;
+    copy_objects(&after).await;
+
+    after
+        .replicas()
+        .into_iter()
+        .map(|slices| report(&after, slices, &turns))
+        .collect()
+}
+
+/// The failback of one cluster.
+struct Turn {
+    view: ClusterView,
+    actions: Vec<Action>,
+    replica: Site,
+}
+
+impl Turn {
+    async fn decide(written: &Config, sites: ClusterSites) -> Result<Self> {
+        let mut view = sites.observe().await;
+        if let Some(primary) = view
+            .topology
+            .primary()
+            .filter(|site| view.topology.is_promoted(*site))
+        {
+            if written.permissions.replace_copy
+                && let Some(database) = &sites.backend(primary.other())?.endpoint.database
+            {
+                database.create().await?;
+                view.refresh(primary.other()).await;
+            }
+            view.require_answer(primary.other())
+                .map_err(|error| error.with(ABSENT))?;
+        }
+
+        let actions = view.decide(Command::Failback).await?;
+        let Some(&Action::ReplicateTo(replica)) = actions.last() else {
+            return Err(Error::bug("the life cycle names no replica"));
+        };
+        if replica == Site::Src {
+            direction::refuse_one_way_cluster(written, sites.name())?;
+        }
+
+        let turn = Self {
+            view,
+            actions,
+            replica,
+        };
+        if turn.actions.len() > 1
+            && written
+                .pipelines
+                .iter()
+                .all(|one| Slice::pipeline(&one.name) != sites.name())
+        {
+            return Err(Error::config("the chosen pipelines follow that one")
+                .with_remedy("Turn the cluster", Advice::Failback.to_string()));
+        }
+        Ok(turn)
+    }
+
+    /// Whether `pipeline` belongs to this cluster, and its old side is yet to become a replica.
+    fn enrolls(&self, pipeline: &Pipeline) -> bool {
+        pipeline.cluster_name() == self.view.sites.name()
+            && self.actions.contains(&Action::Release(self.replica))
+    }
+
+    /// Fails if `route`, which runs in the new direction, would. Changes nothing.
+    async fn check(&self, before: &Config, after: &Config, route: &Route) -> Result<()> {
+        let name = Slice::pipeline(&route.pipeline.name);
+        if let Some(old) = before
+            .pipelines
+            .iter()
+            .find(|old| Slice::pipeline(&old.name) == name)
+        {
+            Box::pin(refuse_absent(before, old)).await?;
+        }
+        if let Some(database) = &route.sink.database
+            && !database.exists().await?
+        {
+            return Ok(());
+        }
+        Box::pin(refuse_harm(after, route)).await?;
+
+        let record = probe::inspect(route).await?;
+        if let Some(servers) = route.heartbeats() {
+            servers.before_claim(record.as_ref()).await?;
+        }
+
+        // A checkpoint of an earlier timeline would be judged too, and is about to be removed.
+        if record.is_none() && route.source.topic.is_none() {
+            let found = Box::pin(refusals(&work::observer(route, after), None)).await;
+            if let Some(refusal) = found
+                .sink
+                .into_iter()
+                .find(|finding| finding.level == Level::Error)
+            {
+                return Err(Error::config(
+                    [refusal.what, refusal.advice]
+                        .join("; ")
+                        .trim_end_matches("; "),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn carry_out(&mut self, before: &Config, routes: &[Route]) -> Result<()> {
+        let owner = owner::identify(&self.view.sites.state_dir)?;
+
+        for pipeline in before.pipelines.iter().filter(|one| self.enrolls(one)) {
+            let receipt = self.view.receipt(pipeline.destination(), &pipeline.name);
+            let is_complete = receipt.is_some_and(|receipt| receipt["source_used"] == true);
+            if pipeline.leader.is_some()
+                && !is_complete
+                && !pipeline.src.is_topic()
+                && let Err(error) = Box::pin(fetch_events(before, pipeline)).await
+            {
+                tracing::warn!(%error, "audit events that only the old side has stay there");
+            }
+
+            if let Some(warning) = drop_slot(before, &Route::open(before, pipeline)?, false).await {
+                tracing::warn!("{warning}");
+            }
+        }
+
+        for follower in routes
+            .iter()
+            .filter(|route| self.enrolls(&route.pipeline) && route.pipeline.leader.is_some())
+        {
+            if let Some(database) = &follower.sink.database {
+                database.create().await?;
+            }
+            release(&follower.sink, &follower.id, &owner, None).await?;
+        }
+        self.view.execute(&self.actions, &owner).await?;
+        self.view.remember()
+    }
+}
+
+/// Adds to the live audit log the events that had not reached it by the promotion.
+async fn fetch_events(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    let adding = Pipeline {
+        snapshot: Snapshot::Diff,
+        force: true,
+        prune: false,
+        ..pipeline.clone()
+    };
+    let mut route = Route::open(config, &adding)?;
+    // The log is append-only, so this changes nothing that the cluster has written.
+    route.permit = WritePermit::Granted;
+    let owner = owner::identify(&route.local)?;
+
+    release(&route.sink, &route.id, &owner, None).await?;
+    let work = work::pipeline(
+        &route,
+        config,
+        owner.clone(),
+        StatusHandle::new(&adding.name),
+        CancellationToken::new(),
+    );
+    let copied = copy::once(work, &route).await;
+    release(&route.sink, &route.id, &owner, None)
+        .await
+        .and(copied.map(drop))
+}
+
+/// Runs those of `routes` that no other machine runs, until every replica is complete.
+async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
+    let mut running = Config {
+        pipelines: Vec::new(),
+        object_pipelines: Vec::new(),
+        ..config.taking_over()
+    };
+    for route in routes {
+        if route.source.topic.is_some()
+            || !probe::Seen::read(route)
+                .await?
+                .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
+                .await?
+        {
+            running.pipelines.push(route.pipeline.clone());
+        }
+    }
+    for sites in ClusterSites::all(&running)? {
+        sites
+            .borrow(
+                sites.cached_direction().source.other(),
+                &owner::identify(&sites.state_dir)?,
+            )
+            .await?;
+    }
+
+    let pipelines = Pipelines::open(&Arc::new(running), &[], &mut StatusHandle::new)?;
+    let statuses = pipelines.statuses();
+    // The records may be those of an earlier run, so the pipelines of this process must agree.
+    let all_agree = || {
+        statuses
+            .iter()
+            .map(StatusHandle::get)
+            .all(|status| status.phase == Phase::Passive || status.consistent)
+    };
+    let complete = until(routes, |frontier| all_agree() && was_consistent(frontier));
+    pipelines
+        .run_during(
+            &[],
+            Box::pin(waiting(
+                "the old backend to become a complete replica",
+                complete,
+            )),
+        )
+        .await
+}
+
+fn with_rights(error: Error) -> Error {
+    const HINT: &str = "a failback needs the rights of the other direction (for AWS: `driftless failback --print-iam`)";
+    if error.fault() == Fault::Refused {
+        error.about(HINT)
+    } else {
+        error
+    }
+}
+
+/// Fails unless the source of `pipeline` answers. A folder that is not mounted must not become the replica.
+async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    if config.permissions.replace_copy {
+        return Ok(());
+    }
+    let old = Route::open(config, config.origin_of(pipeline).unwrap_or(pipeline))?;
+    probe::head(&old).await.map(drop).map_err(|error| {
+        Error::transient(format!(
+            "cannot fail back to {}: {error}; {ABSENT}",
+            old.source.place
+        ))
+    })
+}
+
+/// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
+/// cluster in the old backend. Nothing accepts a live backend that was harmed since its promotion.
+async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
+    if !any_row(&*route.sink.store, |_| Ok(true)).await? {
+        return Ok(());
+    }
+    let Some((state, detail)) = harm_since(config, route, None).await? else {
+        return Ok(());
+    };
+    let why = if state == Source::OtherCluster && route.is_cluster() {
+        if config.permissions.replace_copy {
+            return Ok(());
+        }
+        "the old backend holds another cluster now; if nobody needs that, overwrite it with `--replace-copy`".to_owned()
+    } else {
+        let command = Advice::PromoteSite(route.pipeline.destination());
+        format!(
+            "the live backend {}; driftless changed nothing in the old one, which may be the last good data; to use \
+             that again, stop the live servers, and run `{command}`",
+            state.describe(detail.as_deref())
+        )
+    };
+    Err(Error::config(why).during(format!("fail back to {}", route.sink.place)))
+}
+
+/// Fails if `route` applies a topic that is far behind the live backend.
+async fn refuse_stale_topic(route: &Route) -> Result<()> {
+    let Some(topic) = &route.source.topic else {
+        return Ok(());
+    };
+    probe::head(route).await?;
+    if topic.complete().is_none() || topic.delay(wall_clock()) > route.pipeline.lag_budget {
+        let name = Slice::pipeline(&route.pipeline.name);
+        return Err(Error::transient(format!(
+            "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
+        )));
+    }
+    Ok(())
+}
+
+/// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.
+async fn until(routes: &[Route], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
+    for route in routes {
+        // The pipeline creates a missing destination, and says why one does not answer.
+        while !matches!(probe::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
+        {
+            tokio::time::sleep(route.timing.periods.tick).await;
+        }
+
+        if let Some(hold) = hold::pending(route).await? {
+            return Err(Error::config(hold.to_string()).during(format!("fail back {}", route.id)));
+        }
+    }
+    Ok(())
+}
+
+/// Copies the missing objects. None is ever removed, so a failure loses nothing.
+async fn copy_objects(config: &Config) {
+    for pipeline in &config.object_pipelines {
+        let copied = async { once::copy(&ObjectRoute::open(config, pipeline)?).await };
+        match Box::pin(copied).await {
+            Ok(copied) => tracing::info!(
+                "copied {} objects from {} to {}",
+                copied.written,
+                pipeline.src,
+                pipeline.dst
+            ),
+            Err(error) => {
+                tracing::warn!(%error, "objects of {} are missing in {}", pipeline.src, pipeline.dst)
+            }
+        }
+    }
+}
+
+fn report(config: &Config, slices: &[Pipeline], turns: &[Turn]) -> Result<FailedBack> {
+    let route = Route::open(config, &slices[0])?;
+    let folders: Vec<_> = slices
+        .iter()
+        .map(|one| StateDir::new(&config.state_dir, &one.name))
+        .collect();
+    let turn = turns
+        .iter()
+        .find(|turn| turn.view.sites.name() == slices[0].cluster_name());
+    let since = turn
+        .and_then(|turn| turn.view.topology.timeline().fork())
+        .map(|fork| fork.began);
+    Ok(FailedBack {
+        pipeline: Slice::pipeline(&slices[0].name).to_owned(),
+        reversed: slices[0].is_reversed(),
+        lost: replaced::lost(&folders, since)?,
+        from: route.source.place,
+        to: route.sink.place,
+    })
+}

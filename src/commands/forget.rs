@@ -1,0 +1,275 @@
+//! `forget`: removes everything that driftless keeps for pipelines that will not run again.
+//!
+//! Invariant: all pipelines are checked before anything is removed, because they may share a journal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+
+use driftless_core::error::{Error, Result};
+use driftless_journal::{Cursor, Folder};
+use driftless_lifecycle::Command;
+
+use crate::backup;
+use crate::commands::promote::seal::drop_slot;
+use crate::config::Config;
+use crate::pipeline::route::Route;
+use crate::pipeline::{hold, owner, probe, replaced, shared};
+use crate::pitr::past;
+use crate::recovery::execute::release;
+use crate::recovery::observe::CommandFacts;
+use crate::recovery::sites::ClusterSites;
+use crate::state_dir::StateDir;
+
+/// A folder below `state_dir`: that of a pipeline to remove, or of its reader.
+struct LocalFolder<'c> {
+    /// The pipeline that it is removed for.
+    pipeline: &'c str,
+    local: StateDir,
+    /// The pipelines that stay, and still need the slot and the journal of this name.
+    others: Vec<String>,
+    /// The lock of a journal that is removed. It keeps `run` from writing.
+    _journal: Vec<File>,
+}
+
+/// Removes each pipeline's records at the destination, its slot, and its local folder, whose journal may hold the
+/// cluster's private keys. The copied data stays. Returns pairs of a pipeline's name and a sentence about what was
+/// removed. First calls `confirm` with the journals that would go, if there are any.
+///
+/// # Errors
+/// Config, while a process runs one of the pipelines.
+pub(crate) async fn forget(
+    config: &Config,
+    confirm: impl FnOnce(&[PathBuf]) -> Result<()>,
+) -> Result<Vec<(String, String)>> {
+    let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let runs = |name| {
+        Error::config(format!(
+            "cannot forget {name}: a process runs this pipeline; stop it first"
+        ))
+    };
+    for pipeline in &config.pipelines {
+        let route = Route::open(config, pipeline)?;
+        route.refuse_other_sides()?;
+        if probe::is_running(&route).await? {
+            return Err(runs(&pipeline.name));
+        }
+        if !pipeline.dst.is_topic() {
+            let facts = CommandFacts {
+                hold: hold::pending(&route).await?,
+                ..CommandFacts::default()
+            };
+            let mut view = ClusterSites::open(config, pipeline)?
+                .observe_briefly()
+                .await;
+            view.insist_on(pipeline.destination()).await;
+            view.decide_with(Command::Forget, facts)
+                .await
+                .map_err(|error| error.during(format!("forget {}", pipeline.name)))?;
+        }
+        routes.push((
+            owner::acquire_or_fail(&route.local, &format!("forget {}", pipeline.name))?,
+            route,
+        ));
+    }
+    // The reader of a promoted primary has the name of its pipeline.
+    let alone = config
+        .backup_pipelines
+        .iter()
+        .map(|pipeline| &pipeline.name)
+        .filter(|name| config.pipelines.iter().all(|one| one.name != **name));
+    for name in config
+        .object_pipelines
+        .iter()
+        .map(|pipeline| &pipeline.name)
+        .chain(alone)
+    {
+        owned.push(
+            owner::acquire(&StateDir::new(&config.state_dir, name))?.ok_or_else(|| runs(name))?,
+        );
+    }
+    let sources: Vec<_> = config.sources().collect();
+    for pipeline in &sources {
+        if let Ok(log) = shared::Log::of(config, pipeline)
+            && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
+        {
+            return Err(held(&pipeline.name, &log));
+        }
+    }
+    let readers = sources
+        .iter()
+        .map(|pipeline| (&*pipeline.reader, &*pipeline.name));
+    for (name, pipeline) in config
+        .names()
+        .into_iter()
+        .map(|name| (name, name))
+        .chain(readers)
+    {
+        if !folders.contains_key(name) {
+            folders.insert(name, lock(config, name, pipeline)?);
+        }
+    }
+    let unshared = folders.values().filter(|folder| folder.others.is_empty());
+    let journals: Vec<_> = unshared
+        .flat_map(|folder| folder.local.journals())
+        .collect();
+    if !journals.is_empty() {
+        confirm(&journals)?;
+    }
+
+    let mut done = Vec::new();
+    for (ownership, route) in &routes {
+        let (pipeline, others) = (&route.pipeline, &folders[&*route.pipeline.reader].others);
+        release(&route.sink, &route.id, ownership.owner(), None).await?;
+        let topics = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
+        let slot = if others.is_empty() {
+            drop_slot(config, route, false).await
+        } else {
+            Some(format!(
+                "kept the journal and any slot of reader {} for: {}; they go when `forget` names all their pipelines",
+                pipeline.reader,
+                others.join(", ")
+            ))
+        };
+        let notes = [
+            Some(format!("removed its records from {}", route.sink.place)),
+            pipeline.dst.is_topic().then(|| topics.to_owned()),
+            slot,
+        ];
+        done.extend(
+            notes
+                .into_iter()
+                .flatten()
+                .map(|what| (pipeline.name.clone(), what)),
+        );
+    }
+    for pipeline in config
+        .backup_pipelines
+        .iter()
+        .filter(|one| folders[&*one.reader].others.is_empty())
+    {
+        if let Some(slot) = config.open_source(pipeline)?.slot {
+            done.extend(
+                slot.remove()
+                    .await?
+                    .into_iter()
+                    .map(|found| (pipeline.name.clone(), found.what)),
+            );
+        }
+    }
+    for (
+        name,
+        LocalFolder {
+            pipeline,
+            local,
+            others,
+            ..
+        },
+    ) in &folders
+    {
+        for journal in local.journals().into_iter().filter(|_| !others.is_empty()) {
+            cursors(config)
+                .try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
+        }
+        if (others.is_empty() || name == pipeline) && local.dir().is_dir() {
+            done.push(((*pipeline).to_owned(), clear(local, !others.is_empty())?));
+        }
+    }
+    Ok(done)
+}
+
+fn held(name: &str, log: &shared::Log) -> Error {
+    Error::config(format!(
+        "cannot forget {name}: the brake holds it, and its journal may have the only state from before the damage; \
+         first run `restore` and then `resume`, or move {} elsewhere",
+        log.folder.display()
+    ))
+}
+
+/// Finds out who else needs the folder `name`. If nobody does, locks its journal.
+fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolder<'c>> {
+    let local = StateDir::new(&config.state_dir, name);
+    let staying = config
+        .unselected
+        .iter()
+        .filter(|other| other.reader == name || other.name == name);
+    let mut others: BTreeSet<_> = staying.map(|other| other.name.clone()).collect();
+    for journal in local.journals() {
+        // The journal also knows the pipelines of other files.
+        others.extend(
+            Cursor::all(&Folder::at(&journal))?
+                .into_iter()
+                .map(|cursor| cursor.name),
+        );
+        others.retain(|other| cursors(config).all(|own| own != *other));
+    }
+    let is_written = |_| {
+        Error::config(format!(
+            "cannot forget {pipeline}: a process writes its journal; stop it first"
+        ))
+    };
+    let _journal = if others.is_empty() {
+        local.lock_journals().map_err(is_written)?
+    } else {
+        Vec::new()
+    };
+    Ok(LocalFolder {
+        pipeline,
+        local,
+        others: others.into_iter().collect(),
+        _journal,
+    })
+}
+
+/// Returns the names under which the chosen pipelines read journals. An unfinished restore or replay goes with them.
+fn cursors(config: &Config) -> impl Iterator<Item = String> {
+    config.names().into_iter().flat_map(|name| {
+        [
+            name.to_owned(),
+            past::name(name, "restore"),
+            past::name(name, "replay"),
+        ]
+    })
+}
+
+/// Removes a pipeline's folder. Keeps `replaced.jsonl`, because the items in that file may exist nowhere else. Returns
+/// a sentence about what was removed.
+fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
+    let folder = local.dir();
+    let failed = |error: io::Error| {
+        Error::config(format!("cannot remove {}", folder.display())).because(error)
+    };
+    let journals = local.journals();
+    let has_journal = !journals.is_empty();
+    let mut kept = "";
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if keeps_journal && journals.contains(&entry.path()) {
+            continue;
+        }
+        if entry.file_name() == replaced::FILE {
+            kept = replaced::FILE;
+        } else if entry.path().is_dir() {
+            fs::remove_dir_all(entry.path()).map_err(failed)?;
+        } else {
+            fs::remove_file(entry.path()).map_err(failed)?;
+        }
+    }
+    if has_journal && keeps_journal {
+        return Ok(format!("removed its own files from {}", folder.display()));
+    }
+    let journal = if has_journal {
+        ", with its journal"
+    } else {
+        ""
+    };
+    let removed = format!("removed its folder {}{journal}", folder.display());
+    if !kept.is_empty() {
+        return Ok(format!(
+            "{removed}, except {kept}: it may be the only copy of items that driftless has replaced"
+        ));
+    }
+    fs::remove_dir(folder).map_err(failed)?;
+    Ok(removed)
+}

@@ -1,0 +1,378 @@
+//! `history` and `show`: what happened to an item, and what it was at some moment.
+//!
+//! A change does not say what was there before. So both commands read the journal twice, from the last snapshot before
+//! their period: first to find the items in question, and then to follow only those. They take no lock, contact no
+//! backend, apply no filter, and block on the disk. What they return holds no secret unless the user has asked for it.
+
+mod items;
+pub(crate) mod show;
+mod versions;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::endpoint::Settings;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Micros, Op, Position, Row, commit_time};
+use driftless_journal::past::Bound as Resolved;
+use driftless_journal::{Fetched, Note, Reader, Snapshot, snapshots};
+use driftless_teleport::filter::classes::Class;
+use jiff::Timestamp;
+use serde::Serialize;
+use similar::TextDiff;
+
+use self::items::{Items, Selector};
+use self::versions::{Version, Versions};
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::time_range;
+
+pub(crate) use self::items::readable;
+
+/// LIMIT: about how many bytes of changes are read at a time.
+const FILL: usize = 256 << 10;
+/// LIMIT: how long to search for the shortest diff of two values. After that, a longer one is taken.
+const DIFF_TIME: Duration = Duration::from_secs(1);
+
+/// What `history` lists.
+pub(crate) struct Query<'a> {
+    /// A kind, a resource, a table, a row, or a prefix of keys. `None` for everything but heartbeats.
+    pub what: Option<&'a str>,
+    /// Begin at this time, or after this position.
+    pub since: Option<Bound>,
+    /// End with this time or position.
+    pub until: Option<Bound>,
+    /// Whether to compare each version with the one before.
+    pub diff: bool,
+    /// Whether names and diffs may hold secrets.
+    pub with_secrets: bool,
+}
+
+/// An entry of the history.
+#[derive(Serialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub(crate) enum Entry<'a> {
+    /// A change. Its `position` is in the form that [`Bound`] reads.
+    Change {
+        time: Option<Timestamp>,
+        action: &'static str,
+        name: String,
+        position: String,
+        #[serde(flatten)]
+        diff: Option<Diff>,
+    },
+    /// Changes are missing between `from` and `time`.
+    Gap {
+        from: Option<Timestamp>,
+        time: Option<Timestamp>,
+        why: &'a str,
+    },
+}
+
+/// How a change has changed the value.
+#[derive(Serialize)]
+pub(crate) enum Diff {
+    /// A unified diff.
+    #[serde(rename = "diff")]
+    Lines(String),
+    /// Why there is none.
+    #[serde(rename = "no_diff")]
+    Omitted(&'static str),
+}
+
+/// What `history` has found, and how far the journal reaches.
+#[derive(Default, Serialize)]
+pub(crate) struct Summary {
+    /// The journal's name.
+    pub name: String,
+    /// Number of listed changes.
+    pub changes: u64,
+    /// Number of heartbeats that were left out.
+    pub heartbeats: u64,
+    /// When the journal begins; `None` if it is empty.
+    pub earliest: Option<Timestamp>,
+    /// The time of its newest change.
+    pub latest: Option<Timestamp>,
+}
+
+/// Passes the changes and gaps of a period to `take`, in the journal's order, until `take` returns false.
+///
+/// # Errors
+/// PositionLost if the journal lacks the position `since`. Corrupt at damage, after the entries before it. Config if
+/// the journal's key is missing, or the kind is unknown.
+pub(crate) fn history(
+    log: &Log,
+    source: &dyn Settings,
+    query: &Query<'_>,
+    take: &mut dyn FnMut(Entry<'_>) -> Result<bool>,
+) -> Result<Summary> {
+    let items = Items::of(source)?;
+    let selector = query
+        .what
+        .map(|text| items.selector(text, Selector::Prefix))
+        .transpose()?;
+    // A node that does not expire was registered by hand, so its changes are no heartbeats.
+    let selects = |row: Row<'_>, is_static: bool| match &selector {
+        Some(selector) => items.selects(selector, row),
+        None => Ok(is_static || items.class(row) != Some(Class::Presence)),
+    };
+    let mut statics = HashSet::new();
+    let period = Period::new(log, query)?;
+    let mut versions = Versions::new(&items, query.diff);
+    // The second pass meets any damage again, and lists what came before it.
+    drop(period.read(log, |record, is_within| {
+        if let Record::Change(row, ..) | Record::Page(row, _) = record
+            && items.is_static_presence(row)
+        {
+            statics.insert(row.key.to_vec());
+        }
+        if let Record::Change(row, ..) = record {
+            versions.follow(row, is_within && selects(row, statics.contains(row.key))?);
+        }
+        Ok(true)
+    }));
+    let (earliest, latest) = time_range(&log.disk)?.unzip();
+    let mut summary = Summary {
+        name: log.name.clone(),
+        earliest,
+        latest,
+        ..Summary::default()
+    };
+    let mut from = None;
+    period.read(log, |record, is_within| {
+        let (row, batch, index) = match record {
+            Record::Change(row, batch, index) => (row, batch, index),
+            Record::Note(Note::Gap { at, why, .. }) if is_within => {
+                record.apply(&mut versions)?;
+                return take(Entry::Gap {
+                    from,
+                    time: commit_time(*at),
+                    why,
+                });
+            }
+            _ => return record.apply(&mut versions).map(|()| true),
+        };
+        from = commit_time(row.at);
+        let (before, after) = (versions.get(row.table, row.key), versions.change(row)?);
+        if !is_within || !selects(row, statics.contains(row.key))? {
+            summary.heartbeats += u64::from(is_within && selector.is_none());
+            return Ok(true);
+        }
+        summary.changes += 1;
+        let before = if row.fresh && matches!(before, Version::Unknown) {
+            Version::Absent
+        } else {
+            before
+        };
+        let has_diff = query.diff && row.op != Op::Clear;
+        take(Entry::Change {
+            time: commit_time(row.at),
+            action: action(row.op, &before),
+            name: items.name(row, query.with_secrets)?,
+            position: Bound::Position(Some(batch.partition.clone()), position(batch, index))
+                .to_string(),
+            diff: has_diff
+                .then(|| diff(&items, row, [&before, &after], query.with_secrets))
+                .transpose()?,
+        })
+    })?;
+    if versions.has_overflowed() {
+        tracing::warn!(
+            "too many items have changed to remember all earlier versions; name fewer, or a shorter period"
+        );
+    }
+    Ok(summary)
+}
+
+fn action(op: Op, before: &Version) -> &'static str {
+    match (op, before) {
+        (Op::Clear, _) => "truncated",
+        (Op::Delete, _) => "deleted",
+        (_, Version::Absent) => "created",
+        (Op::Patch, _) | (_, Version::Present(_)) => "updated",
+        (Op::Put, Version::Unknown) => "written",
+    }
+}
+
+fn diff(
+    items: &Items,
+    row: Row<'_>,
+    [before, after]: [&Version; 2],
+    with_secrets: bool,
+) -> Result<Diff> {
+    if !with_secrets && !items.is_public(row) {
+        return Ok(Diff::Omitted(
+            "the value may hold secrets; --with-secrets shows it",
+        ));
+    }
+    let text = |version: &Version| match version {
+        Version::Absent => Ok(Some(String::new())),
+        _ => version
+            .whole(row.key)
+            .map(|row| items.value(row).map(|value| readable(&value)))
+            .transpose(),
+    };
+    Ok(match text(before)?.zip(text(after)?) {
+        None => Diff::Omitted("the earlier value is unknown"),
+        Some((old, new)) if old == new => Diff::Omitted("the value is the same"),
+        Some((old, new)) => {
+            let lines = TextDiff::configure()
+                .timeout(DIFF_TIME)
+                .diff_lines(&old, &new);
+            Diff::Lines(lines.unified_diff().to_string())
+        }
+    })
+}
+
+/// Returns the position right after a change: the source's own if it gave one, or else one with a count (`@42#3`).
+fn position(batch: &Batch, index: usize) -> Position {
+    let points = batch.resume_points();
+    let next = points.get(points.partition_point(|point| point.changes <= index));
+    next.filter(|point| point.changes == index + 1)
+        .map_or_else(|| batch.position(index), |point| point.upto.clone())
+}
+
+#[derive(Clone, Copy)]
+enum Record<'a> {
+    /// A change, with its batch and its index there.
+    Change(Row<'a>, &'a Batch, usize),
+    /// A row of the snapshot with this number.
+    Page(Row<'a>, u64),
+    Note(&'a Note),
+}
+
+impl Record<'_> {
+    fn apply(self, versions: &mut Versions<'_>) -> Result<()> {
+        match self {
+            Self::Change(row, ..) => drop(versions.change(row)?),
+            Self::Page(row, snapshot) => versions.page(snapshot, row),
+            Self::Note(note) => versions.note(note)?,
+        }
+        Ok(())
+    }
+}
+
+/// Reads from the snapshot `start`, or from the beginning, until the frame `through` or until `visit` returns false.
+fn read(
+    log: &Log,
+    start: Option<Snapshot>,
+    through: u64,
+    mut visit: impl FnMut(Record<'_>, &Reader) -> Result<bool>,
+) -> Result<()> {
+    let (disk, keys) = (Arc::clone(&log.disk), log.keys.clone());
+    let mut reader = match start {
+        Some(snapshot) => Reader::at_sequence(disk, keys, snapshot.began)?,
+        None => Reader::at_beginning(disk, keys)?,
+    };
+    loop {
+        let mut batch = Batch::unpooled();
+        let snapshot = match reader.next(&mut batch, FILL, through)? {
+            Fetched::Run => None,
+            Fetched::Page(snapshot) => Some(snapshot),
+            Fetched::Note(note) if visit(Record::Note(&note), &reader)? => continue,
+            Fetched::Note(_) | Fetched::End | Fetched::Torn(_) => return Ok(()),
+        };
+        for (index, row) in batch
+            .rows()
+            .enumerate()
+            .filter(|(_, row)| !row.table.is_pseudo())
+        {
+            let record = snapshot.map_or(Record::Change(row, &batch, index), |snapshot| {
+                Record::Page(row, snapshot)
+            });
+            if !visit(record, &reader)? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The part of a journal that `history` lists.
+struct Period {
+    since: Option<Resolved>,
+    until: Option<Resolved>,
+    /// No change before this frame is listed.
+    first: u64,
+    /// The last snapshot before the period.
+    start: Option<Snapshot>,
+    through: u64,
+}
+
+impl Period {
+    fn new(Log { disk, keys, .. }: &Log, query: &Query<'_>) -> Result<Self> {
+        let resolve = |bound: &Option<Bound>| {
+            bound
+                .as_ref()
+                .map(|bound| bound.resolve(disk, keys))
+                .transpose()
+        };
+        let (since, until, through) = (
+            resolve(&query.since)?,
+            resolve(&query.until)?,
+            Reader::settled(&**disk),
+        );
+        // If the journal begins after that time or is damaged, it is read from its beginning.
+        let first = match &since {
+            Some(Resolved::Position(partition, at)) => {
+                Reader::at_position(Arc::clone(disk), keys.clone(), partition, at)?.needs()
+            }
+            Some(Resolved::Time(time)) => Reader::at_time(Arc::clone(disk), keys.clone(), *time)
+                .map_or(0, |reader| reader.needs()),
+            None | Some(Resolved::End) => 0,
+        };
+        let is_before = |snapshot: &Snapshot| {
+            snapshot.ended < first
+                && !matches!(since, Some(Resolved::Time(time)) if snapshot.ended_at > time)
+        };
+        let start = snapshots(disk, keys)
+            .unwrap_or_default()
+            .into_iter()
+            .rfind(is_before);
+        Ok(Self {
+            since,
+            until,
+            first,
+            start,
+            through,
+        })
+    }
+
+    /// Passes each record to `visit`, and whether it is a change or a gap within the period.
+    fn read(
+        &self,
+        log: &Log,
+        mut visit: impl FnMut(Record<'_>, bool) -> Result<bool>,
+    ) -> Result<()> {
+        let is_late = |at: Micros| matches!(self.until, Some(Resolved::Time(until)) if at > until);
+        // A change without a time is always listed.
+        let is_early = |at: Micros, frame: u64| match self.since {
+            Some(Resolved::Time(since)) => at != 0 && at < since,
+            _ => frame < self.first,
+        };
+        let mut last = 0;
+        read(log, self.start, self.through, |record, reader| {
+            let frame = reader.sequence();
+            let is_within = match record {
+                Record::Change(row, batch, index) => {
+                    let is_after = |bound: &Option<Resolved>| match bound {
+                        Some(Resolved::Position(own, at)) if *own == batch.partition => {
+                            Some(position(batch, index) > *at)
+                        }
+                        _ => None,
+                    };
+                    if frame >= self.first && is_after(&self.until) == Some(true) {
+                        return Ok(false);
+                    }
+                    last = row.at;
+                    let precedes = frame == self.first && is_after(&self.since) == Some(false);
+                    !precedes && !is_early(row.at, frame) && !is_late(row.at)
+                }
+                // A gap lasts from the last change until it was found.
+                Record::Note(Note::Gap { at, .. }) => !is_early(*at, frame) && !is_late(last),
+                Record::Note(_) | Record::Page(..) => false,
+            };
+            visit(record, is_within)
+        })
+    }
+}

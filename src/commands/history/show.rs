@@ -1,0 +1,243 @@
+//! `show`: items as they were at the recovery point that `restore --at` would take.
+//!
+//! A value is returned whole or not at all: `tctl create -f` would store a redacted one over the real one.
+
+use driftless_core::endpoint::Settings;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Op, Row, commit_time};
+use driftless_core::timing::wall_clock;
+use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
+use driftless_journal::{Note, Reader, Snapshot};
+use driftless_teleport::filter::classes::Class;
+use jiff::Timestamp;
+
+use super::items::{Items, Selector};
+use super::versions::{Version, Versions};
+use super::{Record, read};
+use crate::pipeline::shared::Log;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::{seek, time_range};
+
+/// What a journal knows of the selected items at one moment.
+#[derive(Default)]
+pub(crate) struct Shown {
+    /// The name and the value of each that existed.
+    pub items: Vec<(String, Vec<u8>)>,
+    /// If none existed, the last one that was deleted.
+    pub deleted: Option<Deletion>,
+    /// Whether more may have existed, because no snapshot reaches that moment.
+    pub is_partial: bool,
+}
+
+/// The end of an item.
+pub(crate) struct Deletion {
+    /// The item's name, without secrets.
+    pub name: String,
+    /// When it was deleted.
+    pub time: Option<Timestamp>,
+    /// The last moment at which it existed; `None` if the journal lacks its value.
+    pub last: Option<Bound>,
+    /// Whether its value is shown without `--with-secrets`.
+    pub is_public: bool,
+}
+
+/// Returns what a kind, a resource, a table, a row or a key was at `at`, or at the end of the journal.
+///
+/// # Errors
+/// Config if the journal lacks that moment or a part of a value, if a value may be secret and `with_secrets` is not
+/// set, or if the items are too many. Corrupt if the journal is damaged.
+pub(crate) fn show(
+    log: &Log,
+    source: &dyn Settings,
+    what: &str,
+    at: Option<&Bound>,
+    with_secrets: bool,
+) -> Result<Shown> {
+    let items = Items::of(source)?;
+    let selector = items.selector(what, Selector::Key)?;
+    let moment = Moment::find(log, at)?;
+    let (versions, deleted) = moment.follow(moment.base, &items, &selector)?;
+    if versions.has_overflowed() {
+        return Err(Error::config(
+            "cannot show that many items; name fewer, or use `restore`",
+        ));
+    }
+    let mut shown = Shown {
+        is_partial: !versions.is_complete,
+        ..Shown::default()
+    };
+    let mut has_user = false;
+    for (key, version) in versions
+        .selected()
+        .filter(|(_, version)| matches!(version, Version::Present(_)))
+    {
+        let row = version.whole(key).ok_or_else(|| {
+            Error::config(
+                "cannot show the item: the journal has only an update that omits its unchanged values; choose a \
+                 moment after the next snapshot",
+            )
+        })?;
+        let name = items.name(row, false)?;
+        if !with_secrets && !items.is_public(row) {
+            return Err(Error::config(format!(
+                "cannot show {name}: it may hold secrets; add --with-secrets"
+            )));
+        }
+        if matches!(&items, Items::Cluster(codec) if codec.expired(row, wall_clock())?) {
+            tracing::warn!("{name} has expired by now");
+        }
+        has_user |= items.class(row) == Some(Class::Users);
+        shown
+            .items
+            .push((items.name(row, with_secrets)?, items.value(row)?));
+    }
+    drop(versions);
+    if has_user {
+        tracing::warn!(
+            "a deleted user comes back without password and MFA devices; `tctl users reset` sets new ones"
+        );
+    }
+    if shown.items.is_empty() {
+        // The deletion, or the last value, may be older than the snapshot.
+        let is_older = moment.base.is_some()
+            && deleted
+                .as_ref()
+                .is_none_or(|deleted| deleted.last.is_none());
+        shown.deleted = if is_older {
+            moment.follow(None, &items, &selector)?.1
+        } else {
+            deleted
+        };
+    }
+    Ok(shown)
+}
+
+/// A recovery point, and the last snapshot that is consistent there.
+struct Moment<'l> {
+    log: &'l Log,
+    point: RecoveryPoint,
+    base: Option<Snapshot>,
+    through: u64,
+}
+
+impl<'l> Moment<'l> {
+    fn find(log: &'l Log, at: Option<&Bound>) -> Result<Self> {
+        let (disk, keys, through) = (&log.disk, &log.keys, Reader::settled(&*log.disk));
+        let reach =
+            time_range(disk)?.map(|(from, to)| format!("the history reaches from {from} to {to}"));
+        let reach = reach.as_deref().unwrap_or("the history is empty");
+        let point = match at {
+            Some(at) => seek(at, disk, keys, through)?
+                .ok_or_else(|| Error::config(format!("cannot show the state at {at}: {reach}")))?,
+            None => find_point(disk, keys, &Resolved::End, through)?,
+        };
+        if !point.has_more {
+            tracing::info!(journal = log.name, "{reach}");
+        }
+        let bound = at.map_or(Ok(Resolved::End), |at| at.resolve(disk, keys))?;
+        let base = base(disk, keys, &bound, &point)?
+            .map(|base| base.snapshot)
+            .filter(|base| base.ended <= through);
+        Ok(Self {
+            log,
+            point,
+            base,
+            through,
+        })
+    }
+
+    /// Follows the selected items from `start` up to this moment. Also returns the last deletion of one.
+    fn follow<'i>(
+        &self,
+        start: Option<Snapshot>,
+        items: &'i Items,
+        selector: &Selector,
+    ) -> Result<(Versions<'i>, Option<Deletion>)> {
+        let (mut versions, mut deleted) = (Versions::new(items, true), None);
+        self.read(start, |record| {
+            if let Record::Change(row, ..) | Record::Page(row, _) = record {
+                versions.follow(row, items.selects(selector, row)?);
+            }
+            Ok(())
+        })?;
+        self.read(start, |record| {
+            if let Record::Change(row, batch, index) = record
+                && matches!(row.op, Op::Delete | Op::Clear)
+                && items.selects(selector, row)?
+            {
+                let before = versions.get(row.table, row.key);
+                let lost = match (row.op, &before) {
+                    (Op::Clear, _) => versions
+                        .selected()
+                        .find_map(|(key, version)| version.row(key)),
+                    (_, Version::Absent) => None,
+                    _ => before.row(row.key).or(Some(row)),
+                };
+                if let Some(lost) = lost {
+                    let (name, is_public) = (items.name(lost, false)?, items.is_public(lost));
+                    let last = (lost.op == Op::Put).then(|| last_moment(lost, batch, index));
+                    deleted = Some(Deletion {
+                        name,
+                        time: commit_time(row.at),
+                        last,
+                        is_public,
+                    });
+                }
+            }
+            record.apply(&mut versions)
+        })?;
+        Ok((versions, deleted))
+    }
+
+    /// Passes the records that lead to this moment to `visit`. The last pages of its snapshot may come after it.
+    fn read(
+        &self,
+        start: Option<Snapshot>,
+        mut visit: impl FnMut(Record<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let RecoveryPoint { at, frame, .. } = &self.point;
+        let last = self.base.map_or(*frame, |base| base.ended.max(*frame));
+        let (mut reached, mut is_passed) = (Checkpoint::default(), false);
+        read(self.log, start, self.through, |record, reader| {
+            let is_near = reader.sequence() >= *frame;
+            if is_near {
+                reached.merge(reader.reached());
+            }
+            let is_reached = is_near && reached.covers_open_partitions(at);
+            let counts = match record {
+                Record::Change(_, batch, index) if is_near => {
+                    // The point names neither the partitions that ended before it, nor those that begin after it.
+                    let end = at.names(&batch.partition).then(|| at.get(&batch.partition));
+                    let counts = end.map_or(!is_reached, |end| batch.position(index) <= *end);
+                    is_passed |= !counts;
+                    counts
+                }
+                Record::Note(Note::Gap { .. }) if is_passed => return Ok(false),
+                Record::Note(Note::Began { snapshot, .. }) => {
+                    self.base.is_some_and(|base| *snapshot <= base.id)
+                }
+                _ => true,
+            };
+            if counts {
+                visit(record)?;
+            }
+            Ok(counts || !is_reached || reader.sequence() <= last)
+        })
+    }
+}
+
+/// Returns a moment between the put `lost` and its deletion, which is the change `index` of `batch`.
+fn last_moment(lost: Row<'_>, batch: &Batch, index: usize) -> Bound {
+    let deleted = batch.row(index).at;
+    if lost.at < deleted {
+        return Bound::Time(deleted - 1);
+    }
+    let before = batch
+        .resume_points()
+        .iter()
+        .rfind(|point| point.changes <= index);
+    Bound::Position(
+        Some(batch.partition.clone()),
+        before.map_or(batch.base(), |point| &point.upto).clone(),
+    )
+}

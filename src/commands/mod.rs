@@ -1,0 +1,20 @@
+//! One command per file. Commands return values and print nothing; `cli` prints the values.
+
+pub(crate) mod check;
+pub(crate) mod cost;
+#[cfg(feature = "sqlite")]
+pub(crate) mod drill;
+pub(crate) mod drop_slot;
+pub(crate) mod failback;
+pub(crate) mod failover;
+pub(crate) mod forget;
+pub(crate) mod gate;
+pub(crate) mod history;
+pub(crate) mod init;
+pub(crate) mod job;
+pub(crate) mod promote;
+pub(crate) mod restore_site;
+pub(crate) mod resume;
+pub(crate) mod reverse;
+mod standby;
+pub(crate) mod status;

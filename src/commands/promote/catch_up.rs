@@ -1,0 +1,469 @@
+//! Lets the copies catch up before a promotion. If the source is used, also compares both sides.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::endpoint::Alignment;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Checkpoint, Level, Micros, PipelineRecord, Slice};
+use driftless_core::telemetry::waits::{Waiting, waiting};
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::plan::Plan;
+use driftless_engine::status::{Phase, Status, StatusHandle};
+use futures_util::future::try_join_all;
+
+use super::{Replica, StopServers, planned};
+use crate::commands::promote::Receipt;
+use crate::config::{Config, Lanes, Pipeline};
+use crate::daemon::pipelines::Pipelines;
+use crate::pipeline::reasons::Reasons;
+use crate::pipeline::route::Route;
+use crate::pipeline::{probe, schema, shared, verify, view};
+
+/// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
+/// journal has nothing to send, and the copy may never reach the journal's last position.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to poll a status or a lock.
+const POLL: Duration = Duration::from_millis(50);
+
+/// What a copy must have before it may be promoted.
+pub(super) enum Goal {
+    /// All changes that the source had at this time.
+    Head(Micros),
+    /// Everything up to this position, where the journal ends.
+    Journal(Checkpoint),
+    /// Everything up to this position of a topic, whichever process applies it.
+    Topic(Checkpoint),
+}
+
+impl Goal {
+    fn is_reached(&self, status: &Status) -> bool {
+        match self {
+            Self::Head(at) => {
+                status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty()
+            }
+            Self::Journal(end) | Self::Topic(end) => status.frontier.covers_open_partitions(end),
+        }
+    }
+}
+
+/// Runs the pipelines until each replica has all changes that are available and can be trusted. Compares each source
+/// that is used with its replica. Returns whether any pipeline had to run.
+///
+/// # Errors
+/// Transient, if a replica makes no progress. Config, if it differs from its source, or if that is written.
+pub(super) async fn catch_up(
+    config: &Config,
+    replicas: &mut [&mut Replica],
+    confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
+) -> Result<bool> {
+    let is_planned = stop_servers.is_some();
+    let (mut running, mut goals, mut lost) = (
+        Config {
+            pipelines: Vec::new(),
+            ..config.taking_over()
+        },
+        Vec::new(),
+        Vec::new(),
+    );
+    for (index, replica) in replicas.iter_mut().enumerate() {
+        if !replica.catches_up() {
+            continue;
+        }
+        // Another `promote` may have finished since the preview.
+        let to = replica.slices[0].destination();
+        if replica
+            .cluster
+            .sites
+            .observe_only(&[to])
+            .await
+            .topology
+            .is_promoted(to)
+        {
+            continue;
+        }
+
+        let Replica {
+            slices,
+            receipt,
+            has_topic,
+            ..
+        } = &mut **replica;
+        let mut is_behind = false;
+        for pipeline in &*slices {
+            let route = Route::open(config, pipeline)?;
+            let goal = goal(config, &route, *has_topic, is_planned, receipt).await?;
+            is_behind |= goal.is_some();
+            lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
+            goals.push((index, route, goal));
+        }
+        // Another number of lanes would begin a resync.
+        running
+            .pipelines
+            .extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline {
+                lanes: Lanes::Auto,
+                verify_every: None,
+                ..one.clone()
+            }));
+    }
+    if is_planned {
+        // Each wait for the next head, or for a lane to commit its position, will be downtime.
+        running.timing.periods.tick /= 4;
+        running.timing.periods.idle_commit /= 2;
+    }
+    let has_run = !running.pipelines.is_empty();
+    let work = Pipelines::open(
+        &Arc::new(running),
+        &lost.iter().map(String::as_str).collect::<Vec<_>>(),
+        &mut StatusHandle::new,
+    )?;
+    let statuses: HashMap<_, _> = work
+        .statuses()
+        .into_iter()
+        .map(|status| (status.get().name, status))
+        .collect();
+    // The cluster is down meanwhile, so wait for all replicas at once.
+    let (goals, statuses) = (&goals, &statuses);
+    let mut waits = Vec::new();
+    for (index, replica) in replicas.iter_mut().enumerate() {
+        waits.push(async move {
+            for (_, route, goal) in goals.iter().filter(|(of, ..)| *of == index) {
+                let waited = statuses.get(&route.pipeline.name).zip(goal.as_ref());
+                match Box::pin(wait_and_verify(
+                    config,
+                    route,
+                    waited,
+                    confirmed,
+                    is_planned,
+                    &mut replica.receipt,
+                ))
+                .await
+                {
+                    Err(error) if replica.is_follower() => {
+                        replica.leave_behind(error);
+                        return Ok(Some(index));
+                    }
+                    verified => verified?,
+                }
+            }
+            Result::Ok(None)
+        });
+    }
+    let mut stopped = None;
+    let followers: Vec<_> = config
+        .pipelines
+        .iter()
+        .filter(|one| one.leader.is_some())
+        .map(|one| one.name.as_str())
+        .collect();
+    work.run_during(&followers, async {
+        let left_behind = try_join_all(waits).await?;
+        if let Some(stop_servers) = stop_servers {
+            let all: Vec<_> = goals
+                .iter()
+                .filter(|(index, ..)| !left_behind.contains(&Some(*index)))
+                .filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?)))
+                .collect();
+            stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
+        }
+        Ok(())
+    })
+    .await?;
+    for replica in replicas
+        .iter_mut()
+        .filter(|one| stopped.is_some() && !one.is_left_behind)
+    {
+        replica.receipt.set_complete(stopped, false);
+        // These counts are old now, and counting again would be downtime.
+        (
+            replica.receipt.contents.items,
+            replica.receipt.contents.classes,
+        ) = Default::default();
+        let status = statuses
+            .get(&replica.slices[0].name)
+            .filter(|_| !replica.has_topic);
+        replica.own_epoch = status.map(|status| status.get().epoch);
+    }
+    Ok(has_run)
+}
+
+/// Returns what one pipeline must still bring, if anything.
+async fn goal(
+    config: &Config,
+    route: &Route,
+    has_topic: bool,
+    is_planned: bool,
+    receipt: &mut Receipt,
+) -> Result<Option<Goal>> {
+    let record = probe::inspect(route).await?;
+    let end = match (has_topic, receipt.source_used) {
+        (false, true) => return Ok(Some(Goal::Head(wall_clock()))),
+        (true, true) => Ok(Some(probe::head(route).await?)),
+        (true, false) => probe::head(route).await.map(Some),
+        (false, false) => shared::captured(config, &route.pipeline),
+    };
+    let log = if has_topic { "topic" } else { "journal" };
+    let end = end
+        .inspect_err(|error| receipt.warn(format!("cannot read the end of the {log}: {error}")))
+        .unwrap_or_default();
+    let frontier = record
+        .as_ref()
+        .map(PipelineRecord::frontier)
+        .unwrap_or_default();
+    let Some(end) = end.filter(|end| is_planned || !frontier.covers_open_partitions(end)) else {
+        return Ok(None);
+    };
+    let needs_resync = record.is_none_or(|record| {
+        matches!(
+            probe::next_step(&record, &route.scope.extent),
+            Plan::Begin { .. }
+        )
+    }) || (has_topic
+        && end.iter().any(|(partition, _)| !frontier.names(partition)));
+    if needs_resync && !receipt.source_used {
+        receipt.warn(format!(
+            "the {log} was not applied: the replica has no position in it for these settings"
+        ));
+        return Ok(None);
+    }
+    Ok(Some(if has_topic {
+        Goal::Topic(end)
+    } else {
+        Goal::Journal(end)
+    }))
+}
+
+/// Waits until a running pipeline has reached its goal. If the source is used, then compares both sides, and fails if
+/// the source was written meanwhile, unless the failover `is_planned`.
+async fn wait_and_verify(
+    config: &Config,
+    route: &Route,
+    running: Option<(&StatusHandle, &Goal)>,
+    confirmed: Permissions,
+    is_planned: bool,
+    receipt: &mut Receipt,
+) -> Result<()> {
+    const LAST: &str = "the last changes to arrive in the replica";
+    if let Some((status, goal)) = running {
+        match waiting(LAST, wait_for_goal(route, status, goal)).await {
+            Err(error) if !receipt.source_used => receipt.warn(format!(
+                "the last changes that were captured are not in the replica: {error}"
+            )),
+            arrived => arrived?,
+        }
+        let stale = Vec::from_iter(status.get().stale_tables.into_keys());
+        if !receipt.source_used && !stale.is_empty() {
+            let lacking = Fact::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
+            admit(
+                &format!("promote {}", receipt.pipeline),
+                [lacking],
+                confirmed,
+            )?;
+        }
+    }
+    if !receipt.source_used {
+        return Ok(());
+    }
+    let status = running
+        .filter(|(_, goal)| matches!(goal, Goal::Head(_)))
+        .map(|(status, _)| status);
+    let is_unconfirmed = || status.is_some_and(|status| status.get().is_unconfirmed());
+    let last_write = || status.and_then(|status| status.get().last_write);
+    let compared = async {
+        if !is_planned {
+            let (may_be_behind, before) = (is_unconfirmed(), last_write());
+            let compared = compare(config, &route.pipeline).await;
+            if compared.is_ok() || !may_be_behind {
+                return (compared, before);
+            }
+        }
+        let waits = Waiting::on(
+            "the end of a quiet stretch in the source's stream, which may have changes behind it; that takes up to \
+             three seconds for each quiet minute, or less with a higher `reader_budget`",
+        );
+        while is_unconfirmed() {
+            tokio::time::sleep(POLL).await;
+        }
+        drop(waits);
+        let before = last_write();
+        (compare(config, &route.pipeline).await, before)
+    };
+    let compared = async {
+        Box::pin(align_schema(route, Alignment::Replica, confirmed)).await?;
+        Result::Ok(compared.await)
+    };
+    let (compared, before) = tokio::select! {
+        compared = compared => compared?,
+        () = until_silent(route, status) => {
+            return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
+        }
+    };
+    if let Some(status) = status.filter(|_| !is_planned) {
+        waiting(
+            LAST,
+            wait_for_goal(route, status, &Goal::Head(wall_clock())),
+        )
+        .await?;
+        let written = (last_write() != before)
+            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
+        admit(
+            &format!("promote {}", receipt.pipeline),
+            written,
+            Permissions::default(),
+        )?;
+    }
+    if route.pipeline.is_audit() {
+        warn_of_missing_events(route, is_unconfirmed(), receipt).await;
+    }
+    receipt.warnings.extend(compared?);
+    Ok(())
+}
+
+async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
+    while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Aligns a database's schema, and fails if it still differs from the source's.
+pub(super) async fn align_schema(
+    route: &Route,
+    how: Alignment,
+    confirmed: Permissions,
+) -> Result<()> {
+    let found = schema::align(route, None, how).await?;
+    admit(
+        &format!("promote {}", route.id),
+        schema::summary(&found, Level::Error).map(Fact::Risky),
+        confirmed,
+    )
+}
+
+/// Audit events are not compared, so this says what else is known.
+async fn warn_of_missing_events(route: &Route, is_unconfirmed: bool, receipt: &mut Receipt) {
+    if is_unconfirmed {
+        receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
+    }
+    receipt
+        .warnings
+        .extend(route.local.differences(&route.sides()));
+    let unseen = crate::pipeline::probe::in_time(route, route.source.inspector.unseen(false)).await;
+    receipt
+        .warnings
+        .extend(unseen.into_iter().flatten().map(|unseen| unseen.what));
+}
+
+/// Fails if the replica differs from its source. Returns a warning about what was not compared.
+pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Option<String>> {
+    let name = Slice::pipeline(&pipeline.name);
+    if pipeline.is_audit() {
+        // A comparison of a year of events would take far longer than a failover may.
+        return Ok(Some(format!(
+            "`promote` skips `driftless verify -p {name}`, which counts missing events: it takes too long"
+        )));
+    }
+    let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;
+    let items = verified.missing + verified.extra + verified.different + verified.unsettled;
+    if !verified.equal && items == 0 {
+        return Err(Error::config(format!(
+            "{name}: the replica may lack a part of the source; `driftless verify` says which"
+        )));
+    }
+    if !verified.equal {
+        return Err(Error::config(format!(
+            "{name}: the replica differs from the source (items: {items}); `driftless verify` shows how. If the replica is \
+             right, add `--source-lost`. Only if the source is right, overwrite the replica with `driftless verify \
+             --repair`"
+        )));
+    }
+    let advice = "`driftless check` names them; save them before `failback`, which removes them from the source";
+    Ok((verified.left_out > 0).then(|| {
+        format!(
+            "the replica lacks {} items that its backend cannot hold; {advice}",
+            verified.left_out
+        )
+    }))
+}
+
+/// Waits until `goal` is reached.
+pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
+    let limits = &route.timing.limits;
+    let (mut last, mut since) = (None, Instant::now());
+    let mut allowance = None;
+    loop {
+        let mut status = shared.get();
+        if let Goal::Topic(_) = goal {
+            status.frontier = probe::inspect(route)
+                .await?
+                .map(|record| record.frontier())
+                .unwrap_or_default();
+        }
+        let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
+        let timeout = match goal {
+            Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
+            // Only the source could close the gap.
+            Goal::Journal(_) if status.phase == Phase::Gap => Duration::ZERO,
+            _ => limits.progress + status.feed_delay(),
+        };
+        if goal.is_reached(&status) {
+            return Ok(());
+        }
+        if status.is_any_table_stopped() {
+            return Err(Error::config(
+                view::stale_tables(&status).collect::<Reasons>().to_string(),
+            ));
+        }
+        if status.phase == Phase::Stopped {
+            break;
+        }
+        let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
+        if reached != last {
+            (last, since) = (reached, Instant::now());
+        }
+        if since.elapsed() >= timeout + allowance.unwrap_or_default() {
+            if allowance.is_some() || timeout.is_zero() {
+                break;
+            }
+            allowance = Some(
+                allowance_for_distance(route, goal)
+                    .await
+                    .unwrap_or_default(),
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    let why = view::reasons(&shared.get()).to_string();
+    let why = if why.is_empty() {
+        "the source may have stopped answering"
+    } else {
+        &why
+    };
+    let seconds = since.elapsed().as_secs();
+    Err(Error::transient(format!(
+        "cannot copy the last changes: nothing has arrived for {seconds} s: {why}"
+    )))
+}
+
+/// Measures how much longer a pipeline may be without progress because its sides are far away. `None` if one is silent.
+async fn allowance_for_distance(route: &Route, goal: &Goal) -> Option<Duration> {
+    /// LIMIT: a pipeline's start takes as many round trips as some dozen of these questions.
+    const QUESTIONS: u32 = 100;
+    let begun = Instant::now();
+    let asked = async {
+        probe::inspect(route).await?;
+        if matches!(goal, Goal::Journal(_)) {
+            Ok(())
+        } else {
+            route.source.source.head().await.map(drop)
+        }
+    };
+    tokio::time::timeout(route.timing.limits.facts, asked)
+        .await
+        .ok()?
+        .ok()?;
+    // LIMIT: the cluster is down meanwhile.
+    Some((begun.elapsed() * QUESTIONS).min(Duration::from_secs(300)))
+}

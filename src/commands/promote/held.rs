@@ -1,0 +1,206 @@
+//! What a promotion makes of held changes, and of `--at`.
+
+use std::sync::Arc;
+
+use driftless_core::control::ControlRecord;
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Damage, Hold, Slice, commit_time};
+use driftless_engine::admit::{Fact, Permissions};
+use jiff::Timestamp;
+
+use super::rewind::EarlierState;
+use super::{Replica, Source};
+use crate::backup::judge;
+use crate::commands::promote::{Observed, complete_until};
+use crate::commands::resume::{self, Held};
+use crate::config::{Config, Keyring, Pipeline};
+use crate::pipeline::route::Route;
+
+impl Replica {
+    /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
+    /// be had. Otherwise the operator must choose.
+    pub(super) async fn review_hold(&mut self, config: &Config) -> Result<()> {
+        let receipt = &mut self.receipt;
+        let Some((route, hold)) = first_hold(config, &self.slices).await? else {
+            return Ok(());
+        };
+        // The stream may have brought overwrites, which the brake does not see, and deletions below its threshold.
+        let is_from_stream = hold.before.is_some();
+        let held = Box::pin(resume::review(config, &route, hold, receipt.source_used)).await?;
+        if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
+            (receipt.source, receipt.source_detail, receipt.source_used) =
+                (Source::Damaged, Some(format!("it {loss}")), false);
+        }
+        let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
+        receipt.held_left_out = receipt.at.is_some() || held.loss.is_some() || !has_changes;
+        let (damage, back) = (&held.hold.damage, held.hold.way_back());
+        if self.earlier.is_none() && *damage == Damage::Rewind {
+            receipt.refusals.insert(
+                0,
+                format!("{damage}; finish it with `driftless promote {back}`"),
+            );
+        } else if self.earlier.is_none() && receipt.held_left_out && is_from_stream {
+            let doubt =
+                "overwrites or deletions may have reached the replica before the brake tripped";
+            match receipt.at {
+                Some(_) => receipt.replica_errors.push(format!(
+                    "{doubt}; only a journal of that time, or the backup with `--identity`, can undo them"
+                )),
+                None => receipt.warn(format!(
+                    "{doubt}; before a promotion, `--at` undoes them from a journal"
+                )),
+            }
+        }
+        receipt.held = Some(held);
+        Ok(())
+    }
+
+    /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
+    /// was away, or the process died before it could record the hold.
+    pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
+        let (Some(earlier), Some(threshold), None) =
+            (&self.earlier, self.slices[0].brake, &self.hold)
+        else {
+            return Ok(());
+        };
+        let applied = complete_until(observed).await?.0.and_then(commit_time);
+        if applied < Some(earlier.at) && !self.options.accept_held {
+            let source = Arc::clone(&earlier.scratch.pipeline.src);
+            let found =
+                judge::first_hold(earlier.log.clone(), None, source, threshold, applied).await;
+            // Every frame up to that time was just restored, so damage lies after it.
+            self.hold = found.or_else(|error| {
+                if error.fault() == Fault::Corrupt {
+                    Ok(None)
+                } else {
+                    Err(error)
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns what the hold has against a promotion.
+    pub(super) fn hold_objection(&self, confirmed: Permissions) -> Option<Fact> {
+        let Held { hold, loss, .. } = self.receipt.held.as_ref()?;
+        if let Some(loss) = loss
+            .as_ref()
+            .filter(|_| confirmed.accept_held && self.receipt.at.is_none())
+        {
+            return Some(Fact::Unfit(format!(
+                "`--accept-held` would leave no cluster, because the source {loss}"
+            )));
+        }
+        let (damage, back) = (&hold.damage, hold.way_back());
+        let choices =
+            format!("add `{back}` for the state before that, or `--accept-held` for all changes");
+        let is_proposed = self.recovery_point().is_some() && self.receipt.at.is_none();
+        (self.receipt.awaits_choice() || is_proposed).then(|| {
+            Fact::Held(format!(
+                "the brake holds changes, because {damage}; {choices}"
+            ))
+        })
+    }
+
+    /// Does what the operator has chosen: sets the replica back, or accepts its held changes.
+    pub(super) async fn carry_out(&mut self, config: &Config) -> Result<()> {
+        if let Some(earlier) = self.earlier.take() {
+            return Box::pin(earlier.write(config, &self.slices[0])).await;
+        }
+        for pipeline in self.slices.iter().filter(|_| self.receipt.awaits_choice()) {
+            resume::accept_all(
+                config,
+                &Route::open(config, pipeline)?,
+                self.receipt.source_used,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the brake has tripped since the receipt was made.
+    pub(super) async fn has_new_hold(&self, config: &Config) -> Result<bool> {
+        let is_pending = |(_, hold): (_, Hold)| hold.accepted.is_none();
+        Ok(self.catches_up()
+            && !self.is_follower()
+            && first_hold(config, &self.slices)
+                .await?
+                .is_some_and(is_pending))
+    }
+}
+
+/// Returns the hold that waits for a decision, with the moment before its damage if a journal shows it.
+pub(super) async fn pending_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
+    match first_hold(config, slices)
+        .await?
+        .filter(|(_, hold)| hold.accepted.is_none())
+    {
+        Some((route, hold)) if hold.before.is_none() => Ok(Some(
+            Box::pin(resume::review(config, &route, hold, false))
+                .await?
+                .hold,
+        )),
+        found => Ok(found.map(|(_, hold)| hold)),
+    }
+}
+
+/// Returns the hold that matters most among the partitions of a topic, or that of the only pipeline.
+async fn first_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<(Route, Hold)>> {
+    let Some(control) = config.open_sink(&slices[0])?.control else {
+        return Ok(None);
+    };
+    let mut holds = ControlRecord::read(&*control).await?.holds;
+    let all = slices
+        .iter()
+        .filter_map(|pipeline| Some((pipeline, holds.remove(&pipeline.name)?)));
+    let first = all.min_by_key(|(_, hold)| {
+        (
+            hold.accepted.is_some(),
+            matches!(hold.damage, Damage::Deletions { .. }),
+            hold.before,
+        )
+    });
+    first
+        .map(|(pipeline, hold)| Ok((Route::open(config, pipeline)?, hold)))
+        .transpose()
+}
+
+/// Restores the state for `--at`. Returns `None` if the replica must do as it is: the journal cannot help, as after a
+/// takeover, but the brake has stopped the replica at that moment.
+pub(super) async fn earlier_state(
+    config: &Config,
+    slices: &[Pipeline],
+    at: Timestamp,
+    identity: Option<&Keyring>,
+) -> Result<Option<EarlierState>> {
+    let route = Route::open(config, &slices[0])?;
+    let error = match Box::pin(EarlierState::restore(config, &route, at, identity)).await {
+        Ok(earlier) => return Ok(Some(earlier)),
+        Err(error) => error.during(format!(
+            "set {} back to {at}",
+            Slice::pipeline(&slices[0].name)
+        )),
+    };
+    let Some((route, hold)) = first_hold(config, slices).await? else {
+        return Err(error);
+    };
+    if hold.damage == Damage::Rewind {
+        return Err(error.with(
+            "the replica is set back in part; if no journal has that time, add `--identity` to use the backup, or let `driftless resume` copy the source again",
+        ));
+    }
+    if error.fault().is_transient() || hold.accepted.is_some() {
+        return Err(error);
+    }
+    let hold = Box::pin(resume::review(config, &route, hold, false))
+        .await?
+        .hold;
+    if hold.before != Some(at) {
+        return Err(error.with(format!(
+            "to promote the replica as the brake has kept it, use `{}`",
+            hold.way_back()
+        )));
+    }
+    tracing::warn!(%error, "using the replica as the brake has kept it");
+    Ok(None)
+}

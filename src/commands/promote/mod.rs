@@ -1,0 +1,852 @@
+//! `promote`: makes the copy the live store of its cluster.
+//!
+//! 1. Check: can the source be trusted, is the replica complete, can an auth server start on it? `--dry-run` ends here.
+//! 2. Pause the process that runs the pipeline, and copy the remaining changes from the source or the journal.
+//! 3. Compare both sides, if the source is used. A [`planned`] failover only now has the auth servers stopped.
+//! 4. Fence: claim every lane, so that no earlier process can write any more.
+//! 5. Record the new timeline, so that no later process writes there.
+//! 6. Remove the pipeline's records.
+//!
+//! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use driftless_core::endpoint::{Alignment, Side};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
+use driftless_core::model::{
+    Claim, Damage, Finding, Hold, Layout, Level, Micros, Owner, PipelineRecord, Slice,
+};
+use driftless_core::pages::any_row;
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::plan;
+use driftless_engine::reason::Reason;
+use driftless_lifecycle::{Action, Command, Overrides};
+use driftless_teleport::cluster::{self, Contents};
+use futures_util::future::try_join_all;
+use jiff::Timestamp;
+
+use self::rewind::EarlierState;
+use crate::commands::promote::catch_up::catch_up;
+use crate::commands::promote::seal::{drop_slot, seal};
+use crate::commands::{standby, status};
+use crate::config::{Config, Keyring, Pipeline, Snapshot};
+use crate::daemon::command_lock::CommandLock;
+use crate::pipeline::probe::{self, Seen};
+use crate::pipeline::reasons::Reasons;
+use crate::pipeline::route::Route;
+use crate::pipeline::source_health::Source;
+use crate::pipeline::view::{LEFT_OUT, State, View, was_consistent};
+use crate::pipeline::{owner, shared};
+use crate::recovery::execute::release;
+use crate::recovery::observe::{ClusterView, CommandFacts};
+
+pub use self::planned::StopServers;
+pub use self::promoted::{Confirmed, Promoted};
+pub use self::receipt::{Objects, Receipt};
+pub use self::steps::Step;
+
+pub(crate) mod catch_up;
+mod held;
+mod objections;
+pub(crate) mod objects;
+mod planned;
+mod promoted;
+mod receipt;
+pub(crate) mod rewind;
+mod sample;
+pub(crate) mod seal;
+mod source;
+mod steps;
+
+/// The warning for a copy that is complete, but may be out of date.
+const STALE: &str =
+    "no pipeline kept this replica up to date: it has the state of its last copy or use";
+
+/// The objection to a replica for which [`probe::resyncs_after_restart`] holds.
+const MIXED: &str = "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
+
+/// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
+#[derive(Clone, Debug, Default)]
+pub struct FailoverOptions {
+    /// The side of the configuration as it is written, whichever way the pipelines run now.
+    pub to: Option<Side>,
+    /// Use no source, whatever it answers.
+    pub source_lost: bool,
+    /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
+    pub at: Option<Timestamp>,
+    /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
+    pub identity: Option<Keyring>,
+    /// The auth servers still run, and [`Failover::promote_planned`] will have them stopped.
+    pub planned: bool,
+    /// Apply the changes that the brake holds, up to `at`. Without it, `source_lost` chooses the
+    /// moment before the damage.
+    pub accept_held: bool,
+}
+
+impl FailoverOptions {
+    pub(crate) fn is_source_lost(&self) -> bool {
+        self.source_lost || self.at.is_some()
+    }
+}
+
+/// One destination, and what its promotion would do.
+pub(crate) struct Replica {
+    /// The pipeline that feeds it, or one for each partition of a topic. Never empty.
+    pub slices: Vec<Pipeline>,
+    pub receipt: Receipt,
+    /// Whether it has followed the source up to now, so that both can be compared as they are.
+    is_current: bool,
+    /// Whether its source is a sound topic. Like a journal, that holds the last changes of a lost cluster.
+    has_topic: bool,
+    /// The state to which it is still to be set back.
+    earlier: Option<EarlierState>,
+    /// In a planned failover, the epoch under which this process has run its only pipeline.
+    own_epoch: Option<u64>,
+    /// The sites that decide for it.
+    pub cluster: ClusterView,
+    options: FailoverOptions,
+    /// Its hold, if that waits for a decision.
+    hold: Option<Hold>,
+    /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
+    actions: Vec<Action>,
+    /// Whether it holds audit events, and is used as it is: they never hold a cluster back.
+    is_left_behind: bool,
+}
+
+/// What the destination and the running process say about one pipeline.
+struct Observed {
+    route: Route,
+    view: View,
+    seen: Seen,
+}
+
+impl Replica {
+    /// Finds out what a promotion would do. Changes nothing.
+    ///
+    /// # Errors
+    /// When the destination does not answer, or would refuse the record. If the life cycle refuses.
+    pub(crate) async fn preview(
+        config: &Config,
+        slices: &[Pipeline],
+        cluster: ClusterView,
+        options: &FailoverOptions,
+    ) -> Result<Self> {
+        let mut replica = Self {
+            slices: slices.to_vec(),
+            receipt: Receipt::new(&slices[0]),
+            is_current: false,
+            has_topic: false,
+            earlier: None,
+            own_epoch: None,
+            cluster,
+            options: options.clone(),
+            hold: None,
+            actions: Vec::new(),
+            is_left_behind: false,
+        };
+        if !replica.is_follower() {
+            Box::pin(replica.inspect(config)).await?;
+            return Ok(replica);
+        }
+
+        let limit = config.timing.limits.progress;
+        let silent = |_| {
+            Err(Error::transient(format!(
+                "no answer within {} s",
+                limit.as_secs_f64()
+            )))
+        };
+        let inspected = tokio::time::timeout(limit, Box::pin(replica.inspect(config)))
+            .await
+            .unwrap_or_else(silent);
+
+        let mut obstacles = std::mem::take(&mut replica.receipt.refusals);
+        obstacles.append(&mut replica.receipt.replica_errors);
+        if let Err(error) = inspected {
+            replica.receipt.source = Source::Silent;
+            replica.receipt.source_detail = Some("it was not examined".to_owned());
+            obstacles.push(error.to_string());
+        }
+        obstacles.iter().for_each(|why| replica.leave_behind(why));
+        Ok(replica)
+    }
+
+    /// Whether it holds the audit events of a cluster whose state another pipeline copies.
+    pub(crate) fn is_follower(&self) -> bool {
+        self.slices[0].leader.is_some()
+    }
+
+    /// Lets the cluster start with the audit events that this replica has.
+    fn leave_behind(&mut self, why: impl std::fmt::Display) {
+        self.is_left_behind = true;
+        self.receipt.source_used = false;
+        self.receipt.set_complete(None, false);
+        self.receipt.warn(format!("audit events are missing ({why}); the cluster starts without them, and `driftless failback` copies them"));
+    }
+
+    /// Whether the replica gets the last changes that can be had.
+    fn catches_up(&self) -> bool {
+        let is_decided = self
+            .actions
+            .contains(&Action::CatchUp(self.slices[0].destination()));
+        (is_decided || self.receipt.awaits_choice())
+            && self.receipt.catches_up()
+            && !self.is_left_behind
+    }
+
+    /// Puts the promotion to the life cycle.
+    pub(crate) async fn decide(&mut self) -> Result<()> {
+        let pipeline = &self.slices[0];
+        let to = pipeline.destination();
+        let topology = &self.cluster.topology;
+        if self.is_follower() {
+            self.actions = Vec::from_iter(topology.is_replica(to).then_some(Action::CatchUp(to)));
+            return Ok(());
+        }
+
+        let facts = CommandFacts {
+            overrides: Overrides {
+                source_lost: self.options.is_source_lost(),
+                accept_held: self.options.accept_held,
+                ..Overrides::default()
+            },
+            hold: self.hold.clone(),
+            can_rewind: self.can_rewind(),
+            cluster: self.receipt.contents.id,
+        };
+        // The audit log must keep what happened afterwards.
+        let at = self.options.at.filter(|_| !pipeline.is_audit());
+        let decided = self
+            .cluster
+            .decide_with(Command::Promote { to, at }, facts)
+            .await;
+        self.actions =
+            decided.map_err(|error| error.during(format!("promote {}", self.receipt.pipeline)))?;
+
+        if !self.receipt.promoted {
+            self.receipt.actions = self.actions.iter().map(Action::to_string).collect();
+        }
+        Ok(())
+    }
+
+    fn can_rewind(&self) -> bool {
+        self.slices[0].dst.layout() == Layout::Cluster && !self.slices[0].src.is_topic()
+    }
+
+    /// Returns the time to which the life cycle would rewind the replica.
+    fn recovery_point(&self) -> Option<Timestamp> {
+        self.actions.iter().find_map(|action| match action {
+            Action::Rewind(_, at) => Some(*at),
+            _ => None,
+        })
+    }
+
+    /// Whether an earlier command has promoted this replica. A PostgreSQL database has one record for
+    /// all pipelines, and one that still has its checkpoint and no receipt was not checked.
+    async fn was_promoted(&self, route: &Route) -> Result<bool> {
+        let to = route.pipeline.destination();
+        let is_checked = self.is_follower()
+            || route.is_cluster()
+            || self.cluster.receipt(to, &self.receipt.pipeline).is_some();
+        Ok(self.cluster.topology.is_promoted(to)
+            && (is_checked || probe::inspect(route).await?.is_none()))
+    }
+
+    async fn inspect(&mut self, config: &Config) -> Result<()> {
+        let begun = Instant::now();
+        let slices = &self.slices.clone()[..];
+        let route = Route::open(config, &slices[0])?;
+        let to = slices[0].destination();
+
+        if self.was_promoted(&route).await? {
+            self.receipt = Receipt::of_primary(&slices[0], &self.cluster);
+            self.decide().await?;
+            if self.receipt.contents.cluster.is_empty() {
+                self.receipt.contents = contents(&route).await?;
+            }
+            return Ok(());
+        }
+        self.cluster
+            .sites
+            .control(to)
+            .map_err(|error| error.during(format!("promote {}", route.id)))?;
+        slices
+            .iter()
+            .flat_map(|one| shared::folders(config, one))
+            .try_for_each(|local| owner::may_acquire(&local))?;
+
+        self.hold = held::pending_hold(config, slices).await?;
+        // An interrupted rewind has had its consent.
+        self.options.source_lost |= self
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.damage == Damage::Rewind);
+        self.decide().await?;
+
+        // Until the operator gives up the source, the moment before the damage is only proposed.
+        let source_lost = self.options.is_source_lost();
+        let at = self.recovery_point().filter(|_| source_lost);
+        let observed = async {
+            let earlier = match at {
+                Some(at) => {
+                    held::earlier_state(config, slices, at, self.options.identity.as_ref()).await?
+                }
+                None => None,
+            };
+            Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
+        };
+        let probed = source::probe(config, slices, source_lost, !self.options.planned);
+        let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
+        let ((mut receipt, observed), earlier) = observed?;
+        let probed = probed?;
+
+        receipt.at = at;
+        receipt.source_used = probed.state == Source::Healthy && !source_lost;
+        receipt.source = probed.state;
+        receipt.source_detail = probed.detail;
+        receipt.servers = probed.servers;
+        let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
+        for one in &observed {
+            one.judge(config, is_lost, &mut receipt).await?;
+        }
+        match &observed[0].seen.record {
+            Some(_) if self.is_follower() => {}
+            Some(_) => self.cluster.sites.control(to)?.check_writable().await?,
+            None => receipt
+                .refusals
+                .extend(other_cluster(&self.cluster, &receipt)),
+        }
+
+        for follower in config.unselected.iter().filter(|one| {
+            one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
+        }) {
+            receipt.warn(format!(
+                "the last audit events of {} may be missing; `driftless failback` copies them",
+                Slice::pipeline(&follower.name)
+            ));
+        }
+
+        self.receipt = receipt;
+        self.is_current = observed.iter().all(|one| one.view.consistent);
+        self.has_topic = probed.has_topic;
+        self.earlier = earlier;
+        self.review_hold(config).await?;
+        self.judge_unapplied(&observed).await?;
+        objections::check_contents(&route, &mut self.receipt);
+
+        let (complete, is_estimate) = match &self.earlier {
+            Some(earlier) if earlier.is_complete => (
+                Some(earlier.at.as_microsecond()),
+                slices[0].src.traits().lacks_commit_times,
+            ),
+            _ if self.receipt.source_used => (Some(wall_clock()), false),
+            _ => complete_until(&observed).await?,
+        };
+        let until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
+        self.receipt
+            .set_complete(complete.map(|complete| complete.min(until)), is_estimate);
+        self.receipt.seconds = begun.elapsed().as_secs_f64();
+        self.decide().await
+    }
+
+    /// Fails if the replica cannot be promoted, or if the operator must confirm something first.
+    pub(crate) fn admit(&self, confirmed: Permissions) -> Result<()> {
+        let receipt = &self.receipt;
+        if receipt.promoted {
+            return Ok(());
+        }
+        let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
+        facts.extend(
+            receipt
+                .standby_errors
+                .iter()
+                .chain(&receipt.replica_errors)
+                .cloned()
+                .map(Fact::Risky),
+        );
+        facts.extend(self.hold_objection(confirmed));
+        facts.extend(
+            source::objection(receipt.source, receipt.source_detail.as_deref())
+                .filter(|_| !self.is_follower()),
+        );
+        if !receipt.servers.is_empty() {
+            facts.push(Fact::ServersRunning(format!(
+                "an auth server may still write to the source: {}; stop it there with \
+                 `systemctl disable --now teleport`",
+                receipt.servers.join(", ")
+            )));
+        }
+        let source_lost =
+            (confirmed.source_lost || self.options.source_lost) && !receipt.source_used;
+        admit(
+            &format!("promote {}", receipt.pipeline),
+            facts,
+            Permissions {
+                source_lost,
+                ..confirmed
+            },
+        )
+    }
+
+    /// Finishes the last steps of a promotion that may have crashed after it had recorded its timeline.
+    async fn finish_earlier(&mut self, config: &Config) -> Result<()> {
+        let warnings = self
+            .cluster
+            .record(&self.actions, &Default::default())
+            .await?;
+        self.receipt.warnings.extend(warnings);
+        self.cluster.try_to_remember();
+
+        for pipeline in &self.slices {
+            let route = Route::open(config, pipeline)?;
+            let finished = async {
+                if probe::inspect(&route).await?.is_none() {
+                    return Ok(None);
+                }
+                let warning = drop_slot(config, &route, !self.receipt.source_used).await;
+                release(
+                    &route.sink,
+                    &route.id,
+                    &owner::identify(&route.local)?,
+                    None,
+                )
+                .await
+                .map(|()| warning)
+            };
+            match finished.await {
+                Err(error) if self.is_follower() => self.receipt.warn(error.to_string()),
+                warning => self.receipt.warnings.extend(warning?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares both sides as the promotion would, if that needs no write.
+    pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
+        for pipeline in self
+            .slices
+            .iter()
+            .filter(|_| self.is_current && self.receipt.source_used && !self.is_follower())
+        {
+            Box::pin(catch_up::align_schema(
+                &Route::open(config, pipeline)?,
+                Alignment::DryRun,
+                confirmed,
+            ))
+            .await?;
+            catch_up::compare(config, pipeline).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns what speaks against a replica, whatever becomes of its source.
+#[cfg(feature = "sqlite")]
+pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Receipt> {
+    let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
+    for one in observed
+        .iter()
+        .filter(|one| one.view.state != State::Promoted)
+    {
+        one.judge(config, false, &mut receipt).await?;
+    }
+    Ok(receipt)
+}
+
+/// Reads the replica, or the `earlier` state that it will have, and the state of its pipelines.
+async fn observe(
+    config: &Config,
+    slices: &[Pipeline],
+    earlier: Option<&EarlierState>,
+) -> Result<(Receipt, Vec<Observed>)> {
+    let one = |pipeline| async move {
+        let route = Route::open(config, pipeline)?;
+        let (view, seen) = tokio::try_join!(
+            Box::pin(status::of_pipeline(config, pipeline)),
+            Seen::read(&route)
+        )?;
+        Ok(Observed { route, view, seen })
+    };
+    let route = Route::open(config, &slices[0])?;
+    let state = earlier.map_or(&route, |earlier| &earlier.scratch);
+    let (observed, contents, review) = tokio::try_join!(
+        try_join_all(slices.iter().map(one)),
+        contents(state),
+        Box::pin(standby::review(config, &route, state))
+    )?;
+    let mut receipt = Receipt {
+        contents,
+        storage: review.storage,
+        ..Receipt::new(&slices[0])
+    };
+    if let Some(earlier) = earlier {
+        receipt.rewind = Some(earlier.consequences.clone());
+        receipt.warnings.extend(earlier.warning.clone());
+        receipt.refusals.extend(earlier.refusal.clone());
+    }
+    if route.is_cluster() {
+        let remedy =
+            |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
+        receipt
+            .refusals
+            .extend(receipt.contents.refusals().into_iter().map(remedy));
+        objections::check_filters(&slices[0], &mut receipt);
+    } else if let Some(record) = &observed[0].seen.record {
+        receipt.standby_errors.extend(
+            route
+                .sink
+                .inspector
+                .client_obstacle(&record.frontier())
+                .await?,
+        );
+    }
+    for Finding {
+        level,
+        what,
+        advice,
+    } in review
+        .findings
+        .into_iter()
+        .filter(|finding| finding.level >= Level::Warning)
+    {
+        if level == Level::Error {
+            &mut receipt.standby_errors
+        } else {
+            &mut receipt.warnings
+        }
+        .push(format!("{what}; {advice}"));
+    }
+    Ok((receipt, observed))
+}
+
+impl Observed {
+    fn why_incomplete(&self) -> String {
+        let why: Reasons = self
+            .view
+            .reasons
+            .iter()
+            .filter(|one| **one != Reason::Incomplete)
+            .cloned()
+            .collect();
+        let is_resync = self
+            .seen
+            .record
+            .as_ref()
+            .is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
+        let remedy = "; `--at TIME` brings back a state from before this resync, and `driftless history` has the times";
+        format!(
+            "the replica is not complete: {why}{}",
+            if is_resync { remedy } else { "" }
+        )
+    }
+
+    /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
+    /// cannot resync.
+    fn judge_omissions(&self, is_lost: bool, receipt: &mut Receipt) {
+        if self.view.left_out > 0 && (is_lost || self.route.pipeline.is_audit()) {
+            receipt.warn(format!("{} {LEFT_OUT}", self.view.left_out));
+        }
+        let frontier = self
+            .seen
+            .record
+            .as_ref()
+            .map(PipelineRecord::frontier)
+            .unwrap_or_default();
+        let stopped = self
+            .view
+            .reasons
+            .iter()
+            .filter(|why| matches!(why, Reason::StoppedTables(..)));
+        let stopped: Reasons = stopped.cloned().collect();
+        // The source may have gone before the running process could record what it has found.
+        let found = self.view.reasons.iter().flat_map(|why| match why {
+            Reason::StaleTables(names) | Reason::StoppedTables(names, _) => &names[..],
+            _ => &[],
+        });
+        let stale: BTreeSet<_> = frontier
+            .stale_tables()
+            .chain(found.map(String::as_str))
+            .collect();
+        if is_lost && !stale.is_empty() {
+            receipt
+                .replica_errors
+                .push(lacking_changes(stale.into_iter()));
+        } else if !is_lost && !stopped.is_empty() {
+            receipt.refusals.push(stopped.to_string());
+        }
+    }
+
+    /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used.
+    async fn judge(&self, config: &Config, is_lost: bool, receipt: &mut Receipt) -> Result<()> {
+        self.judge_omissions(is_lost, receipt);
+        let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
+        if view.state == State::Unresponsive {
+            receipt.warn(format!(
+                "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
+                route.local.file("owner").display()
+            ));
+        }
+        match &seen.record {
+            // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
+            Some(_) if receipt.rewind.is_some() => {}
+            None if receipt.rewind.is_some() => refusals.push(
+                "the destination is not this pipeline's replica; fill an empty one with `restore --at`".to_owned(),
+            ),
+            // Look at the record first: a process that has just started does not know yet whether the copy was
+            // complete.
+            Some(record) if was_consistent(&record.frontier()) => {}
+            _ if view.was_consistent => {}
+            Some(record) if probe::is_copied_once(record) => {
+                if is_lost {
+                    receipt.warn(STALE);
+                }
+            }
+            Some(record) if is_lost && probe::resyncs_after_restart(record) => {
+                receipt.replica_errors.push(MIXED.to_owned())
+            }
+            None if is_lost && holds_older_state(route).await? => {
+                receipt.warn(STALE);
+                refusals.extend(other_writer(route).await?);
+
+            }
+            None if route.pipeline.is_reversed() => {
+                refusals.push("nothing was copied back yet; run `driftless failback` first".to_owned())
+            }
+            _ => refusals.push(self.why_incomplete()),
+        }
+        let found = route.local.state().found;
+        if is_lost {
+            // Only that machine has the journal. A topic is there for all.
+            if route.source.topic.is_none()
+                && seen
+                    .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
+                    .await?
+                && let Some(record) = &seen.record
+            {
+                let host = record.owner.host();
+                refusals.push(format!(
+                    "a driftless process on another machine runs this pipeline; run `promote` there, on {host}"
+                ));
+            }
+            let frontier = seen
+                .record
+                .as_ref()
+                .map(PipelineRecord::frontier)
+                .unwrap_or_default();
+            if let Some(folder) = shared::turned_off_ahead(config, &route.pipeline, &frontier) {
+                refusals.push(format!(
+                    "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to \
+                     apply its changes, or rename that folder to do without them",
+                    folder.display()
+                ));
+            }
+            receipt.warnings.extend(
+                route
+                    .local
+                    .differences(&route.sides())
+                    .filter(|known| receipt.rewind.is_none() && Some(known) != found.as_ref()),
+            );
+        }
+        receipt
+            .warnings
+            .extend(found.map(|found| format!("{found}; others may have written to the replica")));
+        receipt.refusals.splice(..0, refusals);
+        receipt.refusals.dedup();
+        Ok(())
+    }
+}
+
+/// Returns the objection to a replica with these `stale` tables.
+fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> String {
+    format!(
+        "these tables lack changes that the others have: {}",
+        stale.collect::<Vec<_>>().join(", ")
+    )
+}
+
+/// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.
+async fn holds_older_state(route: &Route) -> Result<bool> {
+    if route.pipeline.snapshot != Snapshot::Diff {
+        return Ok(route.is_cluster() && route.source.topic.is_none());
+    }
+    Ok(route.is_cluster()
+        || route.pipeline.is_audit()
+        || any_row(&*route.whole_sink, |_| Ok(true)).await?)
+}
+
+/// Returns a refusal if a backend that no pipeline has filled holds another cluster than the timeline's.
+fn other_cluster(cluster: &ClusterView, receipt: &Receipt) -> Option<String> {
+    let expected = cluster.topology.timeline().fork()?.cluster.as_ref()?;
+    (*expected != receipt.contents.id?.to_string())
+        .then(|| "this backend holds another cluster than the promoted one".to_owned())
+}
+
+/// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
+/// complete.
+async fn other_writer(route: &Route) -> Result<Option<String>> {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("promote".into()));
+    let (pipeline, scope) = (route.id.clone(), route.scope.clone());
+    let claim = Claim {
+        pipeline,
+        lane: 0,
+        owner,
+        scope,
+        seen_epoch: None,
+        seen_commit: None,
+        foreign: false,
+    };
+    let refused = match route.sink.sink.preflight(&claim, &[], false).await {
+        Err(error) if error.fault() == Fault::Config => Some(error.to_string()),
+        found => found?
+            .into_iter()
+            .find(|finding| finding.level == Level::Error)
+            .map(|finding| finding.what),
+    };
+    Ok(refused
+        .map(|why| format!("the destination may be incomplete; if a `restore` was interrupted, run it again ({why})")))
+}
+
+/// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:
+/// such a destination holds no cluster, and may be large.
+async fn contents(route: &Route) -> Result<Contents> {
+    if !route.is_cluster() {
+        return Ok(Contents::default());
+    }
+    let [_, codec] = route.codecs()?;
+    cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
+}
+
+/// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an
+/// estimate. It is exact if this machine has run all partitions. If it has run none, the newest heartbeat in the
+/// replica gives the time.
+async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)> {
+    let known = observed.iter().filter_map(|Observed { route, seen, .. }| {
+        let is_ours = owner::peek(&route.local).as_ref() == Some(&seen.record.as_ref()?.owner);
+        route.local.complete().filter(|_| is_ours)
+    });
+    let known: Vec<_> = known.collect();
+    let at = match (known.iter().min(), observed[0].route.heartbeats()) {
+        (None, Some(guard)) => guard.last_heartbeat().await?,
+        (at, _) => at.copied(),
+    };
+    Ok((at, known.len() < observed.len()))
+}
+
+/// Promotes `replicas`, which [`Replica::admit`] has let pass. Calls `done` with each receipt.
+/// Returns the lock that it has taken, unless all were promoted before.
+///
+/// # Errors
+/// Config, if a source can no longer be trusted, or differs. Transient, if a side does not answer.
+pub(crate) async fn promote(
+    config: &Config,
+    replicas: &mut [Replica],
+    confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
+    done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
+) -> Result<Option<CommandLock>> {
+    let begun = Instant::now();
+    let (earlier, mut open): (Vec<_>, Vec<_>) = replicas
+        .iter_mut()
+        .partition(|replica| replica.receipt.promoted);
+    for replica in &mut open {
+        replica.options.accept_held |= confirmed.accept_held && replica.receipt.at.is_none();
+    }
+    for replica in earlier {
+        Box::pin(replica.finish_earlier(config)).await?;
+        done(&replica.receipt)?;
+    }
+    if open.is_empty() {
+        return Ok(None);
+    }
+
+    let pipelines = open
+        .iter()
+        .flat_map(|replica| replica.slices.clone())
+        .collect();
+    let config = Config {
+        pipelines,
+        object_pipelines: Vec::new(),
+        ..config.clone()
+    };
+    failpoint::reach("promote-confirmed");
+    // The operator may have taken minutes to answer.
+    let used: Vec<_> = open
+        .iter()
+        .filter(|replica| replica.receipt.source_used && !replica.is_follower())
+        .flat_map(|replica| &replica.slices)
+        .collect();
+    try_join_all(
+        used.into_iter()
+            .map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline))),
+    )
+    .await?;
+    let all = async {
+        let lock = CommandLock::take(&config).await?;
+        for replica in open.iter().filter(|replica| !replica.is_follower()) {
+            let sites = &replica.cluster.sites;
+            sites
+                .borrow(
+                    replica.slices[0].destination(),
+                    &owner::identify(&sites.state_dir)?,
+                )
+                .await?;
+        }
+
+        let has_run = Box::pin(bring_up_to_date(
+            &config,
+            &mut open,
+            confirmed,
+            stop_servers,
+        ))
+        .await?;
+        Box::pin(seal(
+            &config,
+            open,
+            has_run && stop_servers.is_none(),
+            begun,
+            done,
+        ))
+        .await?;
+        Ok(Some(lock))
+    };
+    all.await
+        .map_err(|error: Error| error.during("finish the promotion (`promote` may be repeated)"))
+}
+
+/// Gives each replica its last changes, or its earlier state. Returns whether any has changed.
+async fn bring_up_to_date(
+    config: &Config,
+    replicas: &mut [&mut Replica],
+    confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
+) -> Result<bool> {
+    let mut has_changed = replicas.iter().any(|replica| replica.earlier.is_some());
+    // LIMIT: the last changes may trip the brake of each pipeline once.
+    let mut trips = config.pipelines.len();
+    loop {
+        for replica in &mut *replicas {
+            replica.carry_out(config).await?;
+        }
+        let error = match Box::pin(catch_up(config, replicas, confirmed, stop_servers)).await {
+            Err(error) if trips > 0 => error,
+            has_run => return Ok(has_run? || has_changed),
+        };
+        let mut has_tripped = false;
+        for replica in &mut *replicas {
+            if replica.has_new_hold(config).await? {
+                has_tripped = true;
+                replica.options.source_lost |=
+                    confirmed.source_lost && !replica.receipt.source_used;
+                Box::pin(replica.inspect(config)).await?;
+                replica.admit(confirmed)?;
+            }
+        }
+        if !has_tripped {
+            return Err(error);
+        }
+        (has_changed, trips) = (true, trips - 1);
+    }
+}

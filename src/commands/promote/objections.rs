@@ -1,0 +1,69 @@
+//! What speaks against the items of a replica.
+
+use driftless_teleport::filter::classes::Class;
+use driftless_teleport::filter::rules::Rules;
+use driftless_teleport::vital::NEEDED;
+
+use super::Receipt;
+use crate::config::Pipeline;
+use crate::pipeline::pins;
+use crate::pipeline::route::Route;
+
+/// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
+pub(super) fn check_contents(route: &Route, receipt: &mut Receipt) {
+    let known = pins::known(&route.local)
+        .filter(|_| !receipt.source_used)
+        .unwrap_or_default();
+    let mut replaced = receipt.contents.replaced_since(&known);
+    replaced.retain(|kind| NEEDED.contains(kind));
+    if !replaced.is_empty() {
+        receipt.replica_errors.push(format!(
+            "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
+             `promote --at` takes them from the journal",
+            replaced.join(", ")
+        ));
+    }
+    let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
+    let is_after_damage = is_checked && (receipt.at.is_some() || receipt.held.is_some());
+    if let Some(name) = receipt
+        .contents
+        .garbled
+        .as_ref()
+        .filter(|_| is_after_damage)
+    {
+        receipt.warn(format!(
+            "Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"
+        ));
+    }
+    for class in [Class::Roles, Class::Users].map(Class::name) {
+        if is_checked && !receipt.contents.classes.contains_key(class) {
+            receipt.warn(format!(
+                "this state has no {class}; the damage may have begun earlier"
+            ));
+        }
+    }
+}
+
+/// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
+pub(super) fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
+    let Rules {
+        include,
+        exclude,
+        drop,
+        profile,
+        rename,
+        replace,
+        pseudonyms: _,
+    } = &pipeline.rules;
+    if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
+        let what = "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
+        receipt.refusals.push(what.to_owned());
+    }
+    if !include.is_empty()
+        || !exclude.is_empty()
+        || drop.iter().any(|class| *class != Class::Presence)
+    {
+        let what = "the replica lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
+        receipt.warnings.push(what.to_owned());
+    }
+}

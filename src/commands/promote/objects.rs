@@ -1,0 +1,107 @@
+//! What a promotion does about recordings and other objects.
+
+use std::time::Instant;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::time;
+use driftless_core::timing::wall_clock;
+use driftless_objects::judge::Task;
+use driftless_objects::layout::Layout;
+use driftless_objects::pass::Tally;
+use jiff::Timestamp;
+
+use crate::commands::promote::{self, Receipt};
+use crate::objects::once::copy_all;
+use crate::objects::{ObjectRoute, check};
+use crate::pipeline::owner;
+use crate::pipeline::source_health::Source;
+
+/// Asks both sides whether `promote` can copy the last objects.
+///
+/// # Errors
+/// When a side refuses driftless, or does not answer in time.
+pub(crate) async fn probe(route: &ObjectRoute) -> Result<()> {
+    let limit = route.timing.limits.answer;
+    let silent = |_| Error::transient(format!("no answer within {} s", limit.as_secs_f64()));
+    tokio::time::timeout(limit, check::refuse_sides(route))
+        .await
+        .map_err(silent)?
+}
+
+/// Returns the receipt of `promote`. `answer` is the result of [`probe`]. Unless `dry_run` is set, and if the
+/// source `is_used`, first copies the last objects. Never fails: objects must not keep a cluster from
+/// starting. The receipt names what may be missing.
+pub(crate) async fn promote(
+    route: &ObjectRoute,
+    answer: &Result<()>,
+    is_used: bool,
+    dry_run: bool,
+) -> Receipt {
+    let (name, begun) = (&route.pipeline.name, Instant::now());
+    let mut receipt = Receipt {
+        pipeline: name.clone(),
+        promoted: !dry_run,
+        failback: route.pipeline.is_reversed,
+        source_used: is_used && answer.is_ok(),
+        ..Receipt::default()
+    };
+    let ownership = if dry_run {
+        None
+    } else {
+        // Objects need no claim, so a process that still copies them does no harm.
+        Some(owner::acquire(&route.local))
+    };
+    let (mut tally, mut known, mut is_whole) = (Tally::default(), route.listed(), false);
+    match (answer, ownership) {
+        (Err(error), _) => {
+            (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string()))
+        }
+        (Ok(()), None) => {}
+        (Ok(()), Some(Ok(_))) if !is_used => {}
+        (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
+        (Ok(()), Some(Ok(_ownership))) => {
+            let copy = copy_all(route, Task::COPY, &mut tally, &mut known);
+            match tokio::time::timeout(route.timing.limits.last_pass, copy).await {
+                Ok(Err(error)) => receipt.warnings.push(error.to_string()),
+                copied => is_whole = copied.is_ok(),
+            }
+        }
+    }
+    let complete = known.listed.map(Timestamp::as_microsecond);
+    let age = |complete| {
+        if is_whole && tally.error.is_none() {
+            0.0
+        } else {
+            (wall_clock() - complete) as f64 / 1e6
+        }
+    };
+    (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
+    receipt.objects = Some(promote::Objects {
+        uri: route.pipeline.dst.uri.clone(),
+        count: is_whole.then(|| tally.listed.objects - known.left_out),
+        left_out: known.left_out,
+    });
+    receipt.warnings.extend(known.warnings);
+    receipt.warnings.extend((known.awaited > 0).then(|| {
+        format!(
+            "when `run` last looked, {} sessions had ended whose recordings were not uploaded yet",
+            known.awaited
+        )
+    }));
+    if !is_whole && route.copier.layout == Layout::Athena {
+        let what = "the replica may lack files written in the last hour for days before yesterday";
+        receipt.warnings.push(what.to_owned());
+    }
+    if !is_whole && !dry_run {
+        let clone = if receipt.failback {
+            String::new()
+        } else {
+            format!(", or `driftless clone -p {name}`")
+        };
+        receipt.warnings.push(format!(
+            "to fetch missing objects later: `driftless failback`{clone}"
+        ));
+    }
+    receipt.seconds = begun.elapsed().as_secs_f64();
+    receipt
+}

@@ -1,0 +1,90 @@
+//! A planned failover: the cluster runs until both sides are compared, and is down only for its last changes.
+
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Micros;
+use driftless_core::source::Fut;
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
+use driftless_engine::status::StatusHandle;
+use futures_util::future::try_join_all;
+
+use super::catch_up::{Goal, compare, wait_for_goal};
+use super::source;
+use crate::config::Config;
+use crate::pipeline::probe;
+use crate::pipeline::route::Route;
+
+/// Has the auth servers of the source stopped, and returns when they are. It is called again, with `true`, if the source
+/// is written after that. An error ends the promotion, and the destination stays a replica.
+pub type StopServers<'a> = &'a (dyn Fn(bool) -> Fut<'a, ()> + Sync);
+
+/// Has the servers stopped, and waits until the `running` pipelines have brought their last changes. Returns when the
+/// servers were said to be stopped.
+pub(super) async fn last_changes(
+    config: &Config,
+    running: &[(&Route, &StatusHandle)],
+    stop_servers: StopServers<'_>,
+) -> Result<Micros> {
+    let mut is_written = false;
+    loop {
+        tokio::select! {
+            biased;
+            stopped = stop_servers(is_written) => stopped?,
+            differs = Box::pin(keep_comparing(config, running)) => return Err(differs),
+        }
+        let stopped = wall_clock();
+        let all = try_join_all(
+            running
+                .iter()
+                .map(|(route, status)| Box::pin(is_drained(config, route, status))),
+        );
+        is_written = waiting("the last changes to arrive in the replica", all)
+            .await?
+            .contains(&false);
+        if !is_written {
+            return Ok(stopped);
+        }
+    }
+}
+
+/// Compares the state of clusters for a quarter of the time, because the operator may take long. Returns a difference.
+async fn keep_comparing(config: &Config, running: &[(&Route, &StatusHandle)]) -> Error {
+    let mut took = Duration::ZERO;
+    loop {
+        tokio::time::sleep(config.timing.periods.guard.max(took * 3)).await;
+        let begun = Instant::now();
+        for (route, _) in running.iter().filter(|(route, _)| route.is_cluster()) {
+            if let Err(error) = compare(config, &route.pipeline).await
+                && error.fault() == Fault::Config
+            {
+                return error;
+            }
+        }
+        took = begun.elapsed();
+    }
+}
+
+/// Waits until the replica has all that the source has now, and until the source's last write is some seconds old.
+/// Returns false if there was another one meanwhile.
+async fn is_drained(config: &Config, route: &Route, status: &StatusHandle) -> Result<bool> {
+    if route.source.topic.is_some() {
+        // Other processes may apply the topic, so `status` does not show its writes.
+        let is_quiet = source::is_quiet(config, route).await?;
+        return wait_for_goal(route, status, &Goal::Topic(probe::head(route).await?))
+            .await
+            .map(|()| is_quiet);
+    }
+    let (reached, trusted) = (
+        Goal::Head(wall_clock()),
+        Box::pin(source::refuse_harmed(config, route)),
+    );
+    tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
+    let Some(written) = status.get().last_write else {
+        return Ok(true);
+    };
+    let quiet = written.saturating_add_unsigned(route.timing.periods.quiet.as_micros() as u64);
+    wait_for_goal(route, status, &Goal::Head(quiet)).await?;
+    Ok(status.get().last_write == Some(written))
+}

@@ -1,0 +1,194 @@
+//! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
+
+use driftless_core::error::{Fault, Result};
+use driftless_core::model::{Micros, time};
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::{Fact, Permissions, admit};
+use futures_util::future::try_join_all;
+
+use super::Source;
+use super::sample::{self, Activity};
+use crate::config::{Config, Pipeline};
+use crate::pipeline::probe;
+use crate::pipeline::route::Route;
+use crate::pipeline::source_health::harm;
+
+/// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds.
+const CAPTURE_SILENCE: Micros = 10_000_000;
+
+/// The state of a source, with the evidence.
+#[derive(Default)]
+pub(super) struct Probed {
+    pub state: Source,
+    pub detail: Option<String>,
+    /// Its auth servers whose last heartbeat is still valid.
+    pub servers: Vec<String>,
+    /// Whether it is a topic that answers and can be trusted, whatever became of the cluster behind it.
+    pub has_topic: bool,
+}
+
+impl Probed {
+    fn set(&mut self, state: Source, detail: impl Into<Option<String>>) {
+        (self.state, self.detail) = (state, detail.into());
+    }
+}
+
+/// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
+/// only news, and may take no longer than a silent source does.
+pub(super) async fn probe(
+    config: &Config,
+    slices: &[Pipeline],
+    source_lost: bool,
+    watches: bool,
+) -> Result<Probed> {
+    let one = |pipeline| async move {
+        Result::Ok(
+            ask(
+                config,
+                &Route::open(config, pipeline)?,
+                source_lost,
+                watches,
+            )
+            .await,
+        )
+    };
+    let all = try_join_all(slices.iter().map(one)).await?;
+    let has_topic = all.iter().all(|one| one.has_topic);
+    Ok(Probed {
+        has_topic,
+        ..all
+            .into_iter()
+            .max_by_key(|one| one.state)
+            .unwrap_or_default()
+    })
+}
+
+/// Fails if a source that was healthy can no longer be trusted.
+pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
+    let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
+    let fact = objection(found.state, found.detail.as_deref());
+    admit(
+        &format!("promote {}", pipeline.name),
+        fact,
+        Permissions::default(),
+    )
+}
+
+/// Like [`refuse_changed`], beside a running pipeline, which notices a silent source.
+pub(super) async fn refuse_harmed(config: &Config, route: &Route) -> Result<()> {
+    let fact = harm(config, route)
+        .await?
+        .and_then(|(state, detail)| objection(state, detail.as_deref()));
+    admit(
+        &format!("promote {}", route.id),
+        fact,
+        Permissions::default(),
+    )
+}
+
+/// Watches a source, and returns whether nothing writes there. Fails if it can no longer be trusted.
+pub(super) async fn is_quiet(config: &Config, route: &Route) -> Result<bool> {
+    let found = ask(config, route, false, true).await;
+    let fact =
+        objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
+    admit(
+        &format!("promote {}", route.id),
+        fact,
+        Permissions::default(),
+    )
+    .map(|()| found.state == Source::Healthy)
+}
+
+/// Returns what speaks against a promotion that uses a source in this state.
+pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
+    match state {
+        Source::Healthy => None,
+        Source::Written => Some(Fact::SourceWritten(detail.unwrap_or_default().to_owned())),
+        _ => Some(Fact::SourceUnusable(state.describe(detail))),
+    }
+}
+
+async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Probed {
+    /// LIMIT: how often a source that still answers gets more time. A far one needs it.
+    const EXTENSIONS: u32 = 3;
+    let (limits, mut found) = (config.timing.limits, Probed::default());
+    let (limit, extensions) = if is_lost {
+        (limits.answer, 0)
+    } else {
+        (limits.progress, EXTENSIONS)
+    };
+    found.set(
+        Source::Silent,
+        format!("no answer within {} s", limit.as_secs_f64()),
+    );
+    let late = async {
+        for left in (0..=extensions).rev() {
+            tokio::time::sleep(limit).await;
+            if left > 0 && probe::head(route).await.is_err() {
+                break;
+            }
+        }
+    };
+    let examined = tokio::select! {
+        examined = Box::pin(examine(config, route, watches, &mut found)) => examined,
+        () = late => Ok(()),
+    };
+    if let Err(error) = examined {
+        found.set(
+            if error.fault() == Fault::Corrupt {
+                Source::Damaged
+            } else {
+                Source::Silent
+            },
+            error.to_string(),
+        );
+    }
+    found
+}
+
+/// Keeps `found` at what is known so far, because time may run out at any step.
+async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Probed) -> Result<()> {
+    let begun = wall_clock();
+    probe::head(route).await?;
+    if let Some((state, detail)) = harm(config, route).await? {
+        found.set(state, detail);
+        return Ok(());
+    }
+    if let Some(topic) = &route.source.topic {
+        found.has_topic = true;
+        while topic.complete() < Some(begun) {
+            let since = topic
+                .complete()
+                .map(|at| format!(" since {}", time(at)))
+                .unwrap_or_default();
+            found.set(
+                Source::Silent,
+                format!("its topic answers, but has had no news from the capture{since}"),
+            );
+            if topic
+                .complete()
+                .is_none_or(|at| wall_clock() - at > CAPTURE_SILENCE)
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(route.timing.periods.tick).await;
+            probe::head(route).await?;
+        }
+    }
+    if let Some(guard) = route.heartbeats() {
+        found.servers = guard.source_servers().await?;
+    }
+    found.set(Source::Healthy, None);
+    // The state of a cluster shows the same writers, and is far smaller than its audit log.
+    if watches && !route.pipeline.is_audit() {
+        found.detail = Some("it was not watched long enough to rule out writes".to_owned());
+        match sample::watch(route).await? {
+            Activity::Changed(what) => found.set(Source::Written, what),
+            Activity::Quiet => found.detail = None,
+            Activity::QuietSample(rows) => {
+                found.detail = Some(format!("no write was seen in a sample of {rows} rows"))
+            }
+        }
+    }
+    Ok(())
+}

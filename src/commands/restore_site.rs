@@ -1,0 +1,492 @@
+//! `restore` into one of a cluster's own two sites, which makes that site the primary of a new
+//! timeline. Any other destination gets a copy, and changes no role.
+//!
+//! The state is first restored into a scratch backend and checked there. So a damaged history or a
+//! wrong time is refused before the site changes.
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::{Settings, Side};
+use driftless_core::error::{Error, Result};
+use driftless_core::failpoint;
+use driftless_core::guard::Guard as _;
+use driftless_core::model::{Hold, Layout, Owner, commit_time};
+use driftless_core::pages::any_row;
+use driftless_core::timing::wall_clock;
+use driftless_engine::admit::Permissions;
+use driftless_engine::status::StatusHandle;
+use driftless_journal::backup::Window;
+use driftless_lifecycle::{Action, Command, Role, Site, TimelineId};
+use driftless_teleport::cluster::read_authorities;
+use driftless_teleport::rewind::Consequences;
+use jiff::Timestamp;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+use crate::backup::{judge, read};
+use crate::commands::promote::rewind;
+use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
+use crate::daemon::command_lock::CommandLock;
+use crate::pipeline::outcome::Restored;
+use crate::pipeline::route::Route;
+use crate::pipeline::scratch::Scratch;
+use crate::pipeline::shared::Log;
+use crate::pipeline::{copy, owner, pins, probe, work};
+use crate::pitr::journal::Bound;
+use crate::pitr::restore::restore;
+use crate::recovery::direction;
+use crate::recovery::execute::release;
+use crate::recovery::guard::WritePermit;
+use crate::recovery::observe::{ClusterView, CommandFacts};
+use crate::recovery::sites::ClusterSites;
+use crate::state_dir::StateDir;
+
+/// Which state [`crate::Replicator::restore`] writes, and where.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The side of the configuration that becomes the primary.
+    pub to: Side,
+    /// The time of the state. By default the newest one before a disaster that nobody has accepted.
+    pub at: Option<Timestamp>,
+    /// Take it from the backup, which these keys decrypt, and not from the journal.
+    pub identity: Option<Keyring>,
+    /// A site that is not empty needs [`Permissions::force`], and a primary also [`Permissions::servers_stopped`].
+    pub permissions: Permissions,
+}
+
+/// A site that a restore has made the primary. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub struct RestoredSite {
+    /// What was read.
+    #[serde(flatten)]
+    pub restored: Restored,
+    /// Its backend and address.
+    pub primary: String,
+    /// The number of the new timeline.
+    pub timeline: u64,
+    /// What it means to have gone back.
+    pub rewind: Consequences,
+}
+
+/// The history that a restore reads.
+pub(crate) struct RestoreSource {
+    /// The pipeline that has captured it.
+    pub reader: AnyPipeline,
+    pub log: Log,
+    /// Set if it was downloaded.
+    pub backup: Option<Backup>,
+}
+
+impl RestoreSource {
+    /// Opens the journal of the `written` pipeline for the timeline that was current at `time`.
+    pub(crate) fn journal(
+        config: &Config,
+        written: &AnyPipeline,
+        time: Option<Timestamp>,
+    ) -> Result<Self> {
+        let reader = direction::reader_at(config, written, time);
+        Ok(Self {
+            log: Log::history_of(config, &reader)?,
+            reader,
+            backup: None,
+        })
+    }
+
+    /// Returns the first disaster in the journal that neither the brake nor an operator has let pass.
+    pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<Hold>> {
+        let Some(threshold) = self.reader.brake else {
+            return Ok(None);
+        };
+        let local = StateDir::new(&config.state_dir, &self.reader.name);
+        let accepted = local
+            .complete()
+            .and_then(commit_time)
+            .max(local.state().resumed);
+        judge::first_hold(
+            self.log.clone(),
+            None,
+            Arc::clone(&self.reader.src),
+            threshold,
+            accepted,
+        )
+        .await
+    }
+
+    fn timeline(&self) -> TimelineId {
+        let of_backup = self
+            .log
+            .download
+            .as_ref()
+            .and_then(|download| download.last.origin.timeline.as_ref());
+        of_backup.map_or(self.reader.direction.timeline, |claim| claim.timeline.id())
+    }
+}
+
+/// Restores the only cluster of the `written` file.
+pub(crate) async fn restore_cluster(
+    written: &Config,
+    options: RestoreOptions,
+) -> Result<RestoredSite> {
+    let no_cluster = || {
+        Error::config(
+            "cannot restore in place: choose one pipeline that copies all of a cluster's state",
+        )
+    };
+    let [pipeline] = written.leaders()[..] else {
+        return Err(no_cluster());
+    };
+    let origin = written.origin_of(pipeline).unwrap_or(pipeline).to_any();
+
+    let (source, hold) = match options.identity {
+        None => {
+            let source = RestoreSource::journal(written, &origin, options.at)?;
+            let hold = if options.at.is_none() {
+                source.unaccepted_damage(written).await?
+            } else {
+                None
+            };
+            (source, hold)
+        }
+        Some(keys) => {
+            let backup = Backup {
+                keys,
+                ..origin
+                    .backup
+                    .clone()
+                    .ok_or_else(|| Error::config("cannot restore: the pipeline has no `backup`"))?
+            };
+            let (download, hold) = match options.at {
+                None => read::download_good(&backup).await?,
+                at => (
+                    read::download(
+                        &backup,
+                        Window {
+                            since: at,
+                            until: at,
+                        },
+                        false,
+                    )
+                    .await?,
+                    None,
+                ),
+            };
+            let reader = Pipeline {
+                src: read::source(&download.last.origin, None)?,
+                ..origin.clone()
+            };
+            (
+                RestoreSource {
+                    reader,
+                    log: download.into(),
+                    backup: Some(backup),
+                },
+                hold,
+            )
+        }
+    };
+    let at = options
+        .at
+        .or(hold.and_then(|hold| hold.before))
+        .map_or(Bound::End, |at| Bound::Time(at.as_microsecond()));
+
+    let dst = if options.to == Side::Source {
+        &origin.src
+    } else {
+        &pipeline.dst
+    };
+    let site = SiteRestore::find(written, &source, dst, true)
+        .await?
+        .ok_or_else(no_cluster)?;
+    let restoring = site.run(
+        &source,
+        &at,
+        options.permissions,
+        StatusHandle::new(&pipeline.name),
+        CancellationToken::new(),
+    );
+    Box::pin(restoring).await?.ok_or_else(Error::stopped)
+}
+
+/// A restore whose destination is a site of the cluster.
+pub(crate) struct SiteRestore<'c> {
+    config: &'c Config,
+    sites: ClusterSites,
+    to: Site,
+    /// Leads from the history to the site.
+    pub pipeline: Pipeline,
+}
+
+impl<'c> SiteRestore<'c> {
+    /// Returns `None` unless `dst` is a site that the operator has named as one (`is_named`), or that
+    /// a record knows. A file alone proves nothing: it may be a copy with the `dst` of a rehearsal.
+    pub(crate) async fn find(
+        written: &'c Config,
+        source: &RestoreSource,
+        dst: &Arc<dyn Settings>,
+        is_named: bool,
+    ) -> Result<Option<Self>> {
+        let reader = &source.reader;
+        let mut pipeline = Pipeline {
+            src: read::encoding_of(&*reader.src),
+            ..reader.clone()
+        }
+        .with_dst(Arc::clone(dst));
+        if reader.src.layout() != Layout::Cluster
+            || !pipeline.is_standby()
+            || direction::refuse_one_way(&pipeline).is_err()
+        {
+            return Ok(None);
+        }
+
+        let address = written.open_sink(&pipeline)?.place;
+        let backed_up = source
+            .log
+            .download
+            .as_ref()
+            .and_then(|download| download.last.origin.timeline.as_ref());
+        let in_backup = backed_up
+            .and_then(|claim| Some((&claim.primary.pair, claim.primary.pair.site_at(&address)?)));
+        let of_file = written
+            .replica_of(reader)
+            .map(|replica| ClusterSites::open(written, replica))
+            .transpose()?;
+        let in_file = of_file.and_then(|sites| Some((sites.pair.site_at(&address)?, sites)));
+
+        let (to, mut sites) = match (in_file, in_backup) {
+            (Some((to, sites)), _)
+                if is_named || in_backup.is_some() || is_recorded(&sites, to).await =>
+            {
+                (to, sites)
+            }
+            (_, Some((pair, to))) => (
+                to,
+                ClusterSites::open_one(written, &pipeline, pair.clone(), to)?,
+            ),
+            _ => return Ok(None),
+        };
+        sites.backup = source.backup.clone().or(sites.backup);
+        pipeline.name = sites.name().to_owned();
+        Ok(Some(Self {
+            config: written,
+            sites,
+            to,
+            pipeline,
+        }))
+    }
+
+    /// Restores the state `at`. Returns `None` if told to stop first; the gate then stays shut until
+    /// the command is repeated.
+    ///
+    /// # Errors
+    /// Those of [`restore`]. Config, if that state is no cluster, or if a permission is missing.
+    pub(crate) async fn run(
+        &self,
+        source: &RestoreSource,
+        at: &Bound,
+        allowed: Permissions,
+        status: StatusHandle,
+        stop: CancellationToken,
+    ) -> Result<Option<RestoredSite>> {
+        let Self {
+            config,
+            sites,
+            to,
+            pipeline,
+        } = self;
+        let mut view = sites.observe().await;
+        view.insist_on(*to).await;
+        view.require_answer(*to)?;
+
+        let busy =
+            || Error::transient("another restore of this cluster is running on this machine");
+        let folder = Scratch::new(&sites.state_dir, "restore")?.ok_or_else(busy)?;
+        let fill = Pipeline {
+            dst: folder.backend()?,
+            ..pipeline.clone()
+        };
+        let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
+        self.admit(&view, &route, allowed).await?;
+
+        let Some(restored) = Box::pin(restore(
+            config,
+            &fill,
+            &source.log,
+            at,
+            false,
+            status.clone(),
+            stop.clone(),
+        ))
+        .await?
+        else {
+            return Ok(None);
+        };
+        let scratch = rewind::scratch_route(config, &fill)?;
+        let contents = read_authorities(&*scratch.whole_sink, &*scratch.codecs()?[1]).await?;
+        if let Some(why) = contents.refusals().first() {
+            return Err(self.refusal(format!(
+                "at {at}, {why}; choose an earlier `--at` from `driftless history`"
+            )));
+        }
+
+        let time = match at {
+            Bound::Time(time) => commit_time(*time),
+            Bound::Position(..) => restored.last.or(restored.snapshot_ended),
+            Bound::End => None,
+        };
+        let since = time.map_or_else(wall_clock, Timestamp::as_microsecond);
+        let (review, locks, _) =
+            rewind::compare(source.log.clone(), &route, &scratch, since, false).await?;
+        if let Some(kind) = review.rotated.as_ref().filter(|_| !allowed.force) {
+            return Err(self.refusal(format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time, or add `--force`")));
+        }
+        rewind::add(&scratch, &locks).await?;
+
+        let facts = CommandFacts {
+            cluster: contents.id,
+            ..CommandFacts::default()
+        };
+        let actions = view
+            .decide_with(
+                Command::Restore {
+                    to: *to,
+                    at: time,
+                    from: source.timeline(),
+                },
+                facts,
+            )
+            .await?;
+        let members = config
+            .all_pipelines()
+            .filter(|one| one.cluster_name() == sites.name())
+            .cloned()
+            .collect();
+        let _lock = CommandLock::take(&Config {
+            pipelines: members,
+            ..Config::clone(config)
+        })
+        .await?;
+        let owner = owner::identify(&sites.state_dir)?;
+
+        // The site now gets heartbeats of the past, and `Restoring` keeps its gate shut.
+        route.permit = WritePermit::Granted;
+        route.overwrites = true;
+        for action in &actions {
+            match action {
+                Action::Restore(_) => {
+                    if !Box::pin(self.write(&route, &owner, &status, &stop)).await? {
+                        return Ok(None);
+                    }
+                }
+                other => view.execute(std::slice::from_ref(other), &owner).await?,
+            }
+        }
+
+        Ok(Some(RestoredSite {
+            restored,
+            primary: route.sink.place,
+            timeline: view.topology.timeline().number(),
+            rewind: review.consequences(),
+        }))
+    }
+
+    /// Fails if the site has items or auth servers of which the operator has said nothing.
+    async fn admit(&self, view: &ClusterView, route: &Route, allowed: Permissions) -> Result<()> {
+        let record = view.topology.reading(self.to).record();
+        let is_repeated =
+            record.is_some_and(|record| matches!(record.role(), Role::Restoring { .. }));
+        if is_repeated || !any_row(&*route.whole_sink, |_| Ok(true)).await? {
+            return Ok(());
+        }
+
+        let is_replica = view.topology.is_replica(self.to);
+        let role = if is_replica {
+            "the replica of pipeline"
+        } else {
+            "a site of pipeline"
+        };
+        let are_stopped = allowed.servers_stopped || route.overwrites;
+        if !allowed.force || !(is_replica || are_stopped) {
+            return Err(self.refusal(format!(
+"{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
+             stop all auth servers, and add `--force --servers-stopped`", route.sink.place, self.sites.name())));
+        }
+
+        match route.heartbeats().filter(|_| !are_stopped) {
+            Some(servers) => {
+                servers
+                    .before_claim(probe::inspect(route).await?.as_ref())
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the site equal to the scratch backend. Returns false if told to stop first.
+    async fn write(
+        &self,
+        route: &Route,
+        owner: &Owner,
+        status: &StatusHandle,
+        stop: &CancellationToken,
+    ) -> Result<bool> {
+        failpoint::reach("restore-recorded");
+        status.reset();
+        release(&route.sink, &route.id, owner, None).await?;
+
+        let mut work = work::pipeline(
+            route,
+            self.config,
+            owner.clone(),
+            status.clone(),
+            stop.clone(),
+        );
+        work.settings.permissions = Permissions {
+            starts_with_diff: true,
+            replace_copy: true,
+            takeover: true,
+            ..Permissions::default()
+        };
+        work.replaced = work::replaced(route);
+        if copy::once(work, route).await?.is_none() {
+            return Ok(false);
+        }
+
+        pins::forget(&route.local);
+        release(&route.sink, &route.id, owner, None).await?;
+
+        // A slot of the old timeline would bring the new one the disaster that was just undone.
+        let reader = Pipeline {
+            src: Arc::clone(&self.pipeline.dst),
+            ..self.pipeline.clone()
+        }
+        .with_dst(None::<Arc<dyn Settings>>);
+        if let Some(slot) = self.config.open_source(&reader)?.slot
+            && let Err(error) = slot.remove().await
+        {
+            tracing::warn!(%error, "cannot remove the slot of the earlier timeline");
+        }
+        Ok(true)
+    }
+
+    fn refusal(&self, why: String) -> Error {
+        Error::config(why).during(format!("restore {}", self.sites.name()))
+    }
+}
+
+/// Whether this machine has replicated from or to `site`, or the site itself has a record.
+async fn is_recorded(sites: &ClusterSites, site: Site) -> bool {
+    let address = &sites.pair.addresses[site];
+    let forks = sites.cached_timelines();
+    let mut forks = forks.iter().filter_map(|claim| claim.timeline.fork());
+
+    sites.state_dir.sides().lines().any(|side| side == address)
+        || forks.any(|fork| fork.location.pair.site_at(address).is_some())
+        || sites
+            .observe_only(&[site])
+            .await
+            .topology
+            .reading(site)
+            .record()
+            .is_some()
+        || matches!(sites.pipeline_owner(site).await, Ok(Some(_)))
+}

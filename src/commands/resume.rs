@@ -1,0 +1,432 @@
+//! Shows what the brake holds, and `resume`, which accepts it. The process that runs the pipeline finds the acceptance
+//! in the destination, so `resume` works from any machine.
+
+use std::collections::BTreeMap;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{
+    Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Op, Row, commit_time,
+};
+use driftless_core::store::Store;
+use driftless_engine::admit::{Fact, admit};
+use driftless_engine::brake::Brake;
+use driftless_engine::phase::hold::{census, removals};
+use driftless_engine::reason::Reason;
+use driftless_journal::Reader;
+use driftless_lifecycle::{Action, Command};
+use driftless_teleport::cluster;
+use driftless_teleport::filter::{self, classes};
+use driftless_teleport::vital::Vitals;
+use serde::{Deserialize, Serialize};
+
+use crate::backup;
+use crate::config::{Config, Pipeline};
+use crate::pipeline::hold::{edit, pending};
+use crate::pipeline::route::Route;
+use crate::pipeline::shared::Log;
+use crate::pipeline::source_health::{Source, harm};
+use crate::pipeline::view::View;
+use crate::pipeline::{pins, probe, work};
+use crate::recovery::observe::CommandFacts;
+use crate::recovery::sites::ClusterSites;
+
+/// The changes that the brake holds. Field names are stable: scripts read them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    /// The destination's record.
+    #[serde(flatten)]
+    pub hold: Hold,
+    /// How many writes of each class or table wait in this machine's journal.
+    pub writes: BTreeMap<String, u64>,
+    /// The same for deletes. An emptied table counts as one.
+    pub deletes: BTreeMap<String, u64>,
+    /// Set if the changes leave no cluster: says why, in words that follow "the source".
+    pub loss: Option<String>,
+}
+
+/// Records `acceptance` for the hold that was `shown`. Fails if another hold has taken its place.
+async fn accept(route: &Route, shown: &Hold, acceptance: &Acceptance) -> Result<()> {
+    let recorded = edit(route, |known| {
+        known.map(|hold| hold.accept(shown, acceptance))
+    })
+    .await?;
+    match recorded.filter(|hold| !hold.is_same_trip(shown)) {
+        Some(other) => Err(Error::config(format!(
+            "cannot accept the changes of {}: the brake has tripped again, because {}; run the command again",
+            route.id,
+            other.cause()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Accepts all damage that waits at this moment, if the pipeline is held.
+pub(crate) async fn accept_all(config: &Config, route: &Route, asks_source: bool) -> Result<()> {
+    let Some(hold) = pending(route).await? else {
+        return Ok(());
+    };
+    let (backlog, _) = Box::pin(survey(config, route, &hold, asks_source)).await?;
+    accept(route, &hold, &hold.acceptance(&backlog, Consent::Shown)).await
+}
+
+/// Finds the damage that waits behind `hold`: in this machine's journal, and by a comparison with the source. Also
+/// returns the error that kept it from seeing everything.
+async fn survey(
+    config: &Config,
+    route: &Route,
+    hold: &Hold,
+    asks_source: bool,
+) -> Result<(Backlog, Option<Error>)> {
+    let observer = work::observer(route, config);
+    let (Some(threshold), Some(record)) = (observer.settings.brake, probe::inspect(route).await?)
+    else {
+        return Ok((Backlog::default(), None));
+    };
+    // A raw destination learns its tables from the source, which may be lost.
+    let brake = match census(&observer, threshold).await {
+        Ok(brake) => brake,
+        Err(error) => return Ok((Backlog::default(), Some(error))),
+    };
+    let (mut backlog, mut unread) = match (Log::of(config, &route.pipeline), hold.gap_in) {
+        (Ok(log), None) => {
+            survey_journal(route, log, record.frontier().tail(), brake.clone()).await?
+        }
+        _ => (Backlog::default(), None),
+    };
+
+    // Another program's items would look like deleted ones.
+    let is_comparable = !record.foreign || observer.settings.permissions.prune;
+    if asks_source && is_comparable {
+        let compared = async {
+            // The head comes first, so that the comparison shows all that lies before it. A source whose stream is
+            // broken has none, and can still be compared.
+            let (head, tables) = tokio::join!(
+                probe::head(route),
+                probe::in_time(route, observer.source_store.tables())
+            );
+            tables?;
+            let found = removals(&observer, &brake);
+            let found = if head.is_ok() {
+                found.await?
+            } else {
+                probe::in_time(route, found).await?
+            };
+            found.iter().for_each(|damage| backlog.note(damage.clone()));
+            backlog.removals = Some(found);
+            if let Ok(head) = head {
+                backlog.through.merge(&head.tail());
+            }
+            Result::Ok(())
+        };
+        unread = Box::pin(compared).await.err();
+    }
+    Ok((backlog, unread))
+}
+
+/// Lets `brake` judge the journal's changes after `from`, as the pipeline's filter shows them.
+async fn survey_journal(
+    route: &Route,
+    log: Log,
+    from: Checkpoint,
+    brake: Brake,
+) -> Result<(Backlog, Option<Error>)> {
+    let filters = route.codecs.clone().map(|[source, sink]| {
+        filter::transforms(route.id.as_str(), &route.pipeline.rules, source, sink)
+    });
+    let filter = filters.transpose()?.map(|[of_source, _]| of_source);
+
+    let start = from.clone();
+    let open = move |disk, keys| Reader::at_checkpoint(disk, keys, &start);
+    let judge = move |(brake, backlog, refusal): &mut (Brake, Backlog, Option<Error>),
+                      batch: &Batch| {
+        let mut shown = Batch::unpooled();
+        shown.copy_from(batch);
+        if let Some(Err(error)) = filter.as_ref().map(|filter| filter.changes(&mut shown)) {
+            *refusal = Some(error);
+        }
+        if refusal.is_none() {
+            brake.survey(&shown, from.get(&shown.partition), backlog);
+        }
+    };
+    let ((_, backlog, refusal), unread) = log
+        .fold(open, (brake, Backlog::default(), None), judge)
+        .await?;
+    Ok((backlog, refusal.or(unread)))
+}
+
+/// Adds to the `view` of a held pipeline all damage that waits.
+pub(crate) async fn name_backlog(
+    config: &Config,
+    pipeline: &Pipeline,
+    mut view: View,
+) -> Result<View> {
+    let hold = view.reasons.iter().find_map(|reason| match reason {
+        Reason::Held(hold) => Some(hold),
+        _ => None,
+    });
+    let Some(hold) = hold else { return Ok(view) };
+
+    // Only a process of this machine reports how many changes wait. Its journal then spares the source a scan.
+    let is_captured =
+        view.lag_changes.is_some() && pipeline.is_journaled() && hold.gap_in.is_none();
+    let route = Route::open(config, pipeline)?;
+    let surveyed = Box::pin(survey(config, &route, hold, !is_captured));
+    let (backlog, unread) = tokio::time::timeout(route.timing.limits.facts, surveyed)
+        .await
+        .unwrap_or_else(|_| {
+            Err(Error::transient(
+                "it takes long to read; at a terminal, `driftless resume` shows it and asks",
+            ))
+        })
+        .unwrap_or_else(|error| (Backlog::default(), Some(error)));
+
+    if !backlog
+        .damages
+        .iter()
+        .all(|damage| hold.named().any(|named| named == damage))
+    {
+        view.reasons.extend([Reason::HeldDamage(backlog.damages)]);
+    }
+    view.reasons
+        .extend(unread.map(|error| Reason::HeldUnread(error.to_string())));
+    Ok(view)
+}
+
+/// Finds out what waits behind `hold`. If the source may be asked and answers, it shows what the changes leave;
+/// otherwise the journal does.
+pub(crate) async fn review(
+    config: &Config,
+    route: &Route,
+    hold: Hold,
+    asks_source: bool,
+) -> Result<Held> {
+    let replica = vitals(route, &*route.whole_sink, 1).await?;
+    let loss = match &hold.damage {
+        Damage::Source(loss) => Some(loss.clone()),
+        Damage::RolledBack(sign) => Some(format!("was rolled back: {sign}")),
+        Damage::Deletions { .. } | Damage::Rewind => None,
+    };
+    let mut held = Held {
+        hold,
+        writes: BTreeMap::new(),
+        deletes: BTreeMap::new(),
+        loss,
+    };
+    if let (Ok(log), None) = (Log::of(config, &route.pipeline), held.hold.gap_in) {
+        let from = route
+            .sink
+            .sink
+            .inspect(&route.id)
+            .await?
+            .map(|record| record.frontier().tail())
+            .unwrap_or_default();
+        let (start, codec) = (
+            from.clone(),
+            route.codecs.clone().map(|[of_source, _]| of_source),
+        );
+        let count = move |(held, vitals): &mut (Held, Vitals), batch: &Batch| {
+            for row in batch
+                .rows_after(from.get(&batch.partition))
+                .filter(|row| !row.table.is_pseudo())
+            {
+                held.count(row, codec.is_some());
+                codec.iter().for_each(|codec| vitals.apply(row, &**codec));
+            }
+        };
+        let open = move |disk, keys| Reader::at_checkpoint(disk, keys, &start);
+        // What cannot be read cannot be applied either.
+        let ((counted, after), _) = log.fold(open, (held, replica.clone()), count).await?;
+        held = counted;
+        if held.has_changes() {
+            held.loss = after.loss_since(&replica);
+        }
+    }
+    if asks_source && route.source.topic.is_none() {
+        let asked = tokio::time::timeout(
+            route.timing.limits.facts,
+            Box::pin(source_loss(config, route, &replica)),
+        );
+        if let Ok(Ok(loss)) = asked.await {
+            held.loss = loss;
+        }
+    }
+    Ok(held)
+}
+
+/// Says why the source is no longer the cluster in the `replica`. One that was only rolled back still is.
+async fn source_loss(config: &Config, route: &Route, replica: &Vitals) -> Result<Option<String>> {
+    match harm(config, route).await? {
+        None | Some((Source::RolledBack, _)) => {
+            let store = route.whole_source.as_ref().unwrap_or(&route.source.store);
+            Ok(vitals(route, &**store, 0).await?.loss_since(replica))
+        }
+        Some((state, detail)) => Ok(Some(state.describe(detail.as_deref()))),
+    }
+}
+
+/// Reads the vital items of the source (0) or the replica (1). A filter may give the replica others than the source
+/// has, and then there are none.
+async fn vitals(route: &Route, store: &dyn Store, side: usize) -> Result<Vitals> {
+    let is_copied = route.is_cluster() && route.pipeline.rules.profile.is_none();
+    if is_copied {
+        cluster::read_vitals(store, &*route.codecs()?[side]).await
+    } else {
+        Ok(Vitals::default())
+    }
+}
+
+impl Held {
+    /// Whether this machine's journal has any of the changes.
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.writes.is_empty() || !self.deletes.is_empty()
+    }
+
+    fn count(&mut self, row: Row<'_>, is_cluster: bool) {
+        let class = match classes::of(row.key).filter(|_| is_cluster) {
+            Some(known) => known.class.name(),
+            None if !row.table.name.is_empty() => &row.table.name,
+            None if row.op == Op::Clear => "whole table",
+            None => "other",
+        };
+        let counts = if matches!(row.op, Op::Put | Op::Patch) {
+            &mut self.writes
+        } else {
+            &mut self.deletes
+        };
+        *counts.entry(class.to_owned()).or_default() += 1;
+        // The damage was found without the stream, so it may have begun with the first change.
+        self.hold.before = self
+            .hold
+            .before
+            .or(commit_time(row.at).and(commit_time(row.at - 1)));
+    }
+}
+
+/// What `resume` shows of a held pipeline. Field names are stable: scripts read them.
+#[derive(Clone, Debug, Serialize)]
+pub struct HoldPreview {
+    /// The pipeline's name.
+    pub name: String,
+    /// Its hold, and the changes in this machine's journal.
+    pub held: Held,
+    /// All damage that was found to wait.
+    pub backlog: Backlog,
+    /// Why more may wait. That is not accepted.
+    pub unread: Option<String>,
+}
+
+impl HoldPreview {
+    /// Returns what `given` comes to. Who lets the source replace the replica agrees to all that was shown.
+    pub fn consent(&self, given: Consent) -> Consent {
+        if self.held.loss.is_some() {
+            Consent::Shown
+        } else {
+            given
+        }
+    }
+}
+
+/// A `resume` that has looked at the holds, and has changed nothing yet.
+pub struct Resumption {
+    config: Config,
+    holds: Vec<(Route, HoldPreview)>,
+}
+
+impl Resumption {
+    pub(crate) async fn prepare(oriented: Config) -> Result<Self> {
+        let config = &oriented;
+        let mut holds = Vec::new();
+        for pipeline in &config.pipelines {
+            let route = Route::open(config, pipeline)?;
+            let Some(hold) = edit(&route, |known| known).await? else {
+                continue;
+            };
+            let mut view = ClusterSites::open(config, pipeline)?.observe_sites().await;
+            view.insist_on(pipeline.destination()).await;
+            let facts = CommandFacts {
+                hold: Some(hold.clone()),
+                ..CommandFacts::default()
+            };
+            let actions = view
+                .decide_with(Command::Resume, facts)
+                .await
+                .map_err(|error| error.during(format!("resume {}", route.id)))?;
+            if actions != [Action::AcceptHold(pipeline.destination())] {
+                continue;
+            }
+
+            // The review comes last, so that it knows of every loss in the backlog.
+            let (backlog, unread) = Box::pin(survey(config, &route, &hold, true)).await?;
+            let held = Box::pin(review(config, &route, hold, true)).await?;
+            let unread = unread.map(|error| error.to_string());
+            holds.push((
+                route,
+                HoldPreview {
+                    name: pipeline.name.clone(),
+                    held,
+                    backlog,
+                    unread,
+                },
+            ));
+        }
+        Ok(Self {
+            config: oriented,
+            holds,
+        })
+    }
+
+    /// Returns what each held pipeline would apply.
+    pub fn previews(&self) -> impl Iterator<Item = &HoldPreview> {
+        self.holds.iter().map(|(_, preview)| preview)
+    }
+
+    /// Checks that the changes may be accepted.
+    ///
+    /// # Errors
+    /// Config, if they leave no cluster, without [`crate::Permissions::replace_copy`].
+    pub fn admit(&self) -> Result<()> {
+        for HoldPreview { name, held, .. } in self.previews() {
+            let refusal = |loss| {
+                Fact::Held(format!(
+                    "the source {loss}, so the replica may be the last good data; to make it the live backend, run \
+                     `driftless promote {}`. Only if the source is right, add `--replace-copy`",
+                    held.hold.way_back()
+                ))
+            };
+            admit(
+                &format!("resume {name}"),
+                held.loss.as_ref().map(refusal),
+                self.config.permissions,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Accepts damage of the previews, and none that came later. Returns the name of each pipeline, and what was held.
+    /// A backup without a replica holds nothing back, and accepts all changes so far.
+    ///
+    /// # Errors
+    /// Those of [`Resumption::admit`]. If a replica does not answer, or has another hold by now.
+    pub async fn accept(&self, consent: Consent) -> Result<Vec<(String, Option<Held>)>> {
+        self.admit()?;
+        let mut accepted = Vec::new();
+        for (route, preview) in &self.holds {
+            let Held { hold, loss, .. } = &preview.held;
+            let acceptance = Acceptance {
+                replaces: loss.is_some(),
+                ..hold.acceptance(&preview.backlog, preview.consent(consent))
+            };
+            if acceptance.replaces {
+                pins::forget(&route.local);
+            }
+            accept(route, hold, &acceptance).await?;
+            accepted.push((preview.name.clone(), Some(preview.held.clone())));
+        }
+        accepted.extend(
+            backup::resume(&self.config)?
+                .into_iter()
+                .map(|name| (name, None)),
+        );
+        Ok(accepted)
+    }
+}

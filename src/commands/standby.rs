@@ -1,0 +1,217 @@
+//! The auth servers that run on a promoted replica: what would stop them.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use driftless_core::endpoint::Side;
+use driftless_core::error::Result;
+use driftless_core::model::{Finding, Retention};
+use driftless_objects::layout::Layout as ObjectLayout;
+use driftless_teleport::cluster::{self, ClusterSettings};
+use driftless_teleport::standby::{Review, rotations, version_mismatch, with_audit_settings};
+use serde_json::Value;
+
+use crate::config::{Config, Pipeline};
+use crate::pipeline::route::Route;
+
+/// The shell that runs `on_promote`.
+pub(crate) const SHELL: &str = "/bin/sh";
+
+/// What a promotion of one destination means for the standby.
+#[derive(Default)]
+pub(crate) struct Reviewed {
+    /// The keys of `storage:` that select the replica; null unless it holds a cluster's state.
+    pub storage: Value,
+    pub findings: Vec<Finding>,
+}
+
+/// Finds what would stop auth servers on the destination of `route`, or make them harm the cluster. Only reads it.
+/// The destination of `state` has the items that they will find.
+///
+/// # Errors
+/// When the destination does not answer.
+pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Result<Reviewed> {
+    if !may_get_auth_servers(route) {
+        return Ok(Reviewed::default());
+    }
+    let pipeline = &route.pipeline;
+    let standby = &config.standby.servers;
+    let mut findings = server_findings(config, route).await?;
+    if pipeline.is_audit() {
+        return Ok(Reviewed {
+            storage: Value::Null,
+            findings,
+        });
+    }
+    let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
+    let (contents, settings) = tokio::try_join!(
+        cluster::read_authorities(store, bodies),
+        ClusterSettings::read(store, bodies)
+    )?;
+    let [source, replica] =
+        [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
+    findings.extend(rotations(&contents));
+    if config.standby.on_promote.is_some() && !Path::new(SHELL).exists() {
+        findings.push(Finding::warning(
+            "`on_promote` cannot run, because there is no /bin/sh",
+            "use an image that has one",
+        ));
+    }
+    if !pipeline.is_reversed() {
+        findings.extend(
+            Review {
+                standby,
+                contents: &contents,
+                settings: &settings,
+                source: &source,
+                replica: &replica,
+            }
+            .findings(),
+        );
+        findings.extend(config.standby.unreadable.clone());
+        findings.extend(
+            config
+                .pipelines
+                .iter()
+                .filter_map(|one| shorter_retention(one, &settings)),
+        );
+        if standby.version.is_none()
+            && standby.chart().is_none()
+            && let Some(version) = installed_version(config).await
+        {
+            let what =
+                version_mismatch(&settings, &version).map(|what| format!("this machine {what}"));
+            findings.extend(what.map(|what| {
+                Finding::warning(
+                    what,
+                    "if the standby has another version, set `standby: { version: N }`",
+                )
+            }));
+        }
+    }
+    Ok(Reviewed {
+        storage: replica,
+        findings,
+    })
+}
+
+/// The part of [`review`] that needs no items: what the destination's server lacks for the auth servers.
+pub(crate) async fn server_findings(config: &Config, route: &Route) -> Result<Vec<Finding>> {
+    if !may_get_auth_servers(route) {
+        return Ok(Vec::new());
+    }
+    let pipeline = &route.pipeline;
+    // After a failback, the cluster returns to the servers and the files that it came from.
+    let storage = if pipeline.is_reversed() {
+        Value::Null
+    } else {
+        config
+            .standby
+            .servers
+            .storage(pipeline.is_audit(), pipeline.dst.backend().0)
+    };
+    route.sink.inspector.server_findings(&storage).await
+}
+
+/// Whether the cluster's auth servers would use the destination of `route` after a promotion.
+fn may_get_auth_servers(route: &Route) -> bool {
+    (route.is_cluster() || route.pipeline.is_audit())
+        && route.sink.control.is_some()
+        && route.pipeline.rules.profile.is_none()
+}
+
+/// Returns the keys of `storage:` with which auth servers use one side of `state`, and of the pipelines beside it.
+fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSettings) -> Value {
+    let of = |one: &Pipeline| {
+        Arc::clone(if side == Side::Source {
+            &one.src
+        } else {
+            &one.dst
+        })
+    };
+    let mut keys = of(state).storage();
+    keys.push(("type", of(state).backend().0.into()));
+    let mut events: Vec<_> = config
+        .pipelines
+        .iter()
+        .filter_map(|one| of(one).audit_uri())
+        .collect();
+    events.dedup();
+    keys.extend((!events.is_empty()).then(|| ("audit_events_uri", events.into())));
+    let recordings = config
+        .object_pipelines
+        .iter()
+        .find(|one| one.dst.layout == ObjectLayout::Recordings);
+    keys.extend(recordings.map(|one| {
+        (
+            "audit_sessions_uri",
+            if side == Side::Source {
+                &one.src
+            } else {
+                &one.dst
+            }
+            .uri
+            .as_str()
+            .into(),
+        )
+    }));
+    with_audit_settings(
+        keys.into_iter().collect(),
+        settings,
+        // Log files keep everything, which says nothing about the tables beside them.
+        config
+            .pipelines
+            .iter()
+            .filter(|one| one.dst.expires_events())
+            .filter_map(Pipeline::retention)
+            .max(),
+    )
+}
+
+/// Warns if the replica of the audit events is configured to keep them for less time than the cluster does.
+fn shorter_retention(pipeline: &Pipeline, settings: &ClusterSettings) -> Option<Finding> {
+    // Events that stay in one type of backend keep their own expiry.
+    let is_converted = pipeline.is_audit() && pipeline.src.backend() != pipeline.dst.backend();
+    let (now, next) = (
+        settings.retention().or(pipeline.src.audit_retention())?,
+        pipeline
+            .retention()
+            .or(is_converted.then_some(Retention::USUAL))?,
+    );
+    let what = format!(
+        "pipeline {} keeps audit events {next}, and the cluster keeps them {now}",
+        pipeline.name
+    );
+    (next < now)
+        .then(|| Finding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
+}
+
+/// Returns the version of the `teleport` in `PATH`, if there is one.
+async fn installed_version(config: &Config) -> Option<String> {
+    let output = tokio::process::Command::from(isolated("teleport"))
+        .arg("version")
+        .kill_on_drop(true)
+        .output();
+    let output = tokio::time::timeout(config.timing.limits.status, output)
+        .await
+        .ok()?
+        .ok()?;
+    String::from_utf8_lossy(&output.stdout)
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix('v'))
+        .map(str::to_owned)
+}
+
+/// Returns a command without input, and with little of the environment: that could hold passwords, or lead to other
+/// systems.
+pub(crate) fn isolated(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).env_clear().envs(
+        ["HOME", "PATH"]
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?))),
+    );
+    command
+}

@@ -1,0 +1,365 @@
+//! `status`: shows the status that the running process reports. If no process answers, derives the status from the
+//! destination's records and the source's head.
+//!
+//! The command claims nothing and changes nothing. It also works while the source is unreachable, which is when
+//! operators most need to know how current the copy is. If the status of one pipeline cannot be read, the others are
+//! still shown.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Checkpoint, PipelineRecord};
+use driftless_core::timing::wall_clock;
+use driftless_engine::plan::Plan;
+use driftless_engine::preflight;
+use driftless_engine::reason::Reason;
+use driftless_engine::status::Phase;
+use driftless_lifecycle::{Command, Refusal};
+
+use crate::config::{Config, Pipeline};
+use crate::pipeline::control::{self, Process};
+use crate::pipeline::overview::Overview;
+use crate::pipeline::probe::{Seen, head, in_time, is_copied_once, next_step};
+use crate::pipeline::reasons::Reasons;
+use crate::pipeline::route::Route;
+use crate::pipeline::view::{State, View, positions, was_consistent};
+use crate::pipeline::{hold, owner, tamper_alarm, work};
+use crate::recovery::guard::WritePermit;
+use crate::recovery::observe::CommandFacts;
+
+pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
+    let route = Route::open(config, pipeline)?;
+    let mut capture = None;
+    let (state, of_process) =
+        match control::status(&route.local, route.timing.limits.status).await? {
+            // Before its first claim, and of another's partition, a process knows less than the destination's records.
+            Process::Answers(view)
+                if (view.state == State::Starting && view.epoch == 0)
+                    || view.reasons.contains(&Reason::AssignedElsewhere) =>
+            {
+                (view.state, view.reasons.to_vec())
+            }
+            Process::Answers(view) if view.state == State::Promoted => {
+                capture = Some(*view);
+                (State::Stopped, Vec::new())
+            }
+            Process::Answers(view) => {
+                let unfit = Overview::read(config, pipeline.to_any())
+                    .unfit()
+                    .filter(|_| view.consistent);
+                return route.refuse_other_sides().map(|()| View { unfit, ..*view });
+            }
+            Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
+            Process::Absent => (State::Stopped, Vec::new()),
+        };
+    let (seen, mut head, standstill, hold) = tokio::join!(
+        Seen::read(&route),
+        head(&route),
+        Box::pin(standstill(&route)),
+        hold::pending(&route)
+    );
+    match (standstill, capture) {
+        (Some(mut view), Some(capture)) => {
+            let failures = capture
+                .reasons
+                .iter()
+                .filter(|why| matches!(why, Reason::Failed(_)));
+            view.reasons.extend(failures.cloned());
+            return Ok(View {
+                host: capture.host,
+                backup: capture.backup,
+                ..view
+            });
+        }
+        (Some(view), None) | (None, Some(view)) => return Ok(view),
+        (None, None) => {}
+    }
+    let seen = match seen {
+        Err(error) if state == State::Starting => {
+            return Ok(View::new(
+                &pipeline.name,
+                state,
+                [Reason::Failed(error.to_string())],
+            ));
+        }
+        seen => seen?,
+    };
+    let mut rollback = None;
+    if let (Ok(_), Some(record)) = (&head, &seen.record) {
+        // The replica covers the head of a source that went back in time, and is not equal to it.
+        match in_time(
+            &route,
+            preflight::rollback(&work::observer(&route, config), record),
+        )
+        .await
+        {
+            Ok(sign) => rollback = sign,
+            Err(error) => head = Err(error),
+        }
+    }
+    let trusted = head.as_ref().ok().filter(|_| rollback.is_none());
+    let mut view = from_records(
+        &pipeline.name,
+        &route.scope.extent,
+        seen.record.as_ref(),
+        trusted,
+    );
+    view.reasons.extend(
+        rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))),
+    );
+    if state != State::Stopped {
+        view.state = state;
+        view.host = (state != State::Passive).then(owner::host);
+        view.reasons = of_process
+            .into_iter()
+            .chain(
+                view.reasons
+                    .iter()
+                    .filter(|one| **one != Reason::NoProcess)
+                    .cloned(),
+            )
+            .collect();
+    }
+    if let Some(topic) = &route.source.topic {
+        view.lag_seconds = view
+            .lag_seconds
+            .map(|lag| lag + topic.delay(wall_clock()).as_secs_f64());
+        if head.is_err() {
+            view.lag_seconds = route
+                .local
+                .complete()
+                .map(|at| (wall_clock() - at).max(0) as f64 / 1e6);
+        }
+    }
+    if let Some(record) = &seen.record
+        && state != State::Passive
+        && seen
+            .is_run_elsewhere(&route, route.timing.limits.owner_watch)
+            .await?
+    {
+        view.state = remote_state(record, &route.scope.extent, view.consistent);
+        view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.host().to_owned())]);
+        view.host = Some(record.owner.host().to_owned());
+    }
+    view.reasons
+        .extend(route.local.differences(&route.sides()).map(Reason::Differs));
+    view.reasons.extend(
+        route
+            .local
+            .end_reason()
+            .filter(|_| view.state == State::Stopped)
+            .map(Reason::Ended),
+    );
+    view.reasons
+        .extend(tamper_alarm::read(&route).await?.map(Reason::Tampered));
+    if let Ok(Some(hold)) = hold {
+        (
+            view.state,
+            view.consistent,
+            view.lag_seconds,
+            view.lag_changes,
+        ) = (State::Held, false, None, None);
+        view.reasons = std::iter::once(Reason::Held(hold.into()))
+            .chain(view.reasons.iter().cloned())
+            .collect();
+    }
+    view.reasons.extend(
+        head.err()
+            .map(|error| Reason::SourceFailed(error.to_string())),
+    );
+    Ok(view)
+}
+
+/// Returns the status of a pipeline that the life cycle does not let write.
+async fn standstill(route: &Route) -> Option<View> {
+    let WritePermit::Replica(sites, to) = &route.permit else {
+        return None;
+    };
+    let view = sites.observe_sites().await;
+    view.try_to_remember();
+    let refusal = view
+        .verdict(Command::Follow(*to), CommandFacts::default())
+        .await
+        .ok()?
+        .err()?;
+    let problem = |refusal: &Refusal| Reason::Problem(view.error(refusal).to_string());
+
+    let (state, reasons) = match refusal {
+        Refusal::Unreachable(_) => return None,
+        Refusal::Primary(_, since) if view.topology.is_replica(to.other()) => {
+            (State::Promoted, vec![Reason::Promoted(since)])
+        }
+        Refusal::ForeignPrimary(since) => (State::Promoted, vec![Reason::Promoted(since)]),
+        Refusal::Primary(_, since) => match view.decide(Command::Gate(*to)).await {
+            Ok(_) => (
+                State::Promoted,
+                vec![
+                    Reason::Promoted(since),
+                    problem(&Refusal::NoReplica(to.other())),
+                ],
+            ),
+            Err(error) => (State::Promoted, vec![Reason::Problem(error.to_string())]),
+        },
+        refusal => (State::Stopped, vec![problem(&refusal)]),
+    };
+    Some(View::new(&route.pipeline.name, state, reasons))
+}
+
+fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
+    match next_step(record, extent) {
+        Plan::Follow if covered => State::Following,
+        Plan::Follow => State::CatchingUp,
+        Plan::Resync { generation } => Phase::of_resync(generation).0.into(),
+        Plan::Begin { .. } | Plan::Load { .. } => State::Snapshot,
+    }
+}
+
+/// Returns the status that the destination's record and the source's head show, without a running process. Pure.
+fn from_records(
+    name: &str,
+    extent: &str,
+    record: Option<&PipelineRecord>,
+    head: Option<&Checkpoint>,
+) -> View {
+    let frontier = record.map(PipelineRecord::frontier).unwrap_or_default();
+    let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
+    let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
+    let was_consistent = covered || was_consistent(&frontier);
+    let stale: Vec<_> = frontier.stale_tables().map(str::to_owned).collect();
+    let covered = covered && stale.is_empty();
+    let reasons = match record {
+        None => vec![Reason::NothingCopied],
+        Some(record) if is_copied_once(record) => vec![Reason::CopiedOnce],
+        Some(_) if !was_consistent => vec![Reason::Incomplete, Reason::NoProcess],
+        Some(_) if !stale.is_empty() => vec![Reason::StaleTables(stale), Reason::NoProcess],
+        Some(_) => vec![Reason::NoProcess],
+    };
+    View {
+        consistent: covered,
+        was_consistent,
+        lag_seconds: covered.then_some(0.0),
+        lag_changes: covered.then_some(0),
+        frontier: positions(&frontier),
+        head: head.map(positions).unwrap_or_default(),
+        epoch: record.map_or(0, |record| {
+            record
+                .lanes
+                .iter()
+                .map(|lane| lane.epoch)
+                .max()
+                .unwrap_or(0)
+        }),
+        ..View::new(name, State::Stopped, reasons)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_core::model::{LaneRecord, Owner, PartitionId, Scope};
+
+    use super::*;
+
+    fn record(entries: &[(&str, Position)]) -> PipelineRecord {
+        let mut checkpoint: Checkpoint = entries
+            .iter()
+            .map(|(name, position)| (PartitionId::new(*name), position.clone()))
+            .collect();
+        checkpoint.advance(&plan::scope("all"), &Position::End);
+        PipelineRecord {
+            lanes: vec![LaneRecord {
+                epoch: 4,
+                number: 9,
+                keepalive: 0,
+                checkpoint,
+            }],
+            ..PipelineRecord::new(
+                Owner("us".into()),
+                Scope {
+                    layout: String::new(),
+                    extent: "all".into(),
+                    lanes: 1,
+                    history: None,
+                },
+            )
+        }
+    }
+
+    #[test]
+    fn records_show_whether_the_copy_is_complete_and_current() {
+        let head: Checkpoint = [(PartitionId::new("p"), Position::at("2"))]
+            .into_iter()
+            .collect();
+        let entries = |snapshot: Position, at: &str| {
+            record(&[
+                ("!snapshot/1", snapshot),
+                ("!loaded", Position::End),
+                ("p", Position::at(at)),
+            ])
+        };
+        let view = |record: Option<&PipelineRecord>| from_records("s", "all", record, Some(&head));
+        let caught_up = view(Some(&entries(Position::End, "2")));
+        assert!(caught_up.consistent);
+        assert_eq!((caught_up.lag_seconds, caught_up.epoch), (Some(0.0), 4));
+        assert_eq!(
+            (caught_up.frontier.as_str(), caught_up.head.as_str()),
+            ("p @2", "p @2")
+        );
+        let behind = view(Some(&entries(Position::End, "1")));
+        assert!(!behind.consistent);
+        assert_eq!(behind.lag_seconds, None);
+        let unfinished = view(Some(&record(&[
+            ("!snapshot/1", Position::Start),
+            ("p", Position::at("2")),
+        ])));
+        assert!(!unfinished.consistent && unfinished.reasons.to_string().contains("not complete"));
+        let once = view(Some(&record(&[
+            ("!clone/1", Position::End),
+            ("!loaded", Position::End),
+        ])));
+        assert!(!once.consistent && once.reasons.to_string().contains("copied once"));
+        assert_eq!(view(None).reasons.to_string(), "nothing was copied yet");
+    }
+
+    #[test]
+    fn complete_copy_is_known_while_the_source_is_away() {
+        let view =
+            |entries: &[(&str, Position)]| from_records("s", "all", Some(&record(entries)), None);
+        let (walked, begun, at) = (Position::End, Position::Start, ("p", Position::at("2")));
+        let settled = [
+            ("!snapshot/2", walked.clone()),
+            ("!settled/2", walked.clone()),
+            ("!loaded", walked.clone()),
+            at,
+        ];
+        let whole = view(&settled);
+        assert_eq!(
+            (
+                whole.consistent,
+                whole.was_consistent,
+                whole.frontier.as_str()
+            ),
+            (false, true, "p @2")
+        );
+        assert!(
+            !whole.reasons.to_string().contains("not complete"),
+            "{}",
+            whole.reasons
+        );
+        let replaced = [&settled[..], &[("!replaced", walked.clone())]].concat();
+        let copied = [("!snapshot/1", begun.clone()), ("p", Position::at("2"))];
+        // The copy was complete once, and a gap is being resynced.
+        let resynced = [
+            ("!snapshot/3", begun.clone()),
+            ("!sweep/3", begun),
+            ("!loaded", walked.clone()),
+        ];
+        // The source was read to its end, but the copy has not reached the head that was requested after that.
+        let mixed = [("!snapshot/1", walked.clone()), ("!loaded", walked)];
+        for entries in [&replaced[..], &copied, &resynced, &mixed] {
+            let half = view(entries);
+            assert!(
+                !half.was_consistent && half.reasons.to_string().contains("not complete"),
+                "{entries:?}: {}",
+                half.reasons
+            );
+        }
+    }
+}

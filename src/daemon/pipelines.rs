@@ -1,0 +1,707 @@
+//! Runs a set of pipelines in one direction, until told to stop. Each pipeline has its own control socket. A pipeline
+//! that fails stops only itself.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::routing::{get, post};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::source::Source;
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
+use driftless_core::timing::wall_clock;
+use driftless_engine::diff::tally::Tally;
+use driftless_engine::pipeline::RepairRequest;
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_journal::relay::{Ack, Relay};
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::backup::capture;
+use crate::backup::ship::Shipping;
+use crate::config::{Config, PipelineRef};
+use crate::daemon::group::Member;
+use crate::daemon::{clock, opposite, watch};
+use crate::objects::announcements::Announcements;
+use crate::objects::run::Announcer;
+use crate::objects::{self, ObjectRoute};
+use crate::pipeline::control::{self, REPAIR_STOPPED, Request, Server};
+use crate::pipeline::probe::inspect;
+use crate::pipeline::route::{Followed, Route};
+use crate::pipeline::shared::{self, reader};
+use crate::pipeline::view::was_consistent;
+use crate::pipeline::work::{self, Stops, halt_on};
+use crate::pipeline::{hold, owner, pair, pins, remote_head};
+use crate::state_dir::StateDir;
+
+/// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
+/// outage of a day must not fill the log.
+const LOG_EVERY: u32 = 12;
+
+/// Opened pipelines, ready to run.
+pub(crate) struct Pipelines {
+    config: Arc<Config>,
+    jobs: Vec<OpenJob>,
+    /// The readers of journaled sources, by the folders of their journals.
+    readers: BTreeMap<PathBuf, Arc<Relay>>,
+}
+
+/// The pipelines of a process, for its pages.
+#[derive(Clone)]
+pub(crate) struct Roster {
+    /// Those that replicate, as they point now.
+    pub config: Arc<Config>,
+    pub entries: Vec<RosterEntry>,
+}
+
+#[derive(Clone)]
+pub(crate) struct RosterEntry {
+    pub status: StatusHandle,
+    pub lag_budget: Duration,
+    /// The names of its source and its destination.
+    pub sides: [String; 2],
+}
+
+/// An opened pipeline.
+struct OpenJob {
+    status: StatusHandle,
+    lag_budget: Duration,
+    sides: Sides,
+    backup: Option<Box<Shipping>>,
+    /// The status of the cluster's state, if this pipeline follows it in this process.
+    leader: Option<StatusHandle>,
+}
+
+enum Sides {
+    Rows(Box<Route>),
+    /// With the audit pipeline that announces new recordings.
+    Objects(Box<ObjectRoute>, Option<Announcer>),
+    /// The reader of a pipeline without a destination, and the names of its source and its backup.
+    Backup(Arc<Relay>, [String; 2]),
+}
+
+impl OpenJob {
+    async fn run(self, config: &Config, stops: Stops) -> Result<()> {
+        let name = self.status.get().name;
+        let work = Box::pin(of_pipeline(name.as_str().into(), async {
+            match self.sides {
+                Sides::Backup(reader, sides) => {
+                    Box::pin(capture::run(
+                        config,
+                        &reader,
+                        &sides,
+                        &self.status,
+                        stops.term,
+                    ))
+                    .await
+                }
+                Sides::Rows(route) => {
+                    let watch = Box::pin(pins::watch(&route, self.status.clone()));
+                    tokio::select! {
+                        ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), self.leader, stops)) => ended,
+                        never = watch => match never {},
+                    }
+                }
+                Sides::Objects(route, announcer) => {
+                    let leader = self
+                        .leader
+                        .or_else(|| Some(announcer.as_ref()?.status.clone()));
+                    Box::pin(objects::run::run(&route, announcer, leader, stops))
+                        .await
+                        .map_err(|error| error.about(&name))
+                }
+            }
+        }));
+        let ended = match self.backup {
+            Some(backup) => backup.during(config.timing, work).await,
+            None => work.await,
+        };
+        report_end(
+            &StateDir::new(&config.state_dir, &name),
+            &self.status,
+            &ended,
+        );
+        ended
+    }
+}
+
+impl Pipelines {
+    /// Opens all pipelines, or none if one fails. `lost` names the pipelines whose source is lost. They read only their
+    /// journals.
+    ///
+    /// # Errors
+    /// Config, for the first pipeline that cannot be opened.
+    pub(crate) fn open(
+        config: &Arc<Config>,
+        lost: &[&str],
+        status_of: &mut dyn FnMut(&str) -> StatusHandle,
+    ) -> Result<Self> {
+        let mut all = Self {
+            config: Arc::clone(config),
+            jobs: Vec::new(),
+            readers: BTreeMap::new(),
+        };
+        let kinds = PipelineRef::all(config);
+        for &kind in &kinds {
+            let status = status_of(kind.name());
+            let (sides, lag_budget, backup) = match kind {
+                PipelineRef::Rows(pipeline) => {
+                    let is_lost = lost.contains(&&*pipeline.name);
+                    let mut route =
+                        Route::open_through(config, pipeline, is_lost, &mut |source| {
+                            all.through_reader(pipeline, source)
+                        })?;
+                    // Only a copy at the start of `run` may do that, and never a pipeline that keeps running.
+                    route.overwrites_primary = false;
+                    let backup = Shipping::open(
+                        config,
+                        &pipeline.to_any(),
+                        all.readers.get(&shared::folder(config, pipeline)),
+                        &status,
+                    )?;
+                    (Sides::Rows(route.into()), pipeline.lag_budget, backup)
+                }
+                PipelineRef::Backup(pipeline) => {
+                    let source = config.open_source(pipeline)?;
+                    let reader = reader(
+                        config,
+                        pipeline,
+                        &pipeline.reader,
+                        Ack::Journal,
+                        (source.source, source.followed),
+                    )?;
+                    let backup = Shipping::open(config, pipeline, Some(&reader), &status)?;
+                    let to = pipeline
+                        .backup
+                        .iter()
+                        .map(|backup| backup.location.to_string())
+                        .collect();
+                    (
+                        Sides::Backup(reader, [source.place, to]),
+                        pipeline.lag_budget,
+                        backup,
+                    )
+                }
+                PipelineRef::Objects(pipeline) => (
+                    Sides::Objects(
+                        ObjectRoute::open_with(config, pipeline, status.clone())?.into(),
+                        None,
+                    ),
+                    pipeline.lag_budget,
+                    None,
+                ),
+            };
+            all.jobs.push(OpenJob {
+                status,
+                lag_budget,
+                sides,
+                backup,
+                leader: None,
+            });
+        }
+
+        for (index, kind) in kinds.iter().enumerate() {
+            let cluster = match kind {
+                // A topic's partitions stay with the consumer group.
+                PipelineRef::Rows(pipeline)
+                    if pipeline.leader.is_some() && !pipeline.src.is_topic() =>
+                {
+                    Some(pipeline.cluster_name())
+                }
+                PipelineRef::Objects(pipeline) => config.cluster_of_objects(pipeline),
+                PipelineRef::Rows(_) | PipelineRef::Backup(_) => None,
+            };
+            let leader = kinds.iter().position(|other| Some(other.name()) == cluster);
+            all.jobs[index].leader = leader.map(|leader| all.jobs[leader].status.clone());
+        }
+        config
+            .names()
+            .into_iter()
+            .enumerate()
+            .for_each(|(index, name)| all.connect_announcer(index, name));
+        Ok(all)
+    }
+
+    /// Returns what `pipeline` reads: the journal of `source`, if it has one.
+    fn through_reader(
+        &mut self,
+        pipeline: &crate::config::Pipeline,
+        source: Followed,
+    ) -> Result<Arc<dyn Source>> {
+        if !pipeline.is_journaled() {
+            return Ok(source.0);
+        }
+        let reader = match self.readers.entry(shared::folder(&self.config, pipeline)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(reader(
+                &self.config,
+                pipeline,
+                &pipeline.reader,
+                Ack::Sink,
+                source,
+            )?),
+        };
+        Ok(reader.source(&pipeline.name))
+    }
+
+    /// Makes the audit pipeline `name` announce new recordings to each pipeline that has `announced_by: <name>`.
+    /// `index` is the audit pipeline's index in `jobs`.
+    fn connect_announcer(&mut self, index: usize, name: &str) {
+        let mut queues: Vec<Arc<Announcements>> = Vec::new();
+        let status = self.jobs[index].status.clone();
+        for job in &mut self.jobs {
+            if let Sides::Objects(route, announcer) = &mut job.sides
+                && route.pipeline.announced_by.as_deref() == Some(name)
+            {
+                let queue = Arc::default();
+                queues.push(Arc::clone(&queue));
+                *announcer = Some(Announcer {
+                    status: status.clone(),
+                    queue,
+                });
+            }
+        }
+        if queues.is_empty() {
+            return;
+        }
+        let announce = Arc::new(move |session: &str| {
+            queues
+                .iter()
+                .for_each(|queue| queue.announce(session, std::time::Instant::now()))
+        });
+        if let Sides::Rows(route) = &mut self.jobs[index].sides {
+            route.announce_to(announce);
+        }
+    }
+
+    /// Returns the status of each pipeline.
+    pub(crate) fn statuses(&self) -> Vec<StatusHandle> {
+        self.jobs.iter().map(|job| job.status.clone()).collect()
+    }
+
+    /// Returns what the pages show of the pipelines.
+    pub(crate) fn roster(&self) -> Roster {
+        let sides = |job: &OpenJob| match &job.sides {
+            Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
+            Sides::Objects(route, _) => route.sides(),
+            Sides::Backup(_, sides) => sides.clone(),
+        };
+        let entry = |job: &OpenJob| RosterEntry {
+            status: job.status.clone(),
+            lag_budget: job.lag_budget,
+            sides: sides(job),
+        };
+        Roster {
+            config: Arc::clone(&self.config),
+            entries: self.jobs.iter().map(entry).collect(),
+        }
+    }
+
+    /// Runs the pipelines, if there are any, until `work` is done.
+    ///
+    /// # Errors
+    /// The error of `work`, or of the first pipeline that fails and is not named in `dispensable`.
+    pub(crate) async fn run_during(
+        mut self,
+        dispensable: &[&str],
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        // No failover waits for a bucket.
+        self.jobs.iter_mut().for_each(|job| job.backup = None);
+        let stops = Stops::below(&CancellationToken::new());
+        let mut statuses = self.statuses();
+        statuses.retain(|status| !dispensable.contains(&&*status.get().name));
+
+        let one_ended = async {
+            while statuses
+                .iter()
+                .all(|status| status.get().phase != Phase::Stopped)
+            {
+                statuses
+                    .iter()
+                    .try_for_each(|status| hold::refuse_held(&status.get()))?;
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Err(Error::transient("a pipeline has stopped; try again"))
+        };
+        let work = async {
+            let _stops = stops.term.clone().drop_guard();
+            tokio::select! { done = Box::pin(work) => done, ended = one_ended => ended }
+        };
+        let (ran, done) = tokio::join!(Box::pin(self.run(&stops)), work);
+
+        let has_failed = statuses.iter().any(|status| status.get().reason.is_some());
+        if has_failed { ran.and(done) } else { done }
+    }
+
+    /// Runs the pipelines until all have ended. When the last pipeline that copies rows ends, stops the pipelines that
+    /// copy objects.
+    ///
+    /// # Errors
+    /// The first error that ended a pipeline. It is returned once all pipelines have ended.
+    pub(crate) async fn run(self, stops: &Stops) -> Result<()> {
+        // Objects stop last, so that they get the recordings that the last audit events announce.
+        let stop_objects = if self.config.pipelines.is_empty() {
+            stops.term.clone()
+        } else {
+            CancellationToken::new()
+        };
+        // `rows` has the journal of each task that copies rows.
+        let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
+        for job in self.jobs {
+            let (term, reader) = match &job.sides {
+                Sides::Rows(route) => (
+                    stops.term.clone(),
+                    Some(shared::folder(&self.config, &route.pipeline)),
+                ),
+                Sides::Objects(..) | Sides::Backup(..) => (stop_objects.clone(), None),
+            };
+            let config = Arc::clone(&self.config);
+            let stops = Stops {
+                term,
+                ..stops.clone()
+            };
+            let task = running
+                .spawn(async move { job.run(&config, stops).await })
+                .id();
+            rows.extend(reader.map(|reader| (task, reader)));
+        }
+        let (mut of_rows, mut of_objects) = (Ok(()), Ok(()));
+        while let Some(ended) = running.join_next_with_id().await {
+            let (task, mut result) = ended.unwrap_or_else(|panic| {
+                (
+                    panic.id(),
+                    Err(Error::bug("cannot run a pipeline: its task has panicked")),
+                )
+            });
+            let name = rows.remove(&task);
+            // Stop the reader with its last pipeline. Another machine may take over, and a source may allow only one
+            // reader.
+            let unused = name
+                .as_ref()
+                .filter(|name| rows.values().all(|other| other != *name));
+            if let Some(reader) = unused.and_then(|name| self.readers.get(name)) {
+                result = result.and(reader.stop().await);
+            }
+            if name.is_some() && rows.is_empty() {
+                stop_objects.cancel();
+            }
+            let Err(error) = result else { continue };
+            if !running.is_empty() && !stop_objects.is_cancelled() {
+                tracing::error!(%error, "a pipeline has stopped; the others continue");
+            } else if of_rows.is_err() || name.is_none() {
+                // The caller gets only one error.
+                tracing::error!(%error, "a pipeline has stopped");
+            }
+            if name.is_some() {
+                of_rows = of_rows.and(Err(error));
+            } else {
+                of_objects = of_objects.and(Err(error));
+            }
+        }
+        of_rows.and(of_objects)
+    }
+}
+
+/// Shows that a pipeline has ended, and saves its error for `status`.
+fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
+    let error = ended.as_ref().err().map(Error::to_string);
+    if let Some(error) = &error {
+        local.save_end_reason(error);
+    }
+    status.update(|status| {
+        (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed))
+    });
+}
+
+/// Runs a pipeline. If its source is a partition of a Kafka topic, runs it only while the consumer group assigns that
+/// partition to this process.
+async fn whenever_assigned(
+    config: &Config,
+    mut route: Route,
+    status: StatusHandle,
+    leader: Option<StatusHandle>,
+    stops: Stops,
+) -> Result<()> {
+    let Some(topic) = route.source.topic.clone() else {
+        return run_pipeline(config, &mut route, status, leader, &stops).await;
+    };
+    let stop = stops.term.clone();
+    // Connect before joining the consumer group. A process that cannot reach both sides must not get partitions.
+    route.local.make()?;
+    let connected = stop
+        .run_until_cancelled(Box::pin(connect(&mut route, &status)))
+        .await
+        .transpose();
+    // If another process owns this folder, the folder must keep naming the sides of that process.
+    if let (Ok(Some(())), Ok(Some(_ownership))) = (&connected, owner::acquire(&route.local)) {
+        route.local.save_sides(&route.sides());
+    }
+    let mut ended = connected.map(drop);
+    // Join even after an error: the streams of other slices may have joined, and must leave with this one.
+    let mut member = Member::join(topic.as_ref(), &status, stop.clone())?;
+    while ended.is_ok() && member.wait().await {
+        let assigned = Stops {
+            term: stop.child_token(),
+            ..stops.clone()
+        };
+        // The consumer group has revoked the previous owner's partition, so take over without waiting.
+        ended = member
+            .run(
+                &assigned.term,
+                Box::pin(run_pipeline(
+                    &config.taking_over(),
+                    &mut route,
+                    status.clone(),
+                    None,
+                    &assigned,
+                )),
+            )
+            .await;
+    }
+    member.leave(ended.is_err()).await;
+    ended
+}
+
+async fn run_pipeline(
+    config: &Config,
+    route: &mut Route,
+    status: StatusHandle,
+    leader: Option<StatusHandle>,
+    stops: &Stops,
+) -> Result<()> {
+    let id = route.id.clone();
+    let named = |error: Error| {
+        if config.names().len() > 1 {
+            error.about(&id)
+        } else {
+            error
+        }
+    };
+    let ownership = match work::own(&route.local, &status, &stops.term).await {
+        Ok(ownership) => ownership,
+        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        Err(error) => return Err(named(error)),
+    };
+    route.local.save_end_reason("");
+
+    let halt = stops.term.child_token();
+    let (requests, mut repairs) = mpsc::channel(1);
+    let control = Server::bind(&route.local)?;
+    let router = router(route, &status, requests);
+
+    let work = async {
+        let ready = async {
+            Box::pin(connect(route, &status)).await?;
+            route.local.save_sides(&route.sides());
+            let is_led = follow_leader(leader.as_ref(), &status).await;
+            // An outage at this moment is one for the pipeline to sit out.
+            Result::Ok((is_led, matches!(inspect(route).await, Ok(None))))
+        };
+        let Some((is_led, is_new)) = halt.run_until_cancelled(ready).await.transpose()? else {
+            return Ok(());
+        };
+
+        if is_new || config.permissions.replace_copy {
+            pins::forget(&route.local);
+        }
+        if is_new {
+            route.local.forget_complete();
+            route.local.save_differences(&route.sides(), None);
+            route.local.note(|state| state.found = None);
+        }
+
+        let mut pipeline = work::pipeline(
+            route,
+            config,
+            ownership.owner().clone(),
+            status.clone(),
+            halt.clone(),
+        );
+        pipeline.settings.permissions.takeover |= is_led;
+        let running = Box::pin(pair::with_warnings(
+            route,
+            &status,
+            Box::pin(pipeline.run(&mut repairs)),
+        ));
+        let running = saving_progress(config, route, &status, running);
+        let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
+        let result = opposed.map_or(result, Err);
+
+        // Otherwise a command is waiting, or the pipeline is about to go on.
+        if result.is_err() || stops.process.is_cancelled() {
+            leave(route).await;
+        }
+        result
+    };
+
+    // A backlog before a slow replica must not keep a command waiting. To give it up is as safe as a crash.
+    let out_of_patience = async {
+        stops.term.cancelled().await;
+        tokio::time::sleep(config.timing.limits.owner_watch).await;
+        !stops.process.is_cancelled()
+    };
+    let work = async {
+        tokio::select! {
+        ended = Box::pin(work) => ended,
+        true = out_of_patience => Ok(()),
+        }
+    };
+    control.during(router, Box::pin(work)).await.map_err(named)
+}
+
+/// Stands by until this process owns the cluster's state, so that one process owns all of a
+/// cluster. Returns false if there is no such pipeline, or if it has failed.
+async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> bool {
+    let Some(leader) = leader else { return false };
+    loop {
+        let Status {
+            phase,
+            epoch,
+            reason,
+            ..
+        } = leader.get();
+        status.update(|status| {
+            status.phase = if phase == Phase::Passive {
+                phase
+            } else {
+                Phase::Starting
+            };
+            status.reason = reason.filter(|_| phase == Phase::Passive);
+        });
+
+        match phase {
+            Phase::Stopped => return false,
+            _ if epoch > 0 => return true,
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
+}
+
+/// Cleans up at the source before the process stops, if the source answers at once.
+async fn leave(route: &Route) {
+    let Some(slot) = &route.source.slot else {
+        return;
+    };
+    if let Ok(Err(error)) = tokio::time::timeout(route.timing.limits.leave, slot.leave()).await {
+        tracing::debug!(%error, "cleaning up at the source failed; the source stays as it is");
+    }
+}
+
+/// Runs `pipeline`, and watches its replica. Every second, saves the time up to which the copy is complete; `promote`
+/// shows that time if the source is lost. A pipeline that writes to a topic also publishes its lag in the topic. A
+/// pipeline that reads a topic reads this published lag, and adds it to its own lag.
+async fn saving_progress<T>(
+    config: &Config,
+    route: &Route,
+    status: &StatusHandle,
+    pipeline: impl Future<Output = T>,
+) -> T {
+    let (applied, filled) = (&route.source.topic, &route.sink.topic);
+    let note = async {
+        loop {
+            applied
+                .iter()
+                .for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
+            tokio::time::sleep(route.timing.periods.tick).await;
+            let status = status.get();
+            if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
+                route.local.save_complete(complete);
+                filled
+                    .iter()
+                    .for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        // First, so that the time is saved before the pipeline acts on it.
+        never = clock::watch(route, status) => match never {},
+        result = pipeline => {
+            let status = status.get();
+            let is_whole = status.is_settled && was_consistent(&status.frontier);
+            status.complete_in_all().filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
+            result
+        }
+        never = note => never,
+        never = Box::pin(crate::pipeline::tamper_alarm::watch(route, status)) => match never {},
+        never = Box::pin(watch::watch(config, route, status)) => match never {},
+    }
+}
+
+/// Asks both sides for their identity.
+///
+/// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
+/// restarts a process forever. Retries a refused login only if the pipeline has connected to the same sides before,
+/// because an operator is then probably changing passwords.
+async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
+    let mut tried = 0_u32;
+    let has_connected = route.local.sides() == route.sides();
+    loop {
+        let connected = waiting("the source and the destination to answer", route.connect()).await;
+        status.update(|status| {
+            status.reason = connected
+                .as_ref()
+                .err()
+                .map(|error| Reason::Failed(error.to_string()));
+        });
+        let error = match connected {
+            Err(error)
+                if error.fault().is_transient()
+                    || (has_connected && error.fault().is_recoverable()) =>
+            {
+                error
+            }
+            Err(error) => return Err(error),
+            Ok(()) => {
+                if tried > 0 {
+                    tracing::info!(pipeline = %route.id, "the source and the destination are now reachable");
+                }
+                return Ok(());
+            }
+        };
+        if tried.is_multiple_of(LOG_EVERY) {
+            let id = &route.id;
+            tracing::warn!(
+                pipeline = %id, %error,
+                "the source or the destination does not answer, or refuses driftless; retrying every few seconds"
+            );
+        }
+        tried = tried.wrapping_add(1);
+        tokio::time::sleep(route.timing.periods.retry).await;
+    }
+}
+
+/// Returns the routes of the control socket. `requests` takes requests for a repair.
+fn router(
+    route: &Route,
+    status: &StatusHandle,
+    requests: mpsc::Sender<RepairRequest>,
+) -> axum::Router {
+    let source = Arc::clone(&route.source.source);
+    let head = move || async move {
+        control::answer(source.head().await.map(|head| remote_head::to_json(&head)))
+    };
+    let repair = move || async move {
+        control::answer(
+            repair(&requests)
+                .await
+                .map(|tally| json!({ "repaired": tally.repaired() })),
+        )
+    };
+    control::router(status.clone())
+        .route(Request::Head.path(), get(head))
+        .route(Request::Repair.path(), post(repair))
+}
+
+async fn repair(requests: &mpsc::Sender<RepairRequest>) -> Result<Tally> {
+    let (asked, answer) = oneshot::channel();
+    let gone = || Error::transient(REPAIR_STOPPED);
+    requests.send(asked).await.map_err(|_| gone())?;
+    answer.await.map_err(|_| gone())?
+}

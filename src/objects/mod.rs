@@ -1,0 +1,229 @@
+//! What the commands do with a pipeline that copies objects.
+//!
+//! `run.rs` keeps the copy up to date. `schedule.rs` decides when to list the objects. `announcements.rs` queues the
+//! recordings that audit events have announced. `check.rs` has `check`, and `once.rs` has the other one-off commands.
+
+pub(crate) mod announcements;
+pub(crate) mod check;
+pub(crate) mod once;
+pub(crate) mod run;
+mod schedule;
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Micros;
+use driftless_core::telemetry::names;
+use driftless_core::timing::Timing;
+use driftless_engine::status::{ObjectStatus, StatusHandle, Walk};
+use driftless_objects as objects;
+use driftless_objects::judge::Task;
+use driftless_objects::layout::Layout;
+use driftless_objects::pass::{Tally, pass};
+use driftless_objects::store::{Object, Obstacle};
+use driftless_objects::transfer::{Budget, Copier};
+use futures_util::TryStreamExt as _;
+use metrics::counter;
+
+use crate::config::{Config, ObjectPipeline};
+use crate::state_dir::StateDir;
+
+/// Both sides of a pipeline that copies objects.
+pub(crate) struct ObjectRoute {
+    /// The pipeline's configuration.
+    pub pipeline: ObjectPipeline,
+    /// The pipeline's directory for local state.
+    pub local: StateDir,
+    /// The pipeline's status.
+    pub status: StatusHandle,
+    pub copier: Arc<Copier>,
+    /// The periods, and the limits for an answer.
+    pub timing: Timing,
+}
+
+impl ObjectRoute {
+    /// Opens both sides. Connects to nothing.
+    ///
+    /// # Errors
+    /// Config, if this build cannot open a side.
+    pub(crate) fn open(config: &Config, pipeline: &ObjectPipeline) -> Result<Self> {
+        Self::open_with(config, pipeline, StatusHandle::new(&pipeline.name))
+    }
+
+    /// Like [`ObjectRoute::open`], for a pipeline that reports to `status`.
+    pub(crate) fn open_with(
+        config: &Config,
+        pipeline: &ObjectPipeline,
+        status: StatusHandle,
+    ) -> Result<Self> {
+        let local = StateDir::new(&config.state_dir, &pipeline.name);
+        let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
+        let copier = Arc::new(Copier {
+            layout,
+            source: objects::open(&pipeline.src)?,
+            sink: objects::open(&pipeline.dst)?,
+            parallel: pipeline.parallel,
+            budget: Budget::new(pipeline.memory, pipeline.max_rate),
+            uploads: local.file("uploads"),
+            created: Box::new(move |object: &Object| count(&counted.0, &counted.1, object.size)),
+            busy: Default::default(),
+            verdicts: Default::default(),
+        });
+        Ok(Self {
+            pipeline: pipeline.clone(),
+            local,
+            status,
+            copier,
+            timing: config.timing,
+        })
+    }
+
+    /// Returns the names of the source and the destination.
+    pub(crate) fn sides(&self) -> [String; 2] {
+        [self.pipeline.src.to_string(), self.pipeline.dst.to_string()]
+    }
+
+    /// Returns a text that names both sides, like [`crate::pipeline::route::Route::sides`].
+    fn sides_text(&self) -> String {
+        self.sides().join("\n") + "\n"
+    }
+
+    /// Returns whether the local state was saved for the same source and destination.
+    fn has_same_sides(&self) -> bool {
+        self.local.sides() == self.sides_text()
+    }
+
+    /// Checks that the source exists, and creates the destination. Discards local state that was saved for another
+    /// source or destination. The caller must own the pipeline.
+    async fn connect(&self) -> Result<()> {
+        check::refuse_sides(self).await?;
+        self.copier.sink.make().await?;
+        if !self.has_same_sides() {
+            self.save(&ObjectStatus::default());
+            self.local.save_cursor("");
+            drop(std::fs::remove_dir_all(&self.copier.uploads));
+            self.local.save_sides(&self.sides_text());
+        }
+        Ok(())
+    }
+
+    /// Does `task` for the objects whose names sort after `tally.done`; see [`pass`].
+    async fn pass(
+        &self,
+        task: Task,
+        tally: &mut Tally,
+        progress: &(dyn Fn(&Tally) + Sync),
+    ) -> Result<()> {
+        let is_full = tally.done.is_empty();
+        let progress = |tally: &Tally| {
+            let walk = Walk {
+                rows: tally.listed.objects,
+                bytes: tally.listed.bytes,
+                ..Walk::default()
+            };
+            self.status.update(|status| status.walk = walk);
+            progress(tally);
+        };
+        pass(&self.copier, task, "", tally, &progress).await?;
+        if is_full {
+            self.refuse_emptied(tally).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
+    /// objects, so the source's URI is probably wrong, or its disk is not mounted.
+    async fn refuse_emptied(&self, tally: &Tally) -> Result<()> {
+        let (sink, source) = (&self.copier.sink, &self.pipeline.src);
+        let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
+        if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
+            let what = "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
+            return Err(Error::refused(format!("cannot copy from {source}: {what}")));
+        }
+        Ok(())
+    }
+
+    /// Returns what the last listing on this machine has found.
+    pub(crate) fn listed(&self) -> ObjectStatus {
+        if self.has_same_sides() {
+            self.local.state().listed
+        } else {
+            ObjectStatus::default()
+        }
+    }
+
+    /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
+    fn note_listing(&self, known: &mut ObjectStatus, begun: Micros, tally: &Tally, is_full: bool) {
+        if tally.failed.objects == 0 {
+            known.listed = jiff::Timestamp::from_microsecond(begun).ok();
+        }
+        let left_out = tally.uncopied().0 + tally.different.objects;
+        if is_full || left_out > known.left_out {
+            (known.left_out, known.warnings) = (left_out, warnings(tally));
+        }
+        self.save(known);
+    }
+
+    fn save(&self, known: &ObjectStatus) {
+        self.local.note(|state| state.listed = known.clone());
+    }
+}
+
+/// Returns one sentence for each reason why objects are not in the replica as the source shows them.
+fn warnings(tally: &Tally) -> Vec<String> {
+    let left_out = tally
+        .left_out
+        .iter()
+        .map(|(obstacle, count)| (count, format!("are left out, because {obstacle}")));
+    let others = [
+        (
+            &tally.rewritten,
+            "have later versions at the source, which may be forged; only the oldest is copied"
+                .into(),
+        ),
+        (
+            &tally.uncompared,
+            "were compared only by size, because a side cannot read them".into(),
+        ),
+    ];
+    let failed = tally
+        .error
+        .iter()
+        .map(|error| (&tally.failed, format!("have failed ({error})")));
+    let named = left_out
+        .chain(others)
+        .chain(failed)
+        .filter(|(count, _)| count.objects > 0);
+    named
+        .map(|(count, what)| format!("{} objects {what}: {}", count.objects, count.examples()))
+        .chain(difference(tally))
+        .collect()
+}
+
+/// Returns what an operator must solve.
+fn problem(tally: &Tally) -> Option<String> {
+    difference(tally).or_else(|| {
+        let denied = tally.left_out.get(&Obstacle::Denied)?;
+        let advice = "allow it, also for their KMS keys; for AWS, `driftless check --print-iam` prints the policy";
+        Some(format!("driftless may not read {} objects: {}; {advice}", denied.objects, denied.examples()))
+    })
+}
+
+/// Counts an object that has arrived in the destination.
+fn count(id: &str, status: &StatusHandle, bytes: u64) {
+    status.update(|status| status.changes += 1);
+    counter!(names::CHANGES, "pipeline" => id.to_owned()).increment(1);
+    counter!(names::BYTES, "pipeline" => id.to_owned()).increment(bytes);
+}
+
+/// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.
+fn difference(tally: &Tally) -> Option<String> {
+    let (count, examples) = (tally.different.objects, tally.different.examples());
+    (count > 0).then(|| {
+        format!(
+            "{count} objects differ from their copies, and driftless never replaces such a copy: {examples}; if a copy is \
+             wrong, move it and all its versions elsewhere, and run `driftless verify --repair`"
+        )
+    })
+}

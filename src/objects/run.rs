@@ -1,0 +1,419 @@
+//! `run` for objects: lists both sides periodically, and copies each announced recording at once.
+//!
+//! Once both sides have answered, no error ends the pipeline. The status shows it, and the pipeline retries.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::backoff;
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, time};
+use driftless_core::telemetry::names;
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
+use driftless_engine::reason::Reason;
+use driftless_engine::report::{self, Gauges};
+use driftless_engine::status::{ObjectStatus, Phase, StatusHandle};
+use driftless_objects::judge::Task;
+use driftless_objects::pass::{Tally, pass};
+use driftless_objects::store::Obstacle;
+use driftless_objects::transfer::Copier;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use metrics::{counter, gauge};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::objects::announcements::{Announcements, Progress};
+use crate::objects::schedule::Schedule;
+use crate::objects::{ObjectRoute, problem, warnings};
+use crate::pipeline::control::{self, Request, Server};
+use crate::pipeline::work::{self, Stops};
+
+/// How often to poll the schedule, the announcements and the status.
+const POLL: Duration = Duration::from_millis(100);
+/// How often a listing saves its progress.
+const SAVE_EVERY: Duration = Duration::from_millis(250);
+/// LIMIT: after a request to stop, how long the pipeline keeps copying announced recordings.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DAY: Micros = 86_400_000_000;
+
+/// The audit pipeline that announces new recordings to a pipeline of objects.
+pub(crate) struct Announcer {
+    /// The status of the pipeline that copies the audit events.
+    pub status: StatusHandle,
+    /// The recordings that the audit pipeline has announced.
+    pub queue: Arc<Announcements>,
+}
+
+/// A running pipeline.
+struct Follower<'a> {
+    route: &'a ObjectRoute,
+    announcer: Option<Announcer>,
+    /// The status of the cluster's state, or else of the announcer.
+    leader: Option<StatusHandle>,
+    /// Asks for a full listing at once.
+    relist: &'a Notify,
+    known: Mutex<ObjectStatus>,
+    /// The size of the last full listing, and how long the last listing took.
+    last: Mutex<(u64, Duration)>,
+}
+
+/// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
+pub(crate) fn frontier(complete: Option<Micros>) -> Checkpoint {
+    complete
+        .map(|at| (PartitionId::new("objects"), Position::at(time(at))))
+        .into_iter()
+        .collect()
+}
+
+/// Keeps the copy up to date until told to stop.
+///
+/// # Errors
+/// If a side refuses driftless at the first start.
+pub(crate) async fn run(
+    route: &ObjectRoute,
+    announcer: Option<Announcer>,
+    leader: Option<StatusHandle>,
+    stops: Stops,
+) -> Result<()> {
+    let _ownership = match work::own(&route.local, &route.status, &stops.term).await {
+        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        owned => owned?,
+    };
+    route.local.save_end_reason("");
+
+    let relist = Arc::new(Notify::new());
+    let asked = Arc::clone(&relist);
+    // The client has copied the missing objects itself. A listing brings the status up to date.
+    let repair = axum::routing::post(move || async move {
+        asked.notify_one();
+        axum::Json(())
+    });
+    let router = control::router(route.status.clone()).route(Request::Repair.path(), repair);
+    Server::bind(&route.local)?
+        .during(
+            router,
+            Box::pin(follow(route, announcer, leader, &relist, &stops)),
+        )
+        .await
+}
+
+async fn follow(
+    route: &ObjectRoute,
+    announcer: Option<Announcer>,
+    leader: Option<StatusHandle>,
+    relist: &Notify,
+    stops: &Stops,
+) -> Result<()> {
+    tokio::select! {
+        () = stops.term.cancelled() => return Ok(()),
+        connected = connect(route) => connected?,
+    }
+    let follower = Follower {
+        route,
+        announcer,
+        leader,
+        relist,
+        known: route.listed().into(),
+        last: Mutex::default(),
+    };
+    let drained = async {
+        stops.term.cancelled().await;
+        let begun = Instant::now();
+        // `promote` is waiting, and copies the last objects itself.
+        while stops.process.is_cancelled()
+            && follower.announced(Progress::Open) > 0
+            && begun.elapsed() < DRAIN_TIMEOUT
+        {
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = drained => ended,
+        never = async { tokio::join!(follower.list(), follower.copy_announced(), follower.report()).0 } => never,
+    }
+}
+
+/// Waits until both sides answer. If a side refuses access, fails at once, unless this pipeline has connected to the
+/// same source and destination before.
+async fn connect(route: &ObjectRoute) -> Result<()> {
+    let mut failures = 0;
+    loop {
+        match waiting("the source and the destination to answer", route.connect()).await {
+            Err(error)
+                if error.fault().is_transient()
+                    || (route.has_same_sides() && error.fault().is_recoverable()) =>
+            {
+                failures += 1;
+                pause_after(route, &error, failures, route.timing.periods.retry).await;
+            }
+            connected => {
+                return connected.inspect(|()| route.status.update(|status| status.reason = None));
+            }
+        }
+    }
+}
+
+/// Reports a failure, and pauses before the retry.
+async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest: Duration) {
+    let pause = backoff::pause(Duration::from_millis(500), longest, failures);
+    route
+        .status
+        .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+    report::objects_failed(&route.pipeline.name, error, failures);
+    tokio::time::sleep(pause).await;
+}
+
+impl Follower<'_> {
+    fn schedule(&self) -> Schedule {
+        let ObjectRoute {
+            pipeline, timing, ..
+        } = self.route;
+        Schedule::new(
+            pipeline.src.layout,
+            pipeline.list_every,
+            timing.periods.listing,
+            self.last.lock().0,
+        )
+    }
+
+    /// Counts announced sessions.
+    fn announced(&self, progress: Progress) -> u64 {
+        self.announcer
+            .as_ref()
+            .map_or(0, |announcer| announcer.queue.count(progress))
+    }
+
+    /// Returns whether another process owns the cluster. Then that process also copies the recordings.
+    fn is_passive(&self) -> bool {
+        self.leader
+            .as_ref()
+            .is_some_and(|leader| leader.get().phase == Phase::Passive)
+    }
+
+    /// Runs each listing when it is due. Never returns.
+    async fn list(&self) -> Result<()> {
+        let (route, mut last_full, mut failures) = (self.route, None::<Instant>, 0);
+        let mut cursor = Some(route.local.cursor()).filter(|cursor| !cursor.is_empty());
+        loop {
+            while self.is_passive() {
+                tokio::time::sleep(POLL).await;
+            }
+            // Finish the listing of the last process first, so that a process that often crashes still makes progress.
+            if let Some(cursor) = cursor.take() {
+                self.list_after(cursor, true).await;
+            }
+            let (begun, started) = (wall_clock(), Instant::now());
+            let Schedule { full, any } = self.schedule();
+            let is_full =
+                failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
+            let yesterday = time(begun - DAY)
+                .split('T')
+                .next()
+                .unwrap_or_default()
+                .to_owned();
+            let tally = self
+                .list_after(if is_full { String::new() } else { yesterday }, is_full)
+                .await;
+            if is_full {
+                (last_full, *self.last.lock()) =
+                    (Some(started), (tally.listed.objects, started.elapsed()));
+            }
+            self.report_listing(begun, &tally, is_full);
+            failures = if tally.error.is_some() {
+                failures + 1
+            } else {
+                0
+            };
+            let pause = async {
+                match &tally.error {
+                    Some(error) => pause_after(route, error, failures, self.schedule().any).await,
+                    None => {
+                        tokio::time::sleep(self.schedule().any.saturating_sub(started.elapsed()))
+                            .await
+                    }
+                }
+            };
+            tokio::select! {
+                () = pause => {}
+                () = self.relist.notified() => last_full = None,
+            }
+        }
+    }
+
+    /// Copies all missing objects after the name `after`. Retries until it has tried them all.
+    async fn list_after(&self, after: String, is_full: bool) -> Tally {
+        let (route, saved) = (self.route, Mutex::new(Instant::now()));
+        let progress = |tally: &Tally| {
+            let mut saved = saved.lock();
+            if is_full && saved.elapsed() > SAVE_EVERY {
+                *saved = Instant::now();
+                route.local.save_cursor(&tally.done);
+            }
+        };
+        let (mut tally, mut failures) = (
+            Tally {
+                done: after,
+                ..Tally::default()
+            },
+            0,
+        );
+        while let Err(error) = route.pass(Task::COPY, &mut tally, &progress).await {
+            failures += 1;
+            // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
+            let Copier { source, sink, .. } = &*route.copier;
+            let is_up = matches!(
+                tokio::join!(source.exists(), sink.exists()),
+                (Ok(true), Ok(true))
+            );
+            let longest = if is_up {
+                self.schedule().any
+            } else {
+                route.timing.periods.retry
+            };
+            pause_after(route, &error, failures, longest).await;
+        }
+        if !route.local.cursor().is_empty() {
+            route.local.save_cursor("");
+        }
+        tally
+    }
+
+    fn report_listing(&self, begun: Micros, tally: &Tally, is_full: bool) {
+        let (id, mut known) = (&self.route.pipeline.name, self.known.lock());
+        let is_first = self.route.status.update(|status| {
+            (status.heads, status.reason) = (status.heads + 1, None);
+            status.heads == 1
+        });
+        let (objects, copied) = (
+            tally.listed.objects,
+            tally.missing.objects + tally.outdated.objects,
+        );
+        if is_first || copied > 0 {
+            tracing::info!(
+                pipeline = id,
+                objects,
+                copied,
+                "listed both sides and copied the missing objects"
+            );
+        }
+        for warning in warnings(tally)
+            .iter()
+            .filter(|one| is_first || (is_full && !known.warnings.contains(one)))
+        {
+            tracing::warn!(pipeline = id, "{warning}");
+        }
+        self.route.note_listing(&mut known, begun, tally, is_full);
+        if is_full {
+            counter!(names::LISTINGS, "pipeline" => id.clone()).increment(1);
+            gauge!(names::REWRITTEN, "pipeline" => id.clone()).set(tally.rewritten.objects as f64);
+            self.show_problem(problem(tally));
+        }
+    }
+
+    /// Updates the status with a problem that the operator must solve. Logs the problem if it is new.
+    fn show_problem(&self, problem: Option<String>) {
+        let before = self
+            .route
+            .status
+            .update(|status| std::mem::replace(&mut status.problem, problem.clone()));
+        if let Some(problem) = problem.filter(|problem| Some(problem) != before.as_ref()) {
+            tracing::error!(pipeline = self.route.pipeline.name, "{problem}");
+        }
+    }
+
+    /// Copies the objects of each announced session. Never returns.
+    async fn copy_announced(&self) {
+        let Some(Announcer { queue, .. }) = &self.announcer else {
+            return;
+        };
+        let mut checks = FuturesUnordered::new();
+        loop {
+            let free = self.route.copier.parallel - checks.len();
+            checks.extend(
+                std::iter::from_fn(|| queue.take(Instant::now()))
+                    .take(free)
+                    .map(|id| self.copy_session(queue, id)),
+            );
+            tokio::select! {
+                Some(()) = checks.next() => {}
+                () = tokio::time::sleep(POLL) => {}
+            }
+        }
+    }
+
+    async fn copy_session(&self, queue: &Announcements, session: String) {
+        let mut tally = Tally::default();
+        let listed = pass(
+            &self.route.copier,
+            Task::COPY,
+            &session,
+            &mut tally,
+            &|_| {},
+        )
+        .await;
+        let has_recording = tally.listed.names.iter().any(|name| name.ends_with(".tar"));
+        let progress = match listed.err().or(tally.error.take()) {
+            Some(error) => {
+                // The next listing reports it, if it lasts.
+                tracing::debug!(pipeline = self.route.pipeline.name, %error, "an announced recording was not copied");
+                Progress::Open
+            }
+            None if has_recording && !tally.left_out.contains_key(&Obstacle::Unfinished) => {
+                Progress::Copied
+            }
+            None => Progress::Awaited,
+        };
+        if let Some(problem) = problem(&tally) {
+            self.show_problem(Some(problem));
+        }
+        queue.finish(
+            &session,
+            progress,
+            self.route.timing.periods.listing,
+            Instant::now(),
+        );
+    }
+
+    /// Keeps the status and the metrics up to date. Never returns.
+    async fn report(&self) {
+        let gauges = Gauges::new(&self.route.pipeline.name);
+        loop {
+            let awaited = self.announced(Progress::Awaited);
+            if std::mem::replace(&mut self.known.lock().awaited, awaited) != awaited {
+                self.route.save(&self.known.lock());
+            }
+            let (known, open, is_passive) = (
+                self.known.lock().clone(),
+                self.announced(Progress::Open),
+                self.is_passive(),
+            );
+            let (complete, every) = (
+                known.listed.map(jiff::Timestamp::as_microsecond),
+                self.schedule().any,
+            );
+            // A listing counts from its beginning, but only after its end.
+            let usual_age = every.saturating_add(self.last.lock().1.min(every));
+            let late = |at: Micros| {
+                Duration::from_micros((wall_clock() - at).max(0).unsigned_abs())
+                    .saturating_sub(usual_age)
+            };
+            self.route.status.update(|status| {
+                (status.left_out, status.objects) = (known.left_out, Some(known));
+                (status.complete, status.frontier) = (complete, frontier(complete));
+                (status.consistent, status.lag, status.lag_changes) =
+                    (complete.is_some(), complete.map(late), Some(open));
+                status.phase = match status.lag {
+                    _ if is_passive => Phase::Passive,
+                    None => Phase::Snapshot,
+                    Some(lag) if lag.as_secs() > 0 || open > 0 => Phase::CatchingUp,
+                    Some(_) => Phase::Following,
+                };
+                report::status(&gauges, status);
+            });
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! `clone`: makes one complete copy of each configured pipeline, one after the other, and exits.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use driftless_core::endpoint::Alignment;
+use driftless_core::error::Result;
+use driftless_core::telemetry::waits::{of_pipeline, waiting};
+use driftless_engine::phase::copy_once;
+use driftless_engine::pipeline::Pipeline as Work;
+use driftless_engine::status::StatusHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, Pipeline};
+use crate::pipeline::outcome::Copied;
+use crate::pipeline::route::Route;
+use crate::pipeline::{hold, owner, pair, pins, schema, work};
+
+/// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
+///
+/// # Errors
+/// The error that ended the copy.
+pub(crate) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_once::Copied>> {
+    (work.source_store, work.sink_store) = (
+        Arc::clone(&route.source.store),
+        Arc::clone(&route.sink.store),
+    );
+    work.run_once().await
+}
+
+/// Copies one pipeline. Returns `None` if told to stop before the end. The next `clone` then continues this copy.
+///
+/// # Errors
+/// The error that ended the copy, with what an operator must do about it.
+pub(crate) async fn copy(
+    config: &Config,
+    pipeline: &Pipeline,
+    status: StatusHandle,
+    stop: CancellationToken,
+) -> Result<Option<Copied>> {
+    let mut route = Route::open(config, pipeline)?;
+    let begun = Instant::now();
+    let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.id))?;
+    let connect = async {
+        let sides = waiting("the source and the destination to answer", route.connect());
+        of_pipeline(pipeline.name.as_str().into(), sides).await?;
+        if crate::pipeline::probe::inspect(&route).await?.is_none() {
+            route.local.forget_complete();
+        }
+        route.warn_of_unseen().await;
+        pair::warn(&route, Vec::new()).await;
+        Result::Ok(())
+    };
+    tokio::select! {
+        connected = Box::pin(connect) => connected?,
+        () = stop.cancelled() => return Ok(None),
+    }
+    let owner = ownership.owner().clone();
+    let work = work::pipeline(&route, config, owner, status, stop.clone());
+    let overridden = hold::edit(&route, |known| known).await?;
+    let Some(copied) = once(work, &route).await? else {
+        return Ok(None);
+    };
+    let aligned = Box::pin(schema::align(&route, None, Alignment::Replica));
+    let Some(differences) = stop.run_until_cancelled(aligned).await else {
+        return Ok(None);
+    };
+    differences?
+        .iter()
+        .for_each(|finding| schema::log(&route, finding));
+    if let Some(overridden) = overridden {
+        // Another process may own the pipeline by now, and have a hold of its own.
+        hold::edit(&route, |known| {
+            known.filter(|hold| !hold.is_same_trip(&overridden))
+        })
+        .await?;
+    }
+    if config.permissions.replace_copy {
+        pins::forget(&route.local);
+    }
+    if route.is_cluster() {
+        pins::note(&route.local, &*route.whole_sink, &*route.codecs()?[1]).await;
+    }
+    if copied.kept > 0 {
+        tracing::warn!(
+            pipeline = %route.id,
+            kept = copied.kept,
+            "kept items that only the destination has; `prune: true` removes them"
+        );
+    }
+    Ok(Some(Copied {
+        name: pipeline.name.clone(),
+        items: copied.items,
+        written: copied.written,
+        removed: copied.removed,
+        bytes: copied.bytes,
+        seconds: begun.elapsed().as_secs_f64(),
+        skipped_expired: copied.skipped_expired,
+        skipped_excluded: copied.skipped_excluded,
+        skipped_unstorable: copied.skipped_unstorable,
+    }))
+}

@@ -1,0 +1,126 @@
+//! What the status page knows of a pipeline beside its status: its safeguards, and its recent changes. All of it comes
+//! from the pipeline's folder, so a look at the page asks no backend. Every function here blocks on the disk.
+
+use std::collections::VecDeque;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Layout, Micros, Op, Row};
+use driftless_journal::{Fetched, Reader};
+use driftless_teleport::cluster::Contents;
+use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::filter::rules::NEVER;
+
+use crate::config::{AnyPipeline, Config};
+use crate::pipeline::shared::Log;
+use crate::state_dir::StateDir;
+
+/// LIMIT: how far back the recent changes begin, and how many entries they have.
+const PERIOD: Micros = 3_600_000_000;
+const ENTRIES: usize = 8;
+
+/// What protects a pipeline's replica, and when that was last tried.
+#[derive(Clone)]
+pub(crate) struct Overview {
+    pub pipeline: AnyPipeline,
+    /// When a comparison last found both sides equal.
+    pub verified: Option<Micros>,
+    /// When a drill last passed on this machine.
+    pub drilled: Option<Micros>,
+    /// The cluster in the replica: as it is, or without `verify_every` as it was first seen.
+    pub cluster: Option<Contents>,
+    /// A cluster's last changes, the newest first; `None` if the journal was not read.
+    pub changes: Option<VecDeque<Changed>>,
+}
+
+/// Changes of one class within one second. It names no item, because the page has no login.
+#[derive(Clone)]
+pub(crate) struct Changed {
+    pub at: Micros,
+    pub op: Op,
+    pub class: &'static str,
+    pub count: u64,
+}
+
+impl Overview {
+    /// Reads all but the changes.
+    pub(crate) fn read(config: &Config, pipeline: AnyPipeline) -> Self {
+        let state = StateDir::new(&config.state_dir, &pipeline.name).state();
+        let watched = pipeline.verify_every.and(state.authorities);
+        Self {
+            pipeline,
+            verified: state.verified,
+            drilled: state.drilled,
+            cluster: watched.or(state.first_authorities),
+            changes: None,
+        }
+    }
+
+    /// Returns why no auth server may start on the replica, as far as that is known.
+    pub(crate) fn unfit(&self) -> Option<String> {
+        self.cluster.as_ref()?.refusals().pop()
+    }
+}
+
+/// Follows the journal of a cluster.
+pub(crate) struct RecentChanges {
+    log: Log,
+    reader: Reader,
+    entries: VecDeque<Changed>,
+}
+
+impl RecentChanges {
+    /// Returns `None` if the pipeline has no readable journal of a cluster.
+    pub(crate) fn open(config: &Config, pipeline: &AnyPipeline, now: Micros) -> Option<Self> {
+        let log = Log::of(config, pipeline)
+            .ok()
+            .filter(|_| pipeline.src.layout() == Layout::Cluster)?;
+        let [recent, whole] = [log.clone(), log.clone()];
+        let reader = Reader::at_time(recent.disk, recent.keys, now - PERIOD);
+        let reader = reader
+            .or_else(|_| Reader::at_beginning(whole.disk, whole.keys))
+            .ok()?;
+        Some(Self {
+            log,
+            reader,
+            entries: VecDeque::new(),
+        })
+    }
+
+    /// Reads on to the journal's end. Leaves out heartbeats, and Teleport's own bookkeeping.
+    pub(crate) fn read(&mut self) -> Result<VecDeque<Changed>> {
+        let through = Reader::settled(&*self.log.disk);
+        loop {
+            let mut batch = Batch::unpooled();
+            match self.reader.next(&mut batch, 256 << 10, through)? {
+                Fetched::Run => batch
+                    .rows()
+                    .filter(|row| !row.table.is_pseudo())
+                    .for_each(|row| self.note(row)),
+                Fetched::Page(_) | Fetched::Note(_) => {}
+                Fetched::End | Fetched::Torn(_) => return Ok(self.entries.clone()),
+            }
+        }
+    }
+
+    fn note(&mut self, Row { at, op, key, .. }: Row<'_>) {
+        let class = match classes::of(key).map(|known| known.class) {
+            Some(Class::Presence) => return,
+            _ if key.starts_with(NEVER.as_bytes()) => return,
+            known => known.map_or("other", Class::name),
+        };
+        match self
+            .entries
+            .iter_mut()
+            .find(|one| (one.op, one.class) == (op, class) && at - one.at < 1_000_000)
+        {
+            Some(known) => known.count += 1,
+            None => self.entries.push_front(Changed {
+                at,
+                op,
+                class,
+                count: 1,
+            }),
+        }
+        self.entries.truncate(ENTRIES);
+    }
+}

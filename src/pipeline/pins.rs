@@ -1,0 +1,79 @@
+//! What `run` and `drill` tell each other through a pipeline's folder: the authorities that the pipeline first saw, and
+//! the time of the last drill that passed.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Instant;
+
+use driftless_core::convert::Bodies;
+use driftless_core::model::Slice;
+use driftless_core::store::Store;
+use driftless_core::telemetry::names;
+use driftless_core::timing::wall_clock;
+use driftless_engine::status::{Phase, StatusHandle};
+use driftless_teleport::cluster::{self, Contents};
+use metrics::gauge;
+
+use crate::pipeline::route::Route;
+use crate::state_dir::StateDir;
+
+pub(crate) fn known(local: &StateDir) -> Option<Contents> {
+    local.state().first_authorities
+}
+
+pub(crate) fn save(local: &StateDir, contents: &Contents) {
+    local.note(|state| state.first_authorities = Some(contents.clone()));
+}
+
+/// Call this when the replica may become another cluster on purpose.
+pub(crate) fn forget(local: &StateDir) {
+    local.note(|state| {
+        state.first_authorities = None;
+        state.authorities = None;
+        state.drilled = None;
+        state.verified = None;
+    });
+}
+
+/// Saves the pins of the replica in `store`, unless some are known or it holds no cluster yet.
+pub(crate) async fn note(local: &StateDir, store: &dyn Store, bodies: &dyn Bodies) {
+    if known(local).is_none()
+        && let Ok(contents) = cluster::read_authorities(store, bodies).await
+        && contents.refusals().is_empty()
+    {
+        save(local, &contents);
+    }
+}
+
+/// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
+pub(crate) fn watch(
+    route: &Route,
+    status: StatusHandle,
+) -> impl Future<Output = Infallible> + use<> {
+    let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
+    let (local, store, codecs, periods) = (
+        route.local.clone(),
+        Arc::clone(&route.whole_sink),
+        route.codecs.clone(),
+        route.timing.periods,
+    );
+    let name = Slice::pipeline(&route.pipeline.name).to_owned();
+    async move {
+        let Some([_, codec]) = codecs.filter(|_| can_be_drilled) else {
+            return std::future::pending().await;
+        };
+        let mut next = Instant::now();
+        loop {
+            let drilled = local.state().drilled;
+            gauge!(names::DRILL_AGE, "pipeline" => name.clone())
+                .set(drilled.map_or(f64::NAN, |at| wall_clock().saturating_sub(at) as f64 / 1e6));
+            if Instant::now() >= next
+                && status.update(|status| status.consistent || status.phase == Phase::Passive)
+            {
+                note(&local, &*store, &*codec).await;
+                next = Instant::now() + periods.tables;
+            }
+            tokio::time::sleep(periods.tick).await;
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! A temporary folder for a SQLite copy of a cluster. It is below the pipeline's own folder, which other users cannot
+//! open, because the copy has the private keys.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use driftless_core::endpoint::Settings;
+use driftless_core::error::{Error, Result};
+
+use crate::pipeline::owner::{self, Ownership};
+use crate::state_dir::StateDir;
+
+/// The folder. Removed when this value is dropped.
+pub(crate) struct Scratch {
+    pub dir: PathBuf,
+    _lock: Ownership,
+}
+
+impl Scratch {
+    /// Creates an empty folder for the command `name`, and removes what an earlier run has left there. Returns `None`
+    /// while another process uses it.
+    pub(crate) fn new(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
+        let local = StateDir::new(pipeline.dir(), name);
+        let Some(_lock) = owner::acquire(&local)? else {
+            return Ok(None);
+        };
+        let failed = |error| {
+            Error::config(format!("cannot create {}", local.dir().display())).because(error)
+        };
+        let dir = std::path::absolute(local.file("scratch")).map_err(failed)?;
+        if dir.exists() {
+            fs::remove_dir_all(&dir).map_err(failed)?;
+        }
+        fs::create_dir(&dir).map_err(failed)?;
+        Ok(Some(Self { dir, _lock }))
+    }
+
+    /// Returns the settings of the backend in the folder.
+    pub(crate) fn backend(&self) -> Result<Arc<dyn Settings>> {
+        #[cfg(feature = "sqlite")]
+        return Ok(Arc::new(driftless_sqlite::Options::new(
+            self.dir.join("backend"),
+        )));
+        #[cfg(not(feature = "sqlite"))]
+        Err(Error::config(
+            "cannot make a scratch copy: this build lacks the feature `sqlite`",
+        ))
+    }
+
+    /// Removes the folder.
+    pub(crate) fn remove(&self) -> Result<()> {
+        let folder = self.dir.parent().unwrap_or(&self.dir);
+        fs::remove_dir_all(folder).map_err(|error| {
+            let what = format!(
+                "cannot remove {}; remove it by hand, because it holds private keys",
+                folder.display()
+            );
+            Error::transient(what).because(error)
+        })
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // If this fails, the next run of the command or `forget` removes the folder.
+        drop(self.remove());
+    }
+}

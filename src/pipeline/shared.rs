@@ -1,0 +1,470 @@
+//! Decides which pipelines share one reader of a source, and opens that reader and its journal.
+//!
+//! The slot, the publication and the journal are named after the reader. The configuration names it, so every machine
+//! uses the same ones, whatever its `state_dir` holds.
+//!
+//! By default, a pipeline reads through a journal if it copies a cluster's state, shares its source or has several
+//! lanes, or if the source soon forgets its changes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
+use driftless_core::timing::wall_clock;
+use driftless_journal::backup::Download;
+use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots, blocking};
+use driftless_journal::{
+    Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
+};
+use driftless_teleport::filter::classes;
+
+use crate::config::{Config, Destination, Pipeline};
+use crate::pipeline::route::Followed;
+use crate::state_dir::StateDir;
+
+/// Returns the folder of a pipeline's journal.
+pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> PathBuf {
+    StateDir::new(&config.state_dir, &pipeline.reader).journal(pipeline.direction.timeline)
+}
+
+/// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
+pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<StateDir> {
+    let shares = if pipeline.is_journaled() {
+        &pipeline.shares[..]
+    } else {
+        &[]
+    };
+    let names = shares
+        .iter()
+        .map(String::as_str)
+        .chain([&pipeline.name, pipeline.reader.as_str()]);
+    std::collections::BTreeSet::from_iter(names)
+        .into_iter()
+        .map(|name| StateDir::new(&config.state_dir, name))
+        .collect()
+}
+
+/// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
+pub(crate) fn memory_share(config: &Config) -> usize {
+    let leads = |one: &&Pipeline| {
+        one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name)
+    };
+    let shares = config.pipelines.len()
+        + config.backup_pipelines.len()
+        + config.pipelines.iter().filter(leads).count();
+    // LIMIT: the objects that a backup has in flight.
+    let backups = config.sources().filter(|one| one.backup.is_some()).count() as u64 * (64 << 20);
+    usize::try_from((config.memory - backups.min(config.memory / 2)) / shares.max(1) as u64)
+        .unwrap_or(usize::MAX)
+}
+
+/// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes
+/// its snapshots from the store in `source`. Connects to nothing and reads no file yet.
+///
+/// # Errors
+/// Config if a key in `journal` is invalid.
+pub(crate) fn reader(
+    config: &Config,
+    pipeline: &Pipeline<impl Destination>,
+    name: &str,
+    ack: Ack,
+    source: Followed,
+) -> Result<Arc<Relay>> {
+    let (source, store) = source;
+    let keys = keys(pipeline)?;
+    let folder = folder(config, pipeline);
+    let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
+    // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
+    let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
+    let memory = memory_share(config);
+    // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
+    // buffer may be twice as large as its contents, so the contents may take a quarter.
+    let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
+    let is_vital = (pipeline.src.layout() == Layout::Cluster).then_some(classes::is_authority as _);
+    let settings = RelaySettings {
+        name: name.to_owned(),
+        names: pipeline.shares.clone(),
+        ack,
+        memory,
+        disk: Box::new(move || {
+            Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)
+        }),
+        options: Box::new(move || Options {
+            keys: own.clone(),
+            on_damage: OnDamage::Cut,
+            segment_bytes,
+            waiting_bytes,
+            ..Options::new(lineage.clone())
+        }),
+        keys,
+        retention: Retention {
+            bytes: pipeline.journal.max_bytes,
+            age: micros(pipeline.journal.retain),
+            outrun: Eviction::All,
+        },
+        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots {
+            store,
+            every,
+            is_vital,
+        }),
+        isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
+        now: wall_clock,
+        periods: config.timing.periods,
+    };
+    Ok(Relay::new(source, settings))
+}
+
+/// A journal on the disk, opened for reading while another process may write it.
+#[derive(Clone)]
+pub(crate) struct Log {
+    /// The journal's name. It is that of its reader.
+    pub name: String,
+    /// The configured pipelines that read through the journal. May be empty.
+    pub pipelines: Vec<String>,
+    /// The path of the journal's folder.
+    pub folder: PathBuf,
+    /// The same folder, opened for reading. It takes no lock.
+    pub disk: Arc<dyn Disk>,
+    /// The keys that decrypt the journal.
+    pub keys: Keys,
+    /// Set if the journal was made from a backup.
+    pub download: Option<Arc<Download>>,
+}
+
+impl Log {
+    /// Opens the journal of a pipeline's source.
+    ///
+    /// # Errors
+    /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
+    pub(crate) fn of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Result<Self> {
+        let name = pipeline.reader.as_str();
+        let folder = folder(config, pipeline);
+        if !pipeline.is_journaled() {
+            return Err(Error::config(format!(
+                "cannot open the journal of {name}: the pipeline reads its source without a journal; to keep a \
+                 journal, set `enabled: true` in `journal`"
+            )));
+        }
+        if !folder.is_dir() {
+            let remedy = if pipeline.backup.is_some() {
+                ", and `--identity FILE` reads the backup instead"
+            } else {
+                ""
+            };
+            let why = format!(
+                "{} does not exist; `run` creates it{remedy}",
+                folder.display()
+            );
+            return Err(Error::config(format!(
+                "cannot open the journal of {name}: {why}"
+            )));
+        }
+        let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
+        let shares = pipeline.shares.clone();
+        let pipelines = if shares.is_empty() {
+            vec![pipeline.name.clone()]
+        } else {
+            shares
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            pipelines,
+            folder,
+            disk,
+            keys: keys(pipeline)?,
+            download: None,
+        })
+    }
+
+    /// Opens the journal like [`Log::of`], for a command that takes it as the history of `src`.
+    ///
+    /// # Errors
+    /// Also Config, if the journal belongs to another source: two configurations without a `name` use the same folder.
+    pub(crate) fn history_of(
+        config: &Config,
+        pipeline: &Pipeline<impl Destination>,
+    ) -> Result<Self> {
+        let log = Self::of(config, pipeline)?;
+        let sides = StateDir::new(&config.state_dir, &pipeline.reader).sides();
+        let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else {
+            return Ok(log);
+        };
+        let source = config.open_source(pipeline)?.place;
+        // The sides change places with each failback.
+        if captured == source
+            || StateDir::new(&config.state_dir, pipeline.cluster_name())
+                .state()
+                .topology
+                .is_some_and(|cache| cache.pair.site_at(&source).is_some())
+        {
+            return Ok(log);
+        }
+        Err(Error::config(format!(
+            "cannot read the history of {}: the journal belongs to {captured}, but `src` is {source}; set `name` and \
+             `state_dir` to those of the pipeline that wrote the journal",
+            pipeline.name
+        )))
+    }
+
+    /// Returns the time up to which a backup has every change. A journal records no such time.
+    pub(crate) fn complete(&self) -> Option<Micros> {
+        Some(self.download.as_ref()?.last.complete?.as_microsecond())
+    }
+
+    /// Folds the journal's changes into `state`, from where `open` begins. Also returns the error that kept it from
+    /// reading to the end. Runs on a thread where waiting for the disk blocks no other task.
+    pub(crate) async fn fold<T: Send + 'static>(
+        self,
+        open: impl FnOnce(Arc<dyn Disk>, Keys) -> Result<Reader> + Send + 'static,
+        mut state: T,
+        visit: impl Fn(&mut T, &Batch) + Send + 'static,
+    ) -> Result<(T, Option<Error>)> {
+        let read = move |state: &mut T| {
+            let through = Reader::settled(&*self.disk);
+            let mut reader = open(self.disk, self.keys)?;
+            loop {
+                let mut batch = Batch::unpooled();
+                match reader.next(&mut batch, 1 << 20, through)? {
+                    Fetched::Run => visit(state, &batch),
+                    Fetched::Page(_) | Fetched::Note(_) => {}
+                    Fetched::End | Fetched::Torn(_) => return Ok(()),
+                }
+            }
+        };
+        blocking("read the journal", move || {
+            let error = read(&mut state).err();
+            Ok((state, error))
+        })
+        .await
+    }
+}
+
+/// Returns the position up to which the journal of a pipeline has all changes. `None` if the pipeline has no journal.
+///
+/// # Errors
+/// Corrupt, if the end of the journal is damaged.
+pub(crate) fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
+    let Ok(log) = Log::of(config, pipeline) else {
+        return Ok(None);
+    };
+    end(&log.disk, &log.keys)
+}
+
+/// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
+pub(crate) fn turned_off_ahead(
+    config: &Config,
+    pipeline: &Pipeline,
+    frontier: &Checkpoint,
+) -> Option<PathBuf> {
+    let folder = folder(config, pipeline);
+    if pipeline.is_journaled() || !holds_any(&folder) {
+        return None;
+    }
+    let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
+    let end = end(&disk, &keys(pipeline).ok()?).ok()??;
+    end.iter()
+        .any(|(partition, at)| frontier.names(partition) && at > frontier.get(partition))
+        .then_some(folder)
+}
+
+fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
+    if driftless_journal::list(disk)?
+        .iter()
+        .all(|segment| segment.last < segment.first)
+    {
+        return Ok(None);
+    }
+    let through = Reader::settled(&**disk);
+    past::find_point(disk, keys, &past::Bound::End, through).map(|place| Some(place.at))
+}
+
+/// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
+/// those chosen with `-p`.
+pub(crate) fn unread(config: &Config) -> Vec<Log> {
+    let read: Vec<String> = config
+        .sources()
+        .filter(|one| one.is_journaled())
+        .map(|one| one.reader)
+        .collect();
+    let mut names: Vec<String> = std::fs::read_dir(&config.state_dir)
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .filter(|name| !read.contains(name))
+        .collect();
+    names.sort_unstable();
+    let log = |(name, folder): (String, PathBuf)| {
+        let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
+        Log {
+            name,
+            pipelines: Vec::new(),
+            folder,
+            disk,
+            keys: Keys::default(),
+            download: None,
+        }
+    };
+    let journals = |name: String| {
+        StateDir::new(&config.state_dir, &name)
+            .journals()
+            .into_iter()
+            .map(move |folder| (name.clone(), folder))
+    };
+    names
+        .into_iter()
+        .flat_map(journals)
+        .filter(|(_, folder)| holds_any(folder))
+        .map(log)
+        .collect()
+}
+
+/// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
+pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -> Vec<Finding> {
+    if !pipeline.is_journaled() {
+        return Vec::new();
+    }
+    let keys = match keys(pipeline) {
+        Ok(keys) => keys,
+        Err(error) => return vec![Finding::new(Level::Error, error.to_string(), "")],
+    };
+    let expected = check::Expected {
+        max_bytes: pipeline.journal.max_bytes,
+        snapshot_every: pipeline.journal.snapshot_every.map(micros),
+        now: wall_clock(),
+    };
+    let folder = folder(config, pipeline);
+    let mut found = check::check(&folder, &keys, expected);
+    if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
+        let advice = "on a quiet day, set `key` in `journal` to `openssl rand -hex 32`; the history then begins anew";
+        found.push(Finding::warning(
+            "the journal holds the cluster's private keys, and is not encrypted",
+            advice,
+        ));
+    }
+    if pipeline.src.traits().is_billed && expected.snapshot_every.is_some() {
+        let what = "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";
+        let advice =
+            "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
+        found.push(Finding::new(Level::Note, what, advice));
+    }
+    found
+}
+
+fn micros(duration: std::time::Duration) -> Micros {
+    Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
+}
+
+/// Whether a folder holds a segment of a journal.
+fn holds_any(folder: &Path) -> bool {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.into_iter().any(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|ending| ending == "segment")
+    })
+}
+
+fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
+    let parse = |text: &driftless_core::yaml::Secret| {
+        Key::parse(text.reveal()).map_err(|error| {
+            error.during(format!("read the keys in `journal` of {}", pipeline.name))
+        })
+    };
+    let mut keys = match &pipeline.journal.key {
+        Some(key) => Keys::new(parse(key)?),
+        None => Keys::default(),
+    };
+    for old in &pipeline.journal.old_keys {
+        keys = keys.with_old(parse(old)?);
+    }
+    Ok(keys)
+}
+
+/// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
+pub(crate) fn unchosen_readers<'p>(
+    config: &Config,
+    pipeline: &'p Pipeline<impl Destination>,
+) -> Vec<&'p str> {
+    let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
+    let readers = if pipeline.is_journaled() {
+        &pipeline.shares[..]
+    } else {
+        &[]
+    };
+    readers
+        .iter()
+        .map(String::as_str)
+        .filter(is_unchosen)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the MiB of one share in a configuration with 120 MiB of `memory`.
+    fn memory(pipelines: &str) -> usize {
+        let text = format!("memory: 120MiB\npipelines:\n{pipelines}");
+        let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
+        memory_share(&config) >> 20
+    }
+
+    #[test]
+    fn repeated_full_table_reads_are_reported() {
+        let site = tempfile::tempdir().unwrap();
+        let told = |layout: &str, journal: &str| {
+            let table = |name: &str| {
+                format!("{{ type: dynamodb, region: r, table_name: {name}, layout: {layout} }}")
+            };
+            let state = site.path().display();
+            let text = format!(
+                "state_dir: {state}\njournal: {{ {journal} }}\nsrc: {}\ndst: {}\n",
+                table("one"),
+                table("two")
+            );
+            let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
+            let found = findings(&config, &config.pipelines[0]);
+            found.iter().any(|finding| {
+                finding
+                    .what
+                    .contains("reads the whole table every `snapshot_every`")
+            })
+        };
+        assert!(told("teleport", "retain: 24h"));
+        assert!(!told("teleport", "snapshot_every: never"));
+        assert!(!told("teleport", "enabled: false"));
+        assert!(
+            !told("raw", "retain: 24h"),
+            "a raw table has no snapshots by default"
+        );
+        assert!(told("raw", "snapshot_every: 24h"));
+    }
+
+    #[test]
+    fn pipelines_and_readers_share_the_memory_limit() {
+        let to = |name: &str| format!("dst: {{ type: sqlite, path: /nowhere/{name} }}");
+        let file = format!(
+            "  - {{ name: a, src: {{ type: sqlite, path: /nowhere/src }}, {} }}\n",
+            to("a")
+        );
+        assert_eq!(
+            memory(&file),
+            60,
+            "a SQLite source is always read through the journal"
+        );
+        let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
+        let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
+        assert_eq!(
+            memory(&alone.replace("name: a,", "name: a, journal: { enabled: false },")),
+            120,
+            "without a journal there is no reader"
+        );
+        let two = format!(
+            "{alone}  - {{ name: b, reader: a, {database}, {} }}\n",
+            to("b")
+        );
+        assert_eq!(memory(&two), 40, "both pipelines share one reader");
+    }
+}

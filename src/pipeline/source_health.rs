@@ -1,0 +1,83 @@
+//! Finds out whether a source is still what its replica was made from.
+
+use driftless_core::error::Result;
+use driftless_core::model::PipelineRecord;
+use driftless_core::pages::any_row;
+use driftless_engine::admit::Fact;
+use driftless_engine::preflight;
+use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+use crate::pipeline::route::Route;
+use crate::pipeline::{probe, work};
+
+/// What `promote` has found at the source. Only a healthy source is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// It answers, nothing writes to it, and it shows no sign of harm.
+    #[default]
+    Healthy,
+    /// Something still writes to it.
+    Written,
+    /// It does not answer, or refuses driftless.
+    Silent,
+    /// It holds nothing.
+    Empty,
+    /// It holds another cluster, or is another database than the one that was copied.
+    OtherCluster,
+    /// It has lost authorities, or fails its own integrity check.
+    Damaged,
+    /// It has gone back in time.
+    RolledBack,
+}
+
+impl Source {
+    /// Returns the rest of a sentence that begins with "the source".
+    pub(crate) fn describe(self, detail: Option<&str>) -> String {
+        let state = match self {
+            Self::Healthy => "is healthy",
+            Self::Written => "is still being written",
+            Self::Silent => "does not answer",
+            Self::Empty => "is empty",
+            Self::OtherCluster => "is not the one that was copied",
+            Self::Damaged => "is damaged",
+            Self::RolledBack => "was rolled back",
+        };
+        detail.map_or_else(|| state.to_owned(), |detail| format!("{state}: {detail}"))
+    }
+}
+
+/// Returns the state of a source that is no longer what its replica was made from, and the evidence.
+pub(crate) async fn harm(
+    config: &Config,
+    route: &Route,
+) -> Result<Option<(Source, Option<String>)>> {
+    harm_since(config, route, probe::inspect(route).await?.as_ref()).await
+}
+
+/// The same for a replica with this `record`.
+pub(crate) async fn harm_since(
+    config: &Config,
+    route: &Route,
+    record: Option<&PipelineRecord>,
+) -> Result<Option<(Source, Option<String>)>> {
+    let Some(fact) = preflight::distrust(&work::observer(route, config), record).await? else {
+        return Ok(None);
+    };
+    Ok(Some(match fact {
+        Fact::DamagedSource(why) => (Source::Damaged, Some(why)),
+        Fact::RolledBack(sign) => (Source::RolledBack, Some(sign)),
+        Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => (
+            Source::Damaged,
+            Some("it has lost the cluster's name".to_owned()),
+        ),
+        Fact::ClusterGone | Fact::EmptySource => (Source::Empty, None),
+        _ => (
+            Source::OtherCluster,
+            route
+                .is_cluster()
+                .then(|| "it holds another cluster".to_owned()),
+        ),
+    }))
+}

@@ -1,0 +1,257 @@
+//! `verify`: compares both sides. With `--repair`, first lets the owner of the pipeline correct the copy.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{self, Unseen, time};
+use driftless_core::pages::any_row;
+use driftless_core::source::{Evidence, Feed};
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::admit::{Fact, admit};
+use driftless_engine::clock::RealClock;
+use driftless_engine::diff::compare::Difference;
+use driftless_engine::diff::verify;
+use driftless_engine::plan;
+use driftless_engine::status::StatusHandle;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, Pipeline};
+use crate::pipeline::control::{self, Process, REPAIR_STOPPED, Request};
+use crate::pipeline::outcome::Verified;
+use crate::pipeline::route::Route;
+use crate::pipeline::view::positions;
+use crate::pipeline::{copy, hold, owner, probe, remote_head, work};
+
+/// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Pause between two checks whether the destination is complete.
+const POLL: Duration = Duration::from_millis(20);
+
+/// A key in which the sides differ: its table (empty in key-value layouts), the key, and the difference.
+type Sample = (String, Vec<u8>, Difference);
+
+/// Compares both sides of a pipeline. Returns the result and at most `show` differing keys.
+///
+/// # Errors
+/// When a side cannot be read, or the copy could not be repaired.
+pub(crate) async fn verify(
+    config: &Config,
+    pipeline: &Pipeline,
+    repair: bool,
+    show: usize,
+) -> Result<Verified> {
+    let begun = Instant::now();
+    let repaired = if repair {
+        Box::pin(repair_copy(config, pipeline)).await?
+    } else {
+        0
+    };
+    // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
+    let route = Route::open(config, pipeline)?;
+
+    let frontier = probe::inspect(&route)
+        .await?
+        .map(|record| record.frontier())
+        .unwrap_or_default();
+    let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
+    let feed = match control::status(&route.local, route.timing.limits.status).await {
+        Ok(Process::Answers(view)) => view.feed,
+        _ => None,
+    };
+    // The replica may then only be behind, and waiting for a head would not help.
+    let is_unconfirmed = feed.is_some_and(|feed| feed.evidence == Evidence::Unconfirmed);
+    let sides = verify::Sides {
+        pipeline: route.id.clone(),
+        mode: route.mode(),
+        is_key_value: route.is_cluster(),
+        head: Box::new(move || {
+            Box::pin(remote_head::head(
+                Arc::clone(&source),
+                local.clone(),
+                frontier.clone(),
+            ))
+        }),
+        source_store: Arc::clone(&route.source.store),
+        sink: Arc::clone(&route.sink.sink),
+        sink_store: Arc::clone(&route.sink.store),
+        append_only: route.append_only.clone(),
+        converter: Arc::clone(&route.converter),
+        clock: Arc::new(RealClock::default()),
+        patience: pipeline.lag_budget + feed.map(Feed::delay).unwrap_or_default(),
+        live: probe::is_running(&route).await?,
+    };
+
+    let verdict = verify::verify(&sides, show).await?;
+    let mut unseen = verdict.refused.clone();
+    unseen.extend(route.unseen(true).await?);
+    if pipeline.is_audit()
+        && verdict.compared == 0
+        && !any_row(&*route.source.store, |_| Ok(true)).await?
+        && any_row(&*route.whole_sink, |_| Ok(true)).await?
+    {
+        let emptied = Unseen::new(
+            "the source is empty, but the replica holds events; check `src`",
+            "",
+        );
+        unseen.push(Unseen {
+            is_requested: true,
+            ..emptied
+        });
+    }
+    let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
+    let count = verdict.differences() + rows;
+    let verified = Verified {
+        name: pipeline.name.clone(),
+        equal: count == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
+        live: verdict.live,
+        compared: verdict.compared,
+        missing: verdict.missing,
+        extra: verdict.extra,
+        different: verdict.different + rows,
+        kept_removed: verdict.kept_removed,
+        kept_changed: verdict.kept_changed,
+        unsettled: verdict.unsettled,
+        repaired,
+        left_out: verdict.left_out,
+        unseen: unseen.into_iter().map(|unseen| unseen.what).collect(),
+        samples: verdict.samples.iter().map(shown).collect(),
+        head: positions(&verdict.head),
+        seconds: begun.elapsed().as_secs_f64(),
+    };
+    // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
+    let at = time(sides.clock.wall());
+    let found = format!(
+        "a comparison at {at} found that the replica differs from the source (rows: {count})"
+    );
+    if count == 0 || !is_unconfirmed {
+        route
+            .local
+            .save_differences(&route.sides(), (count > 0).then_some(&found));
+    }
+    if verified.equal && route.refuse_other_sides().is_ok() {
+        route
+            .local
+            .note(|state| state.verified = Some(sides.clock.wall()));
+    }
+    Ok(verified)
+}
+
+/// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
+/// Otherwise this process claims the pipeline.
+async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
+    let mut route = Route::open(config, pipeline)?;
+    let held = hold::pending(&route)
+        .await?
+        .map(|hold| Fact::Held(hold.to_string()));
+    admit(&format!("repair {}", route.id), held, config.permissions)?;
+    let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
+    if let Some(answer) = waiting(
+        "the running process to compare both sides and repair the replica",
+        repaired,
+    )
+    .await?
+    {
+        let other = "cannot ask the running process for a repair: it runs another version of driftless; restart it";
+        return answer["repaired"]
+            .as_u64()
+            .ok_or_else(|| Error::corrupt(other));
+    }
+    let Some(ownership) = owner::acquire(&route.local)? else {
+        return Err(Error::transient(format!(
+            "cannot repair {}: another process of this machine runs a pipeline of this name and does not answer; {}",
+            route.id,
+            route.local.lock_advice()
+        )));
+    };
+    route.keep_lanes().await?;
+    let stop = CancellationToken::new();
+    let (requests, mut repairs) = mpsc::channel(1);
+    let owner = ownership.owner().clone();
+    let shared = StatusHandle::new(&pipeline.name);
+    let record = probe::inspect(&route).await?;
+    let mut work = work::pipeline(&route, config, owner, shared.clone(), stop.clone());
+    if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
+        // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
+        // reads.
+        work.settings.permissions.starts_with_diff = true;
+        let copied = copy::once(work, &route).await?;
+        return Ok(copied.map_or(0, |copied| copied.written + copied.removed));
+    }
+    let (asked, answer) = oneshot::channel();
+    requests
+        .send(asked)
+        .await
+        .map_err(|_| Error::bug("cannot ask for a repair"))?;
+    let mut running = std::pin::pin!(work.run(&mut repairs));
+    let gone = || Error::transient(REPAIR_STOPPED);
+    let answer = tokio::select! {
+        result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+        answer = answer => answer,
+    };
+    // If the pipeline drops the request, it is about to end with the reason, or to hold.
+    let Ok(tally) = answer else {
+        stop.cancel();
+        return Err(running.await.err().unwrap_or_else(gone));
+    };
+    if tally.is_ok() {
+        // Wait until the destination has recorded that the copy is complete. If the source is lost, `promote` needs
+        // that record.
+        let whole = async {
+            while !shared.get().consistent {
+                hold::refuse_held(&shared.get())?;
+                tokio::time::sleep(POLL).await;
+            }
+            Result::Ok(())
+        };
+        tokio::select! {
+            result = &mut running => return Err(result.err().unwrap_or_else(gone)),
+            whole = waiting("the replica to catch up with the source", whole) => whole?,
+        }
+    }
+    stop.cancel();
+    running.await?;
+    tally.map(|tally| tally.repaired())
+}
+
+/// Returns the kind of a difference, and its key as text with the secret parts hidden.
+fn shown((table, key, difference): &Sample) -> (&'static str, String) {
+    let what = match difference {
+        Difference::Missing => "missing",
+        Difference::Different => "different",
+        Difference::Extra => "extra",
+    };
+    // The name of a sequence is not secret.
+    let shown = match table.strip_prefix('!') {
+        Some(table) => format!("{table} {}", String::from_utf8_lossy(key)),
+        None => model::shown(table, key),
+    };
+    (what, shown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn differing_key_is_shown_without_its_token() {
+        let sample = (
+            String::new(),
+            b"/tokens/planted-token".to_vec(),
+            Difference::Missing,
+        );
+        let (what, shown) = shown(&sample);
+        assert_eq!(what, "missing");
+        assert!(
+            !shown.contains("planted-token") && shown.starts_with("/tokens/…"),
+            "{shown}"
+        );
+        let node = (
+            String::new(),
+            b"/nodes/default/abc".to_vec(),
+            Difference::Extra,
+        );
+        assert!(super::shown(&node).1.starts_with("/nodes/default/…"));
+    }
+}

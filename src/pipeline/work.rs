@@ -1,0 +1,168 @@
+//! Builds a runnable pipeline from an opened [`Route`], for `run`, `clone` and `verify --repair`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Owner;
+use driftless_engine::admit::Permissions;
+use driftless_engine::clock::RealClock;
+use driftless_engine::lane::host::ThreadHost;
+use driftless_engine::pipeline::{Keep, Pipeline, Settings};
+use driftless_engine::reason::Reason;
+use driftless_engine::status::{Phase, StatusHandle};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, Snapshot};
+use crate::pipeline::owner::{self, Ownership};
+use crate::pipeline::replaced::Replaced;
+use crate::pipeline::route::Route;
+use crate::pipeline::shared::memory_share;
+use crate::state_dir::StateDir;
+
+/// Pause between two attempts to take a lock that another process holds.
+const LOCK_POLL: Duration = Duration::from_millis(500);
+
+/// The two ways in which running pipelines are told to end.
+#[derive(Clone)]
+pub(crate) struct Stops {
+    /// Cancelled when the process ends. The pipelines finish their writes, and clean up at the source.
+    pub process: CancellationToken,
+    /// Cancelled then, and when they make way for a command or for other pipelines.
+    pub term: CancellationToken,
+}
+
+impl Stops {
+    pub(crate) fn below(process: &CancellationToken) -> Self {
+        Self {
+            process: process.clone(),
+            term: process.child_token(),
+        }
+    }
+}
+
+/// Builds a pipeline that follows the source of an opened route.
+pub(crate) fn pipeline(
+    route: &Route,
+    config: &Config,
+    owner: Owner,
+    status: StatusHandle,
+    stop: CancellationToken,
+) -> Pipeline {
+    let (configured, given) = (&route.pipeline, config.permissions);
+    let starts_with_diff = given.starts_with_diff || configured.snapshot == Snapshot::Diff;
+    Pipeline {
+        settings: Settings {
+            id: route.id.clone(),
+            owner,
+            scope: route.scope.clone(),
+            memory: memory_share(config),
+            parallel: configured.parallel,
+            mode: route.mode(),
+            // The operator has chosen a past state from a journal.
+            brake: configured.brake.filter(|_| route.whole_source.is_some()),
+            isolates_tables: !(route.is_cluster() || configured.is_audit())
+                && route.whole_source.is_some()
+                && (route.source.slot.is_some() || route.sink.database.is_some()),
+            permissions: Permissions {
+                force: given.force || configured.force,
+                prune: given.prune || configured.prune,
+                starts_with_diff,
+                ..given
+            },
+            timing: config.timing,
+        },
+        source: Arc::clone(&route.source.source),
+        source_store: Arc::clone(&route.source.followed),
+        // A past state from a journal has no `whole_source`, and no identity.
+        source_identity: route
+            .whole_source
+            .is_some()
+            .then(|| Arc::clone(&route.source.inspector)),
+        sink: Arc::clone(&route.sink.sink),
+        sink_store: Arc::clone(&route.sink.followed),
+        append_only: route.append_only.clone(),
+        converter: Arc::clone(&route.converter),
+        guard: Some(Arc::new(route.guard())),
+        demotion: route
+            .enrollment()
+            .map(|enrollment| Arc::new(enrollment) as _),
+        control: route.sink.control.clone(),
+        replaced: replaced(route).filter(|_| starts_with_diff),
+        clock: Arc::new(RealClock::default()),
+        host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
+        status,
+        stop,
+    }
+}
+
+/// Builds a pipeline whose checks a command runs, without ever starting it.
+pub(crate) fn observer(route: &Route, config: &Config) -> Pipeline {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
+    pipeline(
+        route,
+        config,
+        owner,
+        StatusHandle::new(&route.pipeline.name),
+        CancellationToken::new(),
+    )
+}
+
+/// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
+/// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
+pub(crate) fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
+    Some(Arc::new(Replaced::new(&route.local, route.codecs.clone()?)))
+}
+
+/// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and
+/// waits.
+///
+/// # Errors
+/// Stopped, if told to stop while it waits. Config, if the state directory cannot be used.
+pub(crate) async fn own(
+    local: &StateDir,
+    status: &StatusHandle,
+    stop: &CancellationToken,
+) -> Result<Ownership> {
+    let mut waits = false;
+    loop {
+        if let Some(ownership) = owner::acquire(local)? {
+            if waits {
+                status.update(|status| (status.phase, status.reason) = (Phase::Starting, None));
+            }
+            return Ok(ownership);
+        }
+        if !waits {
+            waits = true;
+            let (id, advice) = (status.get().name, local.lock_advice());
+            tracing::warn!(
+                pipeline = %id,
+                "another process of this machine runs a pipeline of this name; standing by; {advice}"
+            );
+            status.update(|status| {
+                status.phase = Phase::Passive;
+                status.reason = Some(Reason::Locked(advice));
+            });
+        }
+        stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL))
+            .await
+            .ok_or_else(Error::stopped)?;
+    }
+}
+
+/// Runs `work`, which ends soon after `halt` is cancelled. Cancels `halt` if `event` happens first, and returns its
+/// value too.
+pub(crate) async fn halt_on<T, E>(
+    event: impl Future<Output = E>,
+    halt: &CancellationToken,
+    work: impl Future<Output = T>,
+) -> (T, Option<E>) {
+    let mut work = Box::pin(work);
+    let happened = tokio::select! {
+        biased;
+        done = &mut work => return (done, None),
+        happened = event => happened,
+    };
+    halt.cancel();
+    (work.await, Some(happened))
+}

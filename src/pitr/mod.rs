@@ -1,0 +1,7 @@
+//! Point-in-time recovery: finds a moment in a journal, and writes its state or its changes to a destination.
+
+pub(crate) mod journal;
+pub(crate) mod past;
+pub(crate) mod replay;
+pub(crate) mod restore;
+mod test_cluster;

@@ -1,0 +1,214 @@
+//! `restore`: reads a past state of a source from the journal, and writes it into an empty destination.
+//!
+//! The command writes the newest snapshot that was complete at the requested moment, and then the changes after that
+//! snapshot. It stops just before the first transaction that was committed after the requested moment.
+
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{HistoryRange, commit_time};
+use driftless_core::store::Store as _;
+use driftless_engine::status::StatusHandle;
+use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, Survey, base, survey};
+use driftless_journal::{Coverage, Disk, Keys, Reader, Snapshot, TableDifferences, snapshots};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, Pipeline};
+use crate::pipeline::outcome::Restored;
+use crate::pipeline::route::Route;
+use crate::pipeline::shared::Log;
+use crate::pipeline::view::positions;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::{PastRun, seek};
+
+/// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
+/// stopped.
+///
+/// # Errors
+/// Config, if that state cannot be restored, or if the destination is not empty. Corrupt, if the journal is damaged.
+/// PositionLost, if the journal has a gap.
+pub(crate) async fn restore(
+    config: &Config,
+    pipeline: &Pipeline,
+    log: &Log,
+    at: &Bound,
+    force: bool,
+    status: StatusHandle,
+    stop: CancellationToken,
+) -> Result<Option<Restored>> {
+    let work = PastRun::new(config, pipeline, log, "restore", force)?;
+    // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
+    let end = log
+        .complete()
+        .filter(|_| matches!(at, Bound::End))
+        .map(Bound::Time);
+    let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
+    let (covers, begins) = match work.unfinished(&request).await? {
+        Some(covers) => (covers, false),
+        None => (find(&work, at, request).await?, true),
+    };
+    let is_proven = match at {
+        Bound::Time(time) => Some(*time) <= log.complete(),
+        at => matches!(at, Bound::End),
+    };
+    if !covers.later && !is_proven {
+        tracing::warn!(
+            %at,
+            "the journal may end before the requested time, so the restored state may lack the last changes"
+        );
+    }
+    let Opened {
+        found,
+        snapshot,
+        pages,
+        past,
+        route,
+        needs,
+    } = open(&work, &covers).await?;
+    let (own, next) = work
+        .reading(move |disk, keys| table_differences(disk, keys, &snapshot))
+        .await?;
+    let next = log
+        .download
+        .as_ref()
+        .map_or(next, |download| download.next_tables.clone());
+    work.admit(&route, &covers, begins).await?;
+    if work.may_hold_data {
+        tracing::warn!("the restore keeps items that only the destination has");
+    }
+    let done = work.run(route, &past, needs, status, stop).await?;
+    Ok(done.then(|| Restored {
+        name: pipeline.name.clone(),
+        at: at.to_string(),
+        snapshot: snapshot.id,
+        snapshot_ended: commit_time(snapshot.ended_at),
+        items: pages.items(),
+        changes: found.changes,
+        last: found.last,
+        // The positions of a download mean nothing outside it.
+        place: if log.download.is_none() {
+            positions(&covers.end)
+        } else {
+            String::new()
+        },
+        later: covers.later,
+        left_out: own.left_out,
+        dropped: own.dropped,
+        altered: [next.altered, next.dropped].concat(),
+    }))
+}
+
+/// Returns how the tables of `snapshot` differ from those before, and the same for the next snapshot, if there is one.
+fn table_differences(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    snapshot: &Snapshot,
+) -> Result<(TableDifferences, TableDifferences)> {
+    let next = snapshots(disk, keys)?
+        .into_iter()
+        .find(|next| next.id > snapshot.id);
+    // Damage after the restored moment is no reason to fail.
+    let next = next
+        .and_then(|next| Coverage::read(disk, keys, &next).ok())
+        .unwrap_or_default();
+    Ok((
+        Coverage::read(disk, keys, snapshot)?.differences,
+        next.differences,
+    ))
+}
+
+/// A restore that is ready to run.
+pub(crate) struct Opened {
+    found: Survey,
+    snapshot: Snapshot,
+    pub pages: Pages,
+    pub past: Arc<Past>,
+    pub route: Route,
+    /// The first frame that the journal must keep.
+    pub needs: u64,
+}
+
+/// Reads the snapshot and the changes once to check them, and opens a route to the destination.
+pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Opened> {
+    let (span, number) = (work.span(covers), covers.snapshot);
+    let (found, pages, snapshot) = work
+        .reading(move |disk, keys| {
+            let found = survey(&span)?;
+            let snapshot = snapshots(disk, keys)?
+                .into_iter()
+                .find(|snapshot| Some(snapshot.id) == number);
+            let gone = || {
+                Error::position_lost(
+                    "the journal no longer has the snapshot with which this restore began",
+                )
+            };
+            let snapshot = snapshot.ok_or_else(gone)?;
+            let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
+            Ok((found, pages, snapshot))
+        })
+        .await?;
+    let past = Past::new(work.span(covers), Speed::Max);
+    let tables = pages.tables().await?;
+    let route = work.route(Arc::clone(&past), Arc::new(pages.clone()), &tables, covers)?;
+    let needs = found.needs.min(snapshot.began);
+    Ok(Opened {
+        found,
+        snapshot,
+        pages,
+        past,
+        route,
+        needs,
+    })
+}
+
+/// Finds the snapshot and the end of the changes in the journal as it is now.
+pub(crate) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<HistoryRange> {
+    let at = at.clone();
+    let found = work.reading(move |disk, keys| {
+        let through = Reader::settled(&**disk);
+        let end = seek(&at, disk, keys, through)?;
+        let base = end
+            .as_ref()
+            .map(|end| base(disk, keys, &at.resolve(disk, keys)?, end))
+            .transpose()?
+            .flatten();
+        match (base, end) {
+            (Some(base), Some(end)) => Ok((base, end)),
+            _ => Err(unrestorable(disk, keys, &at)?),
+        }
+    });
+    let (
+        base,
+        RecoveryPoint {
+            at: end,
+            has_more: later,
+            ..
+        },
+    ) = found.await?;
+    let (begin, whole) = (base.begin, base.whole);
+    Ok(HistoryRange {
+        request,
+        snapshot: Some(base.snapshot.id),
+        begin,
+        frame: base.snapshot.began,
+        whole,
+        end,
+        later,
+    })
+}
+
+/// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
+fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
+    let oldest: Option<Snapshot> = snapshots(disk, keys)?
+        .into_iter()
+        .min_by_key(|snapshot| snapshot.ended_at);
+    let Some(from) = oldest.and_then(|snapshot| commit_time(snapshot.ended_at)) else {
+        return Ok(Error::config(
+            "the journal holds no complete snapshot, so nothing can be restored; `journal.snapshot_every` sets whether \
+             `run` takes snapshots, and how often",
+        ));
+    };
+    Ok(Error::config(format!(
+        "{at} is out of range; the journal can restore any moment from {from} on"
+    )))
+}

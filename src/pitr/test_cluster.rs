@@ -1,0 +1,144 @@
+//! The first half of `replay --test-cluster`: gives a test cluster the state at which the replay begins.
+//!
+//! Every refusal comes before the first write. This half is short and may be repeated, so it never resumes.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, HistoryRange, Op};
+use driftless_core::pages::each_row;
+use driftless_core::telemetry::waits::waiting;
+use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::status::StatusHandle;
+use driftless_journal::Reader;
+use driftless_journal::past::Pages;
+use driftless_teleport::test_cluster::Comparison;
+use tokio_util::sync::CancellationToken;
+
+use crate::pipeline::route::Route;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::PastRun;
+use crate::pitr::restore;
+
+impl PastRun<'_> {
+    /// Returns the range of an unfinished run, if it has the same request and the same filters.
+    pub(crate) async fn resumable(&self, request: &str) -> Result<Option<HistoryRange>> {
+        let record = self
+            .config
+            .open_sink(self.configured)?
+            .sink
+            .inspect(&self.id)
+            .await?;
+        let covers = record
+            .filter(|record| record.scope.extent == self.filter())
+            .and_then(|record| record.scope.history);
+        Ok(covers
+            .map(|covers| *covers)
+            .filter(|covers| covers.request == request))
+    }
+
+    /// Restores the state at `at` beside the test cluster's own items. Returns false if told to stop before the end.
+    ///
+    /// # Errors
+    /// Config, if the destination is no test cluster, or if a `field` matches nothing. Those of a restore.
+    pub(crate) async fn fill_test_cluster(
+        &self,
+        at: &Bound,
+        stop: CancellationToken,
+    ) -> Result<bool> {
+        let covers = restore::find(self, at, format!("restore --at {at}")).await?;
+        let restore::Opened {
+            pages,
+            past,
+            route,
+            needs,
+            ..
+        } = restore::open(self, &covers).await?;
+        let comparison = self.compare(&route, &pages).await?;
+        let is_production =
+            comparison.is_same_cluster() || self.is_source_or_replica(&route, &covers).await?;
+        admit(
+            &self.attempt(),
+            is_production.then_some(Fact::NoTestCluster),
+            Permissions::default(),
+        )?;
+        let leftovers = comparison.leftovers().map_err(|why| self.refusal(why))?;
+        self.refuse_live(&route).await?;
+        self.reset(&route, &leftovers).await?;
+        let filling = Box::pin(self.run(
+            route,
+            &past,
+            needs,
+            StatusHandle::new(&self.configured.name),
+            stop,
+        ));
+        waiting("the test cluster to take the first state", filling).await
+    }
+
+    async fn compare(&self, route: &Route, snapshot: &Pages) -> Result<Comparison> {
+        let [of_source, of_sink] = route.codecs()?.clone();
+        let mut comparison = Comparison::new(&self.configured.rules)?;
+        each_row(&*route.whole_sink, |row| {
+            comparison.destination(row, &*of_sink)
+        })
+        .await?;
+        each_row(snapshot, |row| comparison.snapshot(row, &*of_source)).await?;
+        let changes = move |found: &mut Comparison, batch: &Batch| {
+            batch.rows().for_each(|row| found.change(row, &*of_source))
+        };
+        let (comparison, unread) = self
+            .log
+            .clone()
+            .fold(Reader::at_beginning, comparison, changes)
+            .await?;
+        if let Some(error) = unread {
+            tracing::warn!(%error, "cannot read the whole history; items of an earlier replay may stay");
+        }
+        Ok(comparison)
+    }
+
+    /// Abandons an unfinished replay, and deletes `keys` from the destination.
+    async fn reset(&self, route: &Route, keys: &[Vec<u8>]) -> Result<()> {
+        let (ownership, sink) = (self.own()?, &route.sink.sink);
+        let forget = async || match sink.inspect(&self.id).await? {
+            Some(record) => sink.forget(&self.id, &record).await,
+            None => Ok(()),
+        };
+        forget().await?;
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let (pipeline, owner, scope) = (
+            self.id.clone(),
+            ownership.owner().clone(),
+            route.scope.clone(),
+        );
+        let claim = Claim {
+            pipeline,
+            lane: 0,
+            owner,
+            scope,
+            seen_epoch: None,
+            seen_commit: None,
+            foreign: true,
+        };
+        let (lane, mut writer) = sink.claim(&claim).await?;
+        for (number, keys) in (lane.number + 1..).zip(keys.chunks(sink.limits().changes)) {
+            let mut rows = Batch::unpooled();
+            let table = rows.table(&Arc::default());
+            keys.iter()
+                .for_each(|key| rows.push(Op::Delete, false, table, key, b"", 0));
+            let changes = Changes::of(&Arc::new(rows));
+            writer
+                .commit(Arc::new(Commit {
+                    number,
+                    changes,
+                    forget: Vec::new(),
+                    upto: Checkpoint::default(),
+                }))
+                .await?;
+        }
+        drop(writer);
+        forget().await
+    }
+}
