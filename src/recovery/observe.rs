@@ -7,7 +7,7 @@ use std::time::Duration;
 use driftless_core::control::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Hold;
+use driftless_core::model::{Damage, Hold};
 use driftless_core::pages::any_row;
 use driftless_lifecycle::{
     Action, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides, PrimaryClaim,
@@ -36,6 +36,8 @@ pub(crate) struct ClusterView {
 struct SiteAnswer {
     reading: SiteReading,
     receipts: BTreeMap<String, Value>,
+    /// Whether it has the hold of a rewind.
+    is_rewinding: bool,
     /// Why there is no answer, if the site was asked.
     failure: Option<(Fault, String)>,
 }
@@ -56,6 +58,7 @@ impl SiteAnswer {
     const UNASKED: Self = Self {
         reading: SiteReading::Unreachable,
         receipts: BTreeMap::new(),
+        is_rewinding: false,
         failure: None,
     };
 
@@ -82,6 +85,10 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
     Ok(SiteAnswer {
         reading: reading_in(&control)?,
         receipts: control.receipts,
+        is_rewinding: control
+            .holds
+            .values()
+            .any(|hold| hold.damage == Damage::Rewind),
         failure: None,
     })
 }
@@ -453,6 +460,8 @@ impl ClusterView {
             // An application may empty its own tables.
             None if self.has_primary_record(site) => return Ok(SiteContent::Unknown),
             None => any_row(store, |_| Ok(true)).await?,
+            // A dump has brought back a rewind that was under way.
+            Some(_) if self.answers[site].is_rewinding && !self.has_primary_record(site) => false,
             Some(codec) => {
                 let found = read_authorities(store, &**codec).await?;
                 let expected = self

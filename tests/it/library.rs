@@ -61,6 +61,7 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     );
 
     let follower = replicator.clone();
+    let stops = stop.clone().drop_guard();
     let running = runtime.spawn(async move { follower.run(&stop).await });
     until("the replica follows", || state() == State::Following);
     let last = source.dump(now_us());
@@ -81,13 +82,14 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     };
     assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);
     promote(true).unwrap();
-    assert_eq!(
-        (
-            runtime.block_on(running).unwrap().unwrap_err().fault(),
-            state()
-        ),
-        (Fault::Transient, State::Promoted)
-    );
+    assert_eq!(state(), State::Promoted);
+    assert!(matches!(
+        runtime.block_on(replicator.gate()),
+        Ok(driftless::Gate::Open { .. })
+    ));
+    assert!(!running.is_finished());
+    drop(stops);
+    runtime.block_on(running).unwrap().unwrap();
     assert_same(
         &last,
         &SqliteDb::at(folder.path().join("dst")).dump(now_us()),

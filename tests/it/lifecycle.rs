@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use driftless::config::Keyring;
+use driftless::{Error, Permissions, Replicator, RestoreOptions, Side};
 use driftless_testkit::audit::{Kind, Log, events};
 use driftless_testkit::port;
 use driftless_testkit::program::{Finished, Running, Site, get};
@@ -523,6 +525,38 @@ fn a_stalled_replica_does_not_keep_the_process_from_making_way() {
     assert!(promote.ended(PATIENCE).success(), "{}", pod.log());
     assert!(has(b, "/backlog"));
     outlives_promotion(pod, running);
+}
+
+#[test]
+fn a_program_backs_up_restores_and_forgets() {
+    let all = Installation::new("program").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let mut config = driftless::config::load(&pod.config()).unwrap();
+    config.timing = driftless_testkit::timing::timing();
+    let replicator = Replicator::new(config).unwrap();
+    let identity = std::fs::read_to_string(pod.folder().join("identity")).unwrap();
+    let restore = RestoreOptions {
+        to: Side::Sink,
+        at: None,
+        identity: Keyring::of_identities(&identity),
+        permissions: Permissions::default(),
+    };
+
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        replicator.back_up().await.unwrap();
+        put(a, "/lost");
+        assert_eq!(replicator.restore(restore).await.unwrap().timeline, 2);
+        assert_eq!((roles(b), has(b, "/lost")), (ROLES, false));
+
+        replicator.failback().await.unwrap();
+        let declined = replicator
+            .forget(|journals| Err(Error::config(format!("{} journal", journals.len()))))
+            .await;
+        assert_eq!(declined.unwrap_err().to_string(), "1 journal");
+        replicator.forget(|_| Ok(())).await.unwrap();
+    });
+    all.assert_equal();
+    assert_eq!(gate(pod), Some(0), "the sites keep their records");
 }
 
 fn audit_logs() -> [Log; 2] {

@@ -465,11 +465,7 @@ fn last_changes_remove_the_authorities(brake: bool) {
         source.put(item);
     });
     if brake {
-        assert_says(
-            &site.run("promote", &["--source-lost"]),
-            0,
-            &["these changes are left out"],
-        );
+        assert_says(&site.run("promote", &["--source-lost"]), 0, &["SET BACK"]);
         return assert_eq!(
             sink.query("select count(*) from kv where key like '/authorities/%'"),
             "2"

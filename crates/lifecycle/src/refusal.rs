@@ -151,7 +151,10 @@ impl Refusal {
                 "{} is the live backend already, and not with the state of {at}; auth servers may be using it",
                 named(*site)
             ),
-            Self::AfterDamage(at, hold) => format!("{at} is too late: by then, {}", hold.cause()),
+            Self::AfterDamage(at, hold) => format!(
+                "{at} is too late, because the damage had begun: {}",
+                hold.cause()
+            ),
             Self::Held(hold) => format!("the brake holds it, because {}", hold.cause()),
         }
     }

@@ -294,7 +294,15 @@ fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
     case.source.set(HOST, "planted-ransom");
     let hold = held(site);
     assert_says(
-        &site.run("promote", &["--at", &too_late, "--dry-run"]),
+        &site.run("promote", &["--at", &too_late]),
+        2,
+        &["is too late"],
+    );
+    assert_says(
+        &site.run(
+            "promote",
+            &["--at", &too_late, "--dry-run", "--accept-held"],
+        ),
         0,
         &["Teleport cannot read"],
     );
@@ -322,7 +330,7 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     assert_says(
         &site.run("promote", &["--source-lost"]),
         0,
-        &["12 users", "left out"],
+        &["12 users", "SET BACK"],
     );
     assert_same(&before, &case.sink.dump(now_us()));
 }

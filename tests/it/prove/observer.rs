@@ -226,8 +226,13 @@ fn locked<T>(db: &SqliteDb, work: impl FnOnce(&rusqlite::Connection) -> T) -> (T
     let mut counter = [0; 4];
     file.read_exact_at(&mut counter, 24).unwrap();
     let done = work(&connection);
+    // Each write of the control record is a transaction without data, and raises its version by one.
+    let version = "select json_extract(record, '$.version') from driftless_control";
+    let of_control: i64 = connection
+        .query_row(version, [], |row| row.get(0))
+        .unwrap_or(0);
     connection.execute_batch("commit").unwrap();
-    (done, u32::from_be_bytes(counter).into())
+    (done, i64::from(u32::from_be_bytes(counter)) - of_control)
 }
 
 /// Lets triggers record the hot keys from now on. Returns the change counter.

@@ -37,7 +37,10 @@ pub(crate) async fn wait(
 ) -> Result<bool> {
     let (pipeline, pool) = (claimed.pipeline, claimed.pool.clone());
     let epochs = claimed.epochs.clone();
-    if let (Some(control), Some(_)) = (&pipeline.control, pipeline.settings.brake) {
+    // The first claim has no earlier owner.
+    if let (Some(control), Some(_)) = (&pipeline.control, pipeline.settings.brake)
+        && epochs.iter().any(|epoch| *epoch > 1)
+    {
         waiting(HOLD, ControlRecord::fence_holds(&**control)).await?;
     }
     record(pipeline, &epochs, tripped).await?;

@@ -32,6 +32,8 @@ pub struct World {
     // No process sees the rest.
     /// The first record of each timeline.
     pub committed: Vec<(Site, Interned<SiteRecord>)>,
+    /// The timelines of which a `failback` could not know when it set out to overwrite their primary.
+    given_up: Vec<TimelineId>,
     /// How many of the disasters an operator has seen and accepted.
     accepted: u8,
     pub violation: Option<Violation>,
@@ -186,10 +188,8 @@ impl Question {
             _ => topology.direction().source.other(),
         };
         let evidence = Evidence {
-            content: BySite::from_fn(|site| match self.sites[site].map(|backend| backend.items) {
-                None => SiteContent::Unknown,
-                Some(Items::Wiped) => SiteContent::Lost,
-                Some(Items::Whole | Items::HalfWritten) => SiteContent::Intact,
+            content: BySite::from_fn(|site| {
+                self.sites[site].map_or(SiteContent::Unknown, |backend| backend.content())
             }),
             cluster: None,
             can_rewind: true,
@@ -224,6 +224,16 @@ impl Question {
 }
 
 impl Backend {
+    fn content(&self) -> SiteContent {
+        let is_rewinding = self.hold.is_some_and(|hold| hold.damage == Damage::Rewind)
+            && !self.record.is_some_and(|record| record.is_primary());
+        if self.items == Items::Wiped || is_rewinding {
+            SiteContent::Lost
+        } else {
+            SiteContent::Intact
+        }
+    }
+
     pub fn pending_hold(&self) -> Option<Interned<Hold>> {
         self.hold.filter(|hold| hold.accepted.is_none())
     }
@@ -353,6 +363,13 @@ impl World {
             return Ok(false);
         }
 
+        if request.0 == Command::Failback {
+            self.give_up_unknown(
+                machine,
+                plan.current.primary.site.other(),
+                &plan.current.timeline,
+            );
+        }
         self.timelines_begun += u8::from(plan.begins_timeline);
         self.machines[machine].process = Some(Process {
             request,
@@ -388,7 +405,13 @@ impl World {
         let (action, written) = &plan.actions[process.next];
 
         match *action {
-            Action::Record(site, _) => self.swap(process, site, (*written)?)?,
+            Action::Record(site, ref record) => {
+                self.swap(process, site, (*written)?)?;
+                // A failback copies what the operator has promoted.
+                if matches!(record.role(), Role::Replica(_)) {
+                    self.sites[site].disasters = self.sites[site.other()].disasters;
+                }
+            }
             Action::Inform(site, _) => self.swap(process, site, (*written)?).unwrap_or_default(),
             Action::Fence(site) => {
                 self.require_unchanged(process, site)?;
@@ -479,6 +502,23 @@ impl World {
             self.committed.push((site, record));
         }
         Some(())
+    }
+
+    fn give_up_unknown(&mut self, machine: usize, site: Site, followed: &Timeline) {
+        for (_, first) in self
+            .committed
+            .clone()
+            .iter()
+            .filter(|(primary, _)| *primary == site)
+        {
+            let timeline = first.timeline();
+            if !followed.supersedes(timeline)
+                && !self.can_know(machine, timeline)
+                && !self.given_up.contains(&timeline.id())
+            {
+                self.given_up.push(timeline.id());
+            }
+        }
     }
 
     /// Ends each other process that has claimed `site`.
@@ -584,7 +624,10 @@ impl World {
                 .committed
                 .iter()
                 .any(|(_, later)| later.timeline().supersedes(timeline));
-            *primary == site && !is_superseded && self.can_know(machine, timeline)
+            *primary == site
+                && !is_superseded
+                && !self.given_up.contains(&timeline.id())
+                && self.can_know(machine, timeline)
         })
     }
 
