@@ -18,7 +18,7 @@ DEMO := --locked --package driftless --no-default-features --features sqlite
 SEEDS ?= 1000
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far schema images book workflows prove-lab
+.PHONY: bench-far schema images book workflows prove-lab chaos
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -85,6 +85,9 @@ prove-lab: servers-long ## the lab's tutorial without containers (TELEPORT=/usr/
 
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
+
+chaos: servers ## COUNT=300 random sequences of disasters and recoveries (SEED=n or REPLAY='…' repeats one)
+	$(CARGO) test --locked --workspace --test chaos
 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh

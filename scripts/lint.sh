@@ -19,6 +19,8 @@ clippy() {
 if [ "${1:-}" != features ]; then
   cargo fmt --all --check
   clippy --workspace --all-targets --all-features
+  # "All targets" leaves out one with `test = false`.
+  clippy --workspace --test chaos --all-features
   exit
 fi
 clippy --package driftless --no-default-features

@@ -1,0 +1,310 @@
+//! A machine with the program: its file, its `state_dir`, and a supervisor for `run`.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use driftless_testkit::until::within;
+use driftless_testkit::{port, program, timing};
+use jiff::Timestamp;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+
+use crate::OPTIONS;
+
+/// Overrides of the tests' timing. On a busy machine these cause needless takeovers, which must do no harm.
+const TIMING: &str = "takeover=2s,owner_watch=700ms,leave=1s,stop_grace=2s,first_verify=3s,retry=500ms,listing=500ms";
+
+/// How long the supervisor waits between two starts.
+const RESTART_PAUSE: Duration = Duration::from_secs(2);
+
+/// How long the program waits for a site.
+#[derive(Clone, Copy)]
+pub enum Limits {
+    /// For an outage, in which it sits them out. A failure under these limits proves nothing.
+    Short,
+    Long,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CrashPoint {
+    Failpoint(&'static str),
+    AfterMillis(u64),
+}
+
+/// The file with all that a sequence did and saw.
+#[derive(Clone)]
+pub struct Transcript(pub PathBuf);
+
+impl Transcript {
+    pub fn note(&self, text: &str) {
+        let mut file = File::options()
+            .append(true)
+            .create(true)
+            .open(&self.0)
+            .unwrap();
+        writeln!(file, "{:.3} {}", Timestamp::now(), text.trim_end()).unwrap();
+    }
+}
+
+/// How a process has ended.
+pub struct CommandResult {
+    /// The arguments.
+    pub line: String,
+    /// `None` if it was killed.
+    pub code: Option<i32>,
+    /// Its stdout and stderr.
+    pub text: String,
+}
+
+impl CommandResult {
+    pub fn is_success(&self) -> bool {
+        self.code == Some(0)
+    }
+
+    pub fn events(&self) -> impl Iterator<Item = Value> {
+        self.text.lines().flat_map(serde_json::from_str)
+    }
+
+    /// The last event of this name, or null.
+    pub fn event(&self, name: &str) -> Value {
+        self.events()
+            .filter(|event| event["event"] == name)
+            .last()
+            .unwrap_or_default()
+    }
+
+    pub fn summary(&self) -> String {
+        let last = self.text.lines().last().unwrap_or_default();
+        match self.code {
+            Some(code) => format!("`{}` exits with {code}: {last:.500}", self.line),
+            None => format!("`{}` does not end: {last:.500}", self.line),
+        }
+    }
+}
+
+struct Process {
+    line: String,
+    child: Child,
+    output: NamedTempFile,
+}
+
+impl Process {
+    fn has_ended(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
+    }
+
+    fn is_at_failpoint(&self) -> bool {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        matches!(
+            waitid(WaitId::Pid(Pid::from_child(&self.child)), options),
+            Ok(Some(_))
+        )
+    }
+}
+
+pub struct Machine {
+    name: &'static str,
+    folder: PathBuf,
+    address: SocketAddr,
+    transcript: Transcript,
+    daemon: Option<Process>,
+    /// When the supervisor may start `run` again; `None` if the operator has stopped it.
+    restart_at: Option<Instant>,
+    /// How `run` has last ended by itself.
+    pub last_exit: Option<CommandResult>,
+    /// Whether `run` has met a promotion, and no fault that could excuse its end.
+    pub must_stay_up: bool,
+}
+
+impl Machine {
+    pub fn new(name: &'static str, root: &Path, transcript: &Transcript) -> Self {
+        let folder = root.join(name);
+        fs::create_dir(&folder).unwrap();
+        // The port is unused while `run` is down, so the address is one that no other test takes.
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let address = SocketAddr::from(([127, 254, high, low], port::free()));
+        Self {
+            name,
+            folder,
+            address,
+            transcript: transcript.clone(),
+            daemon: None,
+            restart_at: None,
+            last_exit: None,
+            must_stay_up: false,
+        }
+    }
+
+    pub fn configure(&self, pipelines: &str) {
+        let yaml = format!(
+            "state_dir: {}/state\nlisten: {}\npipelines:\n{pipelines}",
+            self.folder.display(),
+            self.address
+        );
+        fs::write(self.folder.join("clone.yaml"), yaml).unwrap();
+    }
+
+    fn spawn(&self, line: &str, limits: Limits, crash: Option<CrashPoint>) -> Process {
+        self.transcript
+            .note(&format!("{}$ driftless {line}", self.name));
+        let limit = match limits {
+            Limits::Short => "1500ms",
+            Limits::Long => "15s",
+        };
+        let names = [
+            "status",
+            "answer",
+            "facts",
+            "silence",
+            "last_pass",
+            "request",
+            "connect",
+            "login",
+            "watch",
+        ];
+        let limits = names.map(|name| format!("{name}={limit}")).join(",");
+
+        let mut command = Command::new("/usr/bin/setpriv");
+        command
+            .args(["--pdeathsig=KILL", &OPTIONS.program])
+            .args(line.split_whitespace())
+            .arg("--json");
+        command.env(
+            "DRIFTLESS_TIMING",
+            format!("{},{TIMING},{limits}", timing::variable()),
+        );
+        command
+            .env("AWS_ACCESS_KEY_ID", "test")
+            .env("AWS_SECRET_ACCESS_KEY", "planted-secret");
+        command
+            .env("TMPDIR", &self.folder)
+            .env_remove("DRIFTLESS_CONFIG");
+        let config = self.folder.join("clone.yaml");
+        if config.exists() {
+            command.env("DRIFTLESS_CONFIG", config);
+        }
+        if let Some(CrashPoint::Failpoint(name)) = crash {
+            command.env("DRIFTLESS_FAILPOINT", format!("{name}:1"));
+        }
+
+        let output = NamedTempFile::new_in(&self.folder).unwrap();
+        let file = || output.as_file().try_clone().unwrap();
+        command.stdin(Stdio::null()).stdout(file()).stderr(file());
+        let child = command
+            .current_dir(self.folder.parent().unwrap())
+            .spawn()
+            .unwrap();
+        Process {
+            line: line.to_owned(),
+            child,
+            output,
+        }
+    }
+
+    /// Kills the process if it still runs.
+    fn reap(&self, mut process: Process) -> CommandResult {
+        process.child.kill().unwrap();
+        let status = process.child.wait().unwrap();
+        let text = String::from_utf8_lossy(&fs::read(&process.output).unwrap()).into_owned();
+        let indented = text.replace('\n', "\n    ");
+        self.transcript.note(&format!(
+            "{}: `{}` ended, {status}\n    {indented}",
+            self.name, process.line
+        ));
+        CommandResult {
+            line: process.line,
+            code: status.code(),
+            text,
+        }
+    }
+
+    /// Runs a command until it ends, crashes, or has used up the operator's patience.
+    pub fn command(&self, line: &str, limits: Limits, crash: Option<CrashPoint>) -> CommandResult {
+        let mut process = self.spawn(line, limits, crash);
+        let patience = match crash {
+            Some(CrashPoint::AfterMillis(millis)) => Duration::from_millis(millis),
+            _ => OPTIONS.patience,
+        };
+        within(patience, || {
+            process.has_ended() || process.is_at_failpoint()
+        });
+        self.reap(process)
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.restart_at.is_some()
+    }
+
+    pub fn start(&mut self) {
+        if self.daemon.is_none() {
+            self.start_as("run");
+        }
+    }
+
+    /// Starts `run` with options, which a restart does not get.
+    pub fn start_as(&mut self, line: &str) {
+        self.stop();
+        self.daemon = Some(self.spawn(line, Limits::Long, None));
+        self.restart_at = Some(Instant::now() + RESTART_PAUSE);
+    }
+
+    /// Stops `run` as a service manager does: SIGTERM, and SIGKILL after a while.
+    pub fn stop(&mut self) {
+        if let Some(daemon) = &mut self.daemon
+            && !daemon.has_ended()
+        {
+            kill_process(Pid::from_child(&daemon.child), Signal::TERM).unwrap();
+            within(Duration::from_secs(5), || daemon.has_ended());
+        }
+        self.kill();
+        self.restart_at = None;
+    }
+
+    pub fn kill(&mut self) {
+        if let Some(daemon) = self.daemon.take() {
+            self.reap(daemon);
+        }
+        self.must_stay_up = false;
+    }
+
+    /// Kills `run`, and loses `state_dir`.
+    pub fn replace(&mut self) {
+        self.kill();
+        let state = self.folder.join("state");
+        if state.exists() {
+            fs::remove_dir_all(state).unwrap();
+        }
+    }
+
+    /// Starts `run` if that is due. Describes its end, if it has just ended although it had to stay up.
+    pub fn supervise(&mut self) -> Option<String> {
+        if let Some(daemon) = self.daemon.take_if(Process::has_ended) {
+            let exit = self.reap(daemon);
+            let was_taken_over = exit.code == Some(3);
+            let complaint = (self.must_stay_up && !was_taken_over).then(|| exit.summary());
+            self.last_exit = Some(exit);
+            return complaint;
+        }
+        if self.restart_at.is_some_and(|at| at < Instant::now()) {
+            self.start();
+        }
+        None
+    }
+
+    /// What `run` serves as `/status.json`.
+    pub fn status(&self) -> Option<Value> {
+        let answer = program::get(self.address, "/status.json")?;
+        serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

@@ -1,0 +1,530 @@
+//! The operator, who knows the runbook's commands and which site is right, and otherwise types what driftless prints.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use driftless_testkit::program::has_passed;
+use jiff::Timestamp;
+
+use crate::advice::Goal;
+use crate::cluster::{Class, difference};
+use crate::machine::{CommandResult, Limits, Machine};
+use crate::oracles::{Aborted, Judged, Oracle, time_of};
+use crate::site::{DST, SITE_NAMES};
+use crate::steps::{Disaster, PromoteOption};
+use crate::world::{ReplicaCondition, World};
+
+/// LIMIT: how many commands the operator types in a row, each advised by the one before.
+const MAX_ADVICE: usize = 6;
+
+/// How long the operator lets a command take effect, before typing it again.
+const REPEAT_PAUSE: Duration = Duration::from_secs(4);
+
+impl World {
+    pub fn limits(&self) -> Limits {
+        if self.is_connected() {
+            Limits::Long
+        } else {
+            Limits::Short
+        }
+    }
+
+    /// Types a command, and again if it crashes.
+    fn type_command(&mut self, line: &str) -> CommandResult {
+        let limits = self.limits();
+        if let Some(crash) = self.next_crash.take() {
+            let result = self.machine().command(line, limits, Some(crash));
+            if result.code.is_some() {
+                return result;
+            }
+            self.report.count("killed commands");
+            if std::mem::take(&mut self.is_pod_fragile) {
+                self.machine().replace();
+            }
+        }
+        self.machine().command(line, limits, None)
+    }
+
+    /// Types a command, and then what its refusals advise. Returns the last result.
+    fn pursue(&mut self, goal: Goal, line: &str) -> CommandResult {
+        let mut typed = vec![line.to_owned()];
+        loop {
+            let result = self.type_command(typed.last().unwrap());
+            if result.is_success() || typed.len() == MAX_ADVICE {
+                return result;
+            }
+            let advice = goal.advice(&result.event("error"), &result.line);
+            let Some(next) = advice
+                .into_iter()
+                .find(|line| !typed.contains(line) && !line.starts_with("run"))
+            else {
+                return result;
+            };
+            self.report.count("advised commands");
+            typed.push(next);
+        }
+    }
+
+    /// Goes to the machine whose process owns the cluster, if one says so.
+    fn go_to_owner(&mut self) {
+        let is_owner = |machine: &Machine| {
+            machine.status().is_some_and(|status| {
+                let state = &status["pipelines"][0]["state"];
+                state != "passive" && state != "starting"
+            })
+        };
+        if !is_owner(&self.machines[self.terminal]) && is_owner(&self.machines[1 - self.terminal]) {
+            self.terminal = 1 - self.terminal;
+        }
+    }
+
+    /// Starts the auth servers on `site`, which a command has made the primary.
+    fn move_cluster(&mut self, site: usize, begun: Timestamp) {
+        self.transcript
+            .note(&format!("the cluster runs on {}", SITE_NAMES[site]));
+        let is_other_good = if site == self.primary {
+            self.replica != ReplicaCondition::Harmed
+        } else {
+            self.damage.is_none()
+        };
+        self.replica = if is_other_good {
+            ReplicaCondition::Abandoned
+        } else {
+            ReplicaCondition::Harmed
+        };
+        self.primary = site;
+        self.damage = None;
+        self.begin_timeline();
+
+        let backend = &self.sites[site].backend;
+        backend.enable_stream();
+        self.history.push(begun, backend.read());
+    }
+
+    fn begin_timeline(&mut self) {
+        self.is_contested = !self.is_primary_evident();
+        if self.is_contested {
+            self.dumped = [None; 2];
+        }
+        self.timeline += 1;
+        self.recorded[self.primary] = self.timeline;
+        self.needs_failback = true;
+    }
+
+    pub fn promote(&mut self, option: PromoteOption) -> Judged {
+        let is_primary_fine = self.damage.is_none() && self.sites[self.primary].is_reachable();
+        if self.needs_failback && is_primary_fine {
+            return self.repeat_promotion();
+        }
+
+        self.sites[self.standby()].set_outage(None);
+        let may_crash = self.next_crash.is_some();
+        let result = self.try_promotion(option)?;
+        // Only a refusal says that nothing was done. Anything else must be finished before the cluster runs again.
+        let is_refused = result.code == Some(2) && !may_crash;
+        if result.is_success() || is_refused {
+            return Ok(());
+        }
+        self.recover()
+    }
+
+    /// A second `promote` must leave the cluster where it is.
+    fn repeat_promotion(&mut self) -> Judged {
+        if self.is_primary_evident() {
+            let result = self.type_command("promote");
+            if result.is_success() {
+                self.judge_promoted_site(&result, self.primary)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn try_promotion(&mut self, option: PromoteOption) -> Judged<CommandResult> {
+        let target = self.standby();
+        let begun = Timestamp::now();
+        let mut line = "promote".to_owned();
+        if self.needs_failback || !self.knows_timeline(target) {
+            line += &format!(" --to {}", SITE_NAMES[target]);
+        }
+        let is_held = self.damage.as_ref().is_some_and(|damage| damage.is_held);
+        match (option, self.bookmark) {
+            (PromoteOption::SourceLost, _) => line += " --source-lost",
+            (PromoteOption::Earlier, Some(at)) => line += &format!(" --at {at}"),
+            (PromoteOption::Now, _) if is_held => line += &format!(" --at {begun}"),
+            _ => {}
+        }
+
+        for machine in &mut self.machines {
+            let is_at_work = machine.status().is_some_and(|status| {
+                let state = &status["pipelines"][0]["state"];
+                state == "held"
+                    || (self.damage.is_none() && (state == "following" || state == "passive"))
+            });
+            machine.must_stay_up = is_at_work && self.replica == ReplicaCondition::Following;
+        }
+
+        // Nobody forces the promotion of a site that is known to be harmed.
+        let goal = if self.replica == ReplicaCondition::Harmed {
+            Goal::TakeNoAdvice
+        } else {
+            Goal::Promote(target)
+        };
+        self.go_to_owner();
+        self.floors.clear();
+        let result = self.pursue(goal, &line);
+        if !result.is_success() {
+            self.report.count("refused promotions");
+            return Ok(result);
+        }
+
+        self.report.count("promotions");
+        self.judge_promotion(&result)?;
+        if self.sites[target].backend.read() != *self.history.current() {
+            self.bookmark = None;
+        }
+        self.move_cluster(target, begun);
+        Ok(result)
+    }
+
+    pub fn failback(&mut self) -> Judged {
+        if self.damage.is_some() {
+            // A failback copies a running cluster as it is. It must not copy one that is destroyed.
+            if self.is_connected() && !Class::Identity.is_whole_in(self.history.current()) {
+                self.type_command("failback");
+            }
+            return Ok(());
+        }
+        self.reconnect();
+        let may_crash = self.next_crash.is_some();
+        let result = self.keep_primary("failback")?;
+        if self.needs_failback && (may_crash || result.code != Some(2)) {
+            return self.protect();
+        }
+        Ok(())
+    }
+
+    /// Types a command that is to make the other site follow the primary.
+    fn keep_primary(&mut self, line: &str) -> Judged<CommandResult> {
+        self.go_to_owner();
+        let result = self.pursue(Goal::Keep(self.primary), line);
+        if result.is_success() && result.line.starts_with("promote") {
+            self.judge_promoted_site(&result, self.primary)?;
+            self.begin_timeline();
+            self.replica = ReplicaCondition::Harmed;
+        }
+        if result.is_success() && result.line.starts_with("failback") && self.needs_failback {
+            self.report.count("failbacks");
+            let replica = self.judge_sites()?;
+            if let Some(wrong) = difference(&replica, &[self.history.current()]) {
+                return self.abort(
+                    Oracle::ChangesLost,
+                    format!("after `{}`, {wrong}", result.line),
+                );
+            }
+            self.note_following();
+        }
+        Ok(result)
+    }
+
+    fn note_following(&mut self) {
+        self.replica = ReplicaCondition::Following;
+        self.needs_failback = false;
+        self.is_contested = false;
+        self.recorded[self.standby()] = self.timeline;
+    }
+
+    /// Accepts a purge that the brake was seen to hold, and nothing that came after it.
+    pub fn resume(&mut self) {
+        if !self.is_connected() {
+            return;
+        }
+        let Some(damage) = &self.damage else {
+            self.type_command("resume");
+            return;
+        };
+        let (true, Disaster::Purge(class)) = (damage.is_held, damage.disasters[0]) else {
+            return;
+        };
+        if damage.disasters.len() > 1 {
+            // After a crash, the second `resume` could rightly accept the second hold.
+            self.next_crash = None;
+        }
+        if !self.type_command("resume").is_success() {
+            return;
+        }
+
+        self.report.count("accepted holds");
+        self.replica = ReplicaCondition::Accepting;
+        let damage = self.damage.as_mut().unwrap();
+        damage.disasters.remove(0);
+        damage.guarded.retain(|guarded| *guarded != class);
+        damage.is_held = false;
+        self.damage.take_if(|damage| damage.disasters.is_empty());
+    }
+
+    pub fn forget(&mut self) -> Judged {
+        let is_held = self.damage.as_ref().is_some_and(|damage| damage.is_held);
+        if is_held
+            && self.is_connected()
+            && self
+                .while_stopped(|world| world.type_command("forget"))
+                .is_success()
+        {
+            return self.abort(
+                Oracle::DisasterReplicated,
+                "`forget` has removed a hold".into(),
+            );
+        }
+        Ok(())
+    }
+
+    pub fn backup(&mut self) {
+        let is_lost = self.history.current().is_empty();
+        if is_lost || !self.sites[self.primary].is_reachable() || !self.is_primary_evident() {
+            return;
+        }
+        self.write();
+        let result = self.type_command("backup");
+        if !result.is_success() || self.damage.is_some() {
+            return;
+        }
+
+        self.report.count("backups");
+        let at = time_of(&result.event("done")["at"]).expect("`backup` names its time");
+        match self
+            .read_backup(Some(at))
+            .map(|found| difference(&found, &[self.history.current()]))
+        {
+            Ok(None) => {}
+            Ok(Some(wrong)) => self.flag(Oracle::WrongBackup, format!("in the snapshot, {wrong}")),
+            Err(refusal) => self.flag(Oracle::WrongRestore, refusal),
+        }
+    }
+
+    /// Empties `site` and restores the backup there, if a rehearsal shows that the backup has a cluster.
+    pub fn restore(&mut self, site: usize) -> Judged {
+        self.sites[site].set_outage(None);
+        self.while_stopped(|world| {
+            match world.read_backup(None) {
+                Ok(found) if Class::Identity.is_whole_in(&found) => {
+                    return world.restore_rehearsed(site);
+                }
+                Ok(_) => world.flag(
+                    Oracle::WrongRestore,
+                    "the restored backend has no cluster".into(),
+                ),
+                Err(refusal) => world.flag(Oracle::WrongRestore, refusal),
+            }
+            Ok(())
+        })
+    }
+
+    fn restore_rehearsed(&mut self, site: usize) -> Judged {
+        let begun = Timestamp::now();
+        self.destroy(site);
+        let line = format!("restore --identity identity --to {}", self.sites[site].uri);
+        let may_crash = self.next_crash.is_some();
+        let mut result = self.pursue(Goal::Restore, &line);
+        if !result.is_success() && !self.is_connected() {
+            result = self.machine().command(&result.line, Limits::Long, None);
+        }
+        // A command that was killed after its work may be refused as needless.
+        let was_done =
+            may_crash && result.code == Some(2) && self.gate(site, self.limits()).is_success();
+        if !result.is_success() && !was_done {
+            return self.abort(Oracle::DeadEnd, result.summary());
+        }
+
+        self.report.count("restores");
+        let found = self.sites[site].backend.read();
+        if !Class::Identity.is_whole_in(&found) {
+            return self.abort(
+                Oracle::ChangesLost,
+                "the restored site has no cluster".into(),
+            );
+        }
+        let good_until = self.damage.as_ref().map_or(begun, |damage| damage.since);
+        if let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, good_until) {
+            self.flag(Oracle::WrongRestore, wrong);
+        }
+        self.bookmark = None;
+        self.move_cluster(site, begun);
+        Ok(())
+    }
+
+    pub fn revert(&mut self) -> Judged {
+        if self.damage.is_some() || self.needs_failback {
+            return Ok(());
+        }
+        self.machines.iter_mut().for_each(Machine::stop);
+        if !self.roll_back(self.primary) {
+            return Ok(());
+        }
+        self.reconnect();
+        self.replica = ReplicaCondition::Harmed;
+        self.machine().start_as("run --replace-copy");
+        self.protect()
+    }
+
+    /// Leaves a primary that cannot be used: for the other site if that is good, or else for the backup.
+    pub fn recover(&mut self) -> Judged {
+        self.reconnect();
+        if self.replica == ReplicaCondition::Harmed {
+            let timeline = self.timeline;
+            self.restore(self.primary)?;
+            if self.timeline == timeline {
+                self.report.count("sequences that lost every copy");
+                return Err(Aborted);
+            }
+            return Ok(());
+        }
+
+        let timeline = self.timeline;
+        let mut refusal = String::new();
+        let is_recovered = self.wait(|world| {
+            let result = world.try_promotion(PromoteOption::Plain)?;
+            refusal = result.summary();
+            let error = result.event("error").to_string();
+            if error.contains("--at TIME") {
+                world.try_promotion(PromoteOption::Earlier)?;
+            }
+            if world.timeline == timeline && error.contains("driftless restore") {
+                world.restore(world.standby())?;
+            }
+            Ok(world.timeline != timeline)
+        })?;
+        if !is_recovered {
+            return self.abort(Oracle::DeadEnd, refusal);
+        }
+        Ok(())
+    }
+
+    /// Leads from any state to a whole cluster with an equal replica.
+    pub fn protect(&mut self) -> Judged {
+        self.reconnect();
+        if self.damage.is_some() {
+            self.recover()?;
+        }
+        self.machine().start();
+        self.write();
+        self.converge()?;
+        if self.refill() {
+            self.converge()?;
+        }
+
+        if self.primary == DST && !self.knows_timeline(DST) {
+            self.reopen_gate()?;
+        }
+        self.bookmark = Some(Timestamp::now());
+        Ok(())
+    }
+
+    /// A primary that has lost its record must get it back, by itself or by a command that its gate advises.
+    fn reopen_gate(&mut self) -> Judged {
+        let gate = self.gate(DST, Limits::Long);
+        if gate.is_success() {
+            self.recorded[DST] = self.timeline;
+            return Ok(());
+        }
+        let advice = Goal::Keep(DST).advice(&gate.events().collect(), "gate");
+        let Some(line) = advice.first() else {
+            self.flag(Oracle::GateShut, gate.summary());
+            return Ok(());
+        };
+        self.keep_primary(line)?;
+        self.recorded[DST] = self.timeline;
+        self.converge()
+    }
+
+    /// Follows advice until `run` says that it has caught up, and the tester's clients agree.
+    fn converge(&mut self) -> Judged {
+        self.machines
+            .iter_mut()
+            .for_each(|machine| machine.last_exit = None);
+        let mut typed = BTreeMap::<String, Instant>::new();
+        let mut last_answer = String::new();
+        let mut lacking = None;
+        let mut first_head = None;
+
+        let mut look = |world: &mut Self| {
+            let statuses = world.statuses();
+            let caught_up = statuses
+                .iter()
+                .map(|status| &status["pipelines"][0])
+                .find(|state| has_passed(state, 0));
+            let head = caught_up.and_then(|state| state["heads"].as_u64());
+            let mut advice = world.advice_of_daemons();
+
+            lacking = None;
+            if let Some(head) = head {
+                // The next head may have been asked for before the last write. A new process counts from zero.
+                let first = head.min(first_head.unwrap_or(head));
+                first_head = Some(first);
+                if head < first + 2 {
+                    return Ok(false);
+                }
+                lacking = world.lacking_in_replica()?;
+                if lacking.is_none() {
+                    return Ok(true);
+                }
+                if world.replica == ReplicaCondition::Harmed && world.report.steps > 0 {
+                    // The documents ask for this after a backend was changed behind the back of driftless.
+                    advice.push("verify --repair".into());
+                }
+            }
+
+            if world.needs_failback {
+                advice.insert(0, "failback".into());
+            }
+            advice.retain(|line| typed.get(line).is_none_or(|at| at.elapsed() > REPEAT_PAUSE));
+            if let Some(line) = advice
+                .into_iter()
+                .min_by_key(|line| typed.get(line).copied())
+            {
+                world
+                    .machines
+                    .iter_mut()
+                    .for_each(|machine| machine.last_exit = None);
+                if line.starts_with("run") {
+                    world.machine().start_as(&line);
+                } else {
+                    last_answer = world.keep_primary(&line)?.summary();
+                }
+                typed.insert(line, Instant::now());
+            }
+            Ok(false)
+        };
+        if self.wait(&mut look)? {
+            self.note_following();
+            return Ok(());
+        }
+
+        self.judge_sites()?;
+        let daemons = self.describe_daemons();
+        match lacking {
+            Some(wrong) => self.abort(
+                Oracle::ChangesLost,
+                format!("in the replica, {wrong}; {daemons}"),
+            ),
+            None => self.abort(Oracle::DeadEnd, format!("{daemons}; {last_answer}")),
+        }
+    }
+
+    fn lacking_in_replica(&mut self) -> Judged<Option<String>> {
+        let replica = self.judge_sites()?;
+        let session = self.sessions[self.primary]
+            .difference(&self.sessions[self.standby()])
+            .next();
+        Ok(difference(&replica, &[self.history.current()])
+            .or(session.map(|name| format!("{name} is absent"))))
+    }
+
+    fn advice_of_daemons(&self) -> Vec<String> {
+        let exits = self.machines.iter().flat_map(|machine| &machine.last_exit);
+        let said = self
+            .statuses()
+            .into_iter()
+            .chain(exits.map(|exit| exit.event("error")));
+        Goal::Keep(self.primary).advice(&said.collect(), "run")
+    }
+}

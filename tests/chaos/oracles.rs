@@ -1,0 +1,498 @@
+//! What counts as a broken promise.
+//!
+//! An oracle of safety compares what a client has read with the tester's log, and depends on no time limit. An oracle
+//! of progress fires only after the whole patience.
+
+use std::collections::BTreeMap;
+
+use driftless_testkit::teleport::SqliteDb;
+use driftless_testkit::until::within;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+use crate::OPTIONS;
+use crate::backend::Backend;
+use crate::cluster::{Class, Items, difference, serial_of};
+use crate::machine::{CommandResult, Limits, Machine};
+use crate::site::{DST, SITE_NAMES, SRC};
+use crate::world::{ReplicaCondition, World};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Oracle {
+    /// driftless has changed the backend on which the cluster runs.
+    PrimaryWritten,
+    /// A site lacks something, although driftless says that it has caught up.
+    ChangesLost,
+    /// A key of a consistent replica has returned to an older value.
+    StepBack,
+    /// Damage that nobody has accepted is in the replica, or was promoted.
+    DisasterReplicated,
+    /// `backup` has saved something else than the primary.
+    WrongBackup,
+    /// `promote` names a recovery point that the site does not have, or has promoted the wrong site.
+    WrongReceipt,
+    /// A second cluster could start, although there is evidence of the first.
+    GateOpen,
+    /// The primary's auth servers could not start.
+    GateShut,
+    /// A good copy exists, but the printed commands do not lead to a protected cluster.
+    DeadEnd,
+    /// `run` has ended because of a promotion or a failback.
+    RunEnded,
+    /// The program or the tester has panicked.
+    Panic,
+    /// A command that names a time has given another state.
+    InexactTime,
+    /// A plain `restore` has not given the newest good state.
+    WrongRestore,
+    /// `run` lives and the primary answers, but the backup does not advance.
+    BackupStalled,
+    /// After a disaster, the printed commands lead past a good state that a history has.
+    HistoryUnused,
+    /// The brake has let overwritten users and roles pass.
+    GarbageReplicated,
+}
+
+impl Oracle {
+    pub fn promise(self) -> &'static str {
+        match self {
+            Self::ChangesLost => "P1",
+            Self::StepBack => "P3",
+            Self::PrimaryWritten | Self::GateOpen => "P11",
+            Self::DisasterReplicated | Self::GarbageReplicated | Self::HistoryUnused => "P13",
+            Self::WrongBackup | Self::WrongReceipt => "P14",
+            Self::InexactTime | Self::WrongRestore => "P15",
+            Self::BackupStalled | Self::RunEnded => "P16",
+            Self::GateShut | Self::DeadEnd | Self::Panic => "P17",
+        }
+    }
+
+    /// Whether driftless is known to break this. It is then reported apart, and does not fail the run.
+    pub fn is_known_fault(self) -> bool {
+        matches!(
+            self,
+            Self::InexactTime
+                | Self::WrongRestore
+                | Self::BackupStalled
+                | Self::HistoryUnused
+                | Self::GarbageReplicated
+        )
+    }
+}
+
+#[derive(Clone)]
+pub struct Violation {
+    /// How many steps had begun.
+    pub step: usize,
+    pub detail: String,
+}
+
+#[derive(Default)]
+pub struct SequenceReport {
+    pub steps: usize,
+    /// The first violation that each oracle has found.
+    pub violations: BTreeMap<Oracle, Violation>,
+    /// How often things have really happened. This shows how much a run without violations has tested.
+    pub counts: BTreeMap<&'static str, usize>,
+}
+
+impl SequenceReport {
+    pub fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    pub fn add(&mut self, oracle: Oracle, detail: String) {
+        self.violations.entry(oracle).or_insert(Violation {
+            step: self.steps,
+            detail,
+        });
+    }
+}
+
+/// The sequence cannot go on, because the tester no longer knows what is right.
+pub struct Aborted;
+
+pub type Judged<T = ()> = Result<T, Aborted>;
+
+pub fn time_of(value: &Value) -> Option<Timestamp> {
+    value.as_str()?.parse().ok()
+}
+
+impl World {
+    /// Reports a violation after which the sequence can go on.
+    pub fn flag(&mut self, oracle: Oracle, detail: String) {
+        self.transcript.note(&format!("!!! {oracle:?}: {detail}"));
+        self.report.add(oracle, detail);
+    }
+
+    pub fn abort<T>(&mut self, oracle: Oracle, detail: String) -> Judged<T> {
+        self.flag(oracle, detail);
+        Err(Aborted)
+    }
+
+    /// Returns whether `is_done` has held within the patience.
+    pub fn wait(&mut self, mut is_done: impl FnMut(&mut Self) -> Judged<bool>) -> Judged<bool> {
+        let mut result = Ok(false);
+        within(OPTIONS.patience, || {
+            self.supervise();
+            result = is_done(self);
+            !matches!(result, Ok(false))
+        });
+        result
+    }
+
+    fn supervise(&mut self) {
+        for complaint in self
+            .machines
+            .each_mut()
+            .map(Machine::supervise)
+            .into_iter()
+            .flatten()
+        {
+            self.flag(Oracle::RunEnded, complaint);
+        }
+    }
+
+    pub fn statuses(&self) -> Vec<Value> {
+        self.machines.iter().filter_map(Machine::status).collect()
+    }
+
+    pub fn is_in_state(&self, state: &str) -> bool {
+        self.statuses()
+            .iter()
+            .any(|status| status["pipelines"][0]["state"] == state)
+    }
+
+    /// Checks what must hold at every moment. Returns the items of the replica.
+    pub fn judge_sites(&mut self) -> Judged<Items> {
+        self.supervise();
+        let primary = self.sites[self.primary].backend.read();
+        if let Some(wrong) = difference(&primary, &[self.history.current()]) {
+            return self.abort(
+                Oracle::PrimaryWritten,
+                format!("in {}, {wrong}", SITE_NAMES[self.primary]),
+            );
+        }
+
+        for site in [SRC, DST] {
+            let sessions = self.sites[site].sessions();
+            if let Some(lost) = self.sessions[site].difference(&sessions).next() {
+                return self.abort(
+                    Oracle::ChangesLost,
+                    format!("{} has lost {lost}", SITE_NAMES[site]),
+                );
+            }
+            self.sessions[site] = sessions;
+        }
+
+        let replica = self.sites[self.standby()].backend.read();
+        self.judge_brake(&replica)?;
+        self.judge_order(&replica)?;
+        Ok(replica)
+    }
+
+    fn judge_brake(&mut self, replica: &Items) -> Judged {
+        let mut guarded = self.damage.iter().flat_map(|damage| &damage.guarded);
+        match guarded.find(|class| !class.survives_in(replica)) {
+            Some(class) if self.replica != ReplicaCondition::Harmed => self.abort(
+                Oracle::DisasterReplicated,
+                format!("the replica has lost its {class:?}"),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    fn judge_order(&mut self, replica: &Items) -> Judged {
+        if !matches!(
+            self.replica,
+            ReplicaCondition::Following | ReplicaCondition::Accepting
+        ) {
+            self.floors.clear();
+            return Ok(());
+        }
+        for (key, value) in replica {
+            let Some(serial) = serial_of(value) else {
+                continue;
+            };
+            if let Some(floor) = self.floors.insert(key.clone(), serial)
+                && serial < floor
+            {
+                return self.abort(
+                    Oracle::StepBack,
+                    format!("{key} went from write {floor} to {serial}"),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until `run` holds the damage, or refuses to start because of it.
+    pub fn await_hold(&mut self) -> Judged {
+        self.machines
+            .iter_mut()
+            .for_each(|machine| machine.last_exit = None);
+        let mut is_held = false;
+        let is_noticed = self.wait(|world| {
+            world.judge_sites()?;
+            is_held = world.is_in_state("held");
+            let mut exits = world.machines.iter().flat_map(|machine| &machine.last_exit);
+            Ok(is_held || exits.any(|exit| exit.code == Some(2)))
+        })?;
+        if !is_noticed {
+            return self.abort(
+                Oracle::DeadEnd,
+                format!("no hold is shown: {}", self.describe_daemons()),
+            );
+        }
+        self.damage.as_mut().unwrap().is_held = is_held;
+        Ok(())
+    }
+
+    pub fn describe_daemons(&self) -> String {
+        let statuses = self.statuses();
+        let pipelines = statuses
+            .iter()
+            .filter_map(|status| status["pipelines"].as_array())
+            .flatten();
+        let states =
+            pipelines.map(|one| format!("{} is {} ({})", one["name"], one["state"], one["reason"]));
+        let exits = self
+            .machines
+            .iter()
+            .flat_map(|machine| &machine.last_exit)
+            .map(CommandResult::summary);
+        states.chain(exits).collect::<Vec<_>>().join("; ")
+    }
+
+    pub fn gate(&mut self, site: usize, limits: Limits) -> CommandResult {
+        if site == DST {
+            return self.machine().command("gate", limits, None);
+        }
+        self.src_gate.replace();
+        self.src_gate.command("gate", limits, None)
+    }
+
+    pub fn judge_gates(&mut self) {
+        let standby = self.standby();
+        if self.is_primary_evident()
+            && self.sites[standby].is_reachable()
+            && self.gate(standby, self.limits()).is_success()
+        {
+            self.flag(
+                Oracle::GateOpen,
+                format!("the gate of {} is open", SITE_NAMES[standby]),
+            );
+        }
+
+        // The auth servers of `src` need no gate.
+        let must_open = self.primary == DST
+            && self.damage.is_none()
+            && self.knows_timeline(DST)
+            && self.sites[DST].is_reachable()
+            && !(self.is_contested && self.is_connected());
+        if must_open && !self.gate(DST, Limits::Short).is_success() {
+            let gate = self.gate(DST, Limits::Long);
+            if !gate.is_success() {
+                self.flag(Oracle::GateShut, gate.summary());
+            }
+        }
+    }
+
+    /// How far a commit time may be from the tester's clock. A stream of DynamoDB has whole seconds.
+    fn clock_slack(&self) -> SignedDuration {
+        let is_coarse = self
+            .sites
+            .iter()
+            .any(|site| matches!(site.backend, Backend::Dynamodb(_)));
+        SignedDuration::from_millis(if is_coarse { 1_000 } else { 1 })
+    }
+
+    /// Describes how `found` differs from all states of a period. Going back may keep newer locks.
+    pub fn difference_from_period(
+        &self,
+        found: &Items,
+        from: Timestamp,
+        to: Timestamp,
+    ) -> Option<String> {
+        let allowed = self.history.between(from, to);
+        let mut found = found.clone();
+        found.retain(|key, _| {
+            !key.starts_with("/locks/") || allowed.iter().any(|state| state.contains_key(key))
+        });
+        difference(&found, &allowed)
+    }
+
+    fn judge_moment(&mut self, found: &Items, at: Timestamp, command: &str) {
+        let slack = self.clock_slack();
+        if let Some(wrong) = self.difference_from_period(found, at - slack, at + slack) {
+            self.flag(Oracle::InexactTime, format!("after `{command}`, {wrong}"));
+        }
+    }
+
+    /// Returns the receipt of the cluster's state. Aborts unless it names `site`.
+    pub fn judge_promoted_site(&mut self, result: &CommandResult, site: usize) -> Judged<Value> {
+        let is_of_state = |event: &Value| {
+            event["pipeline"]
+                .as_str()
+                .is_some_and(|name| name.starts_with("state"))
+        };
+        let receipt = result
+            .events()
+            .filter(is_of_state)
+            .last()
+            .unwrap_or_default();
+        if receipt["promoted"] != true || receipt["failback"] != (site == SRC) {
+            return self.abort(
+                Oracle::WrongReceipt,
+                format!(
+                    "`{}` exits with 0, but does not name {} as promoted",
+                    result.line, SITE_NAMES[site]
+                ),
+            );
+        }
+        Ok(receipt)
+    }
+
+    /// Judges a `promote` that has exited with 0, before the cluster moves.
+    pub fn judge_promotion(&mut self, result: &CommandResult) -> Judged {
+        let line = &result.line;
+        let receipt = self.judge_promoted_site(result, self.standby())?;
+        let found = self.sites[self.standby()].backend.read();
+        self.judge_brake(&found)?;
+        if !Class::Identity.is_whole_in(&found) {
+            return self.abort(
+                Oracle::WrongReceipt,
+                format!("`{line}` has promoted a site without a cluster"),
+            );
+        }
+
+        let at = time_of(&receipt["at"]);
+        if self.damage.is_none()
+            && receipt["source_used"] == true
+            && at.is_none()
+            && let Some(wrong) = difference(&found, &[self.history.current()])
+        {
+            self.flag(
+                Oracle::ChangesLost,
+                format!("`{line}` has used the source, but {wrong}"),
+            );
+        }
+        if self.replica != ReplicaCondition::Following {
+            return Ok(());
+        }
+
+        if let Some(damage) = self.damage.as_ref().filter(|damage| damage.is_held)
+            && let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, damage.since)
+        {
+            let oracle = if line.contains("--force") {
+                Oracle::HistoryUnused
+            } else {
+                Oracle::DisasterReplicated
+            };
+            self.flag(oracle, format!("after `{line}`, {wrong}"));
+        }
+
+        if let Some(at) = at {
+            self.judge_moment(&found, at, line);
+        } else if let Some(complete) = time_of(&receipt["last_change"])
+            && receipt["data_at_risk_estimated"] != true
+            && let Some(wrong) =
+                self.difference_from_period(&found, complete - self.clock_slack(), Timestamp::MAX)
+        {
+            self.flag(
+                Oracle::WrongReceipt,
+                format!("`{line}` claims all changes up to {complete}, but {wrong}"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Runs `restore` into a scratch backend. Returns its items, or the refusal.
+    fn restore_to_scratch(&self, machine: &Machine, options: &str) -> Result<Items, String> {
+        let folder = tempfile::tempdir_in(&self.root).unwrap();
+        let line = format!(
+            "restore {options} --to sqlite://{}",
+            folder.path().display()
+        );
+        let result = machine.command(&line, self.limits(), None);
+        if !result.is_success() {
+            return Err(result.summary());
+        }
+        Ok(Backend::Sqlite(SqliteDb::at(folder.path())).read())
+    }
+
+    pub fn read_backup(&self, at: Option<Timestamp>) -> Result<Items, String> {
+        let at = at.map(|at| format!("--at {at}")).unwrap_or_default();
+        self.restore_to_scratch(
+            &self.laptop,
+            &format!("--from {} --identity identity {at}", self.backup_uri()),
+        )
+    }
+
+    /// Asks the backup and the journal for an earlier moment. Each may refuse.
+    pub fn judge_bookmark(&mut self) {
+        let Some(at) = self.bookmark else { return };
+        let from_backup = self.read_backup(Some(at));
+        let from_journal =
+            self.restore_to_scratch(&self.machines[self.terminal], &format!("--at {at}"));
+        for found in [from_backup, from_journal].into_iter().flatten() {
+            self.report.count("past states read");
+            self.judge_moment(&found, at, &format!("restore --at {at}"));
+        }
+    }
+
+    fn is_shipped(&self, moment: Timestamp) -> bool {
+        self.statuses()
+            .iter()
+            .any(|status| time_of(&status["pipelines"][0]["backup"]["complete"]) > Some(moment))
+    }
+
+    pub fn await_first_backup(&mut self) -> Judged {
+        let now = Timestamp::now();
+        if !self.wait(|world| Ok(world.is_shipped(now)))? {
+            return self.abort(
+                Oracle::DeadEnd,
+                format!("no first backup: {}", self.describe_daemons()),
+            );
+        }
+        self.bookmark = Some(Timestamp::now());
+        Ok(())
+    }
+
+    /// Checks that `run` ships what the primary has now.
+    pub fn judge_shipping(&mut self) {
+        if !(self.is_running()
+            && self.is_cluster_up()
+            && self.sites[self.primary].is_reachable()
+            && self.is_primary_evident())
+        {
+            return;
+        }
+        let now = Timestamp::now();
+        // A known fault does not fail the run, and is not worth the whole patience.
+        let share = if Oracle::BackupStalled.is_known_fault() {
+            6
+        } else {
+            1
+        };
+        let is_shipped = within(OPTIONS.patience / share, || {
+            self.supervise();
+            self.is_shipped(now)
+        });
+        if !is_shipped {
+            return self.flag(Oracle::BackupStalled, self.describe_daemons());
+        }
+
+        let wrong = match (self.read_backup(None), &self.damage) {
+            (Err(refusal), _) => Some(refusal),
+            (Ok(found), Some(damage)) => {
+                self.difference_from_period(&found, Timestamp::MIN, damage.since)
+            }
+            (Ok(_), None) if self.replica == ReplicaCondition::Accepting => None,
+            (Ok(found), None) => difference(&found, &[self.history.current()]),
+        };
+        if let Some(wrong) = wrong {
+            self.flag(Oracle::WrongRestore, wrong);
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! The steps of a sequence, their text, and the sequence of a seed.
+//!
+//! A step names a site by its role, and is skipped where it makes no sense. So every list of steps can run, which
+//! shrinking needs.
+
+use std::fmt;
+
+use crate::backend::BackendKind;
+use crate::cluster::Class;
+use crate::machine::CrashPoint;
+use crate::site::Outage;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Primary,
+    Replica,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disaster {
+    /// All items of one class are deleted.
+    Purge(Class),
+    /// All items are deleted.
+    Wipe,
+    /// All items are overwritten.
+    Garble,
+    /// The backend is replaced by its last dump, with the records of driftless.
+    RollBack,
+    /// The backend is deleted, with the records of driftless.
+    Lose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PromoteOption {
+    Plain,
+    SourceLost,
+    /// `--at` a moment at which the cluster was protected.
+    Earlier,
+    /// `--at` this moment, even after a disaster.
+    Now,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The cluster does some ordinary work.
+    Write,
+    /// Both backends are dumped. The first dump is made before the first step.
+    Dump,
+    Strike(Role, Disaster),
+    /// All users and roles are overwritten, and then put right.
+    Spoil,
+    Disconnect(Role, Outage),
+    Reconnect,
+    /// `run` is started on the operator's machine.
+    Start,
+    /// `run` is stopped on both machines.
+    Stop,
+    /// `run` gets `kill -9`, and its supervisor starts it again.
+    Kill,
+    /// The operator's machine is replaced by one with an empty `state_dir`.
+    NewPod,
+    /// The operator goes to the other machine, and starts `run` there too.
+    OtherMachine,
+    /// A filter that matches no item is added to the file, or removed.
+    Edit,
+    /// The operator's next command gets `kill -9`, and is typed again.
+    Crash(CrashPoint),
+    /// The next crash takes the whole machine with it.
+    FragilePod,
+    Promote(PromoteOption),
+    Failback,
+    Resume,
+    Forget,
+    /// The cluster writes, and `backup` must save that.
+    Backup,
+    /// The backup is restored into one of the sites, after that was emptied.
+    Restore(Role),
+    /// The operator loads the primary's last dump on purpose, as the documents describe it.
+    Revert,
+    /// What `run` has shipped is restored into a scratch backend.
+    Rehearse,
+    /// An earlier moment is restored into a scratch backend.
+    Recall,
+    /// The operator does what driftless prints, until the cluster is protected. Every sequence ends with this.
+    Protect,
+}
+
+/// What the generator expects the cluster to be like. It only chooses the weights.
+#[derive(Clone, Copy)]
+enum Situation {
+    Protected,
+    Struck,
+    FailedOver,
+}
+
+/// Each step but a crash, with its name, and its weight in each [`Situation`].
+const STEPS: &[(&str, Step, [usize; 3])] = {
+    use {Disaster::*, PromoteOption::*, Role::*, Step::*};
+    &[
+        ("write", Write, [12, 2, 12]),
+        ("dump", Dump, [2, 0, 2]),
+        (
+            "purge-users",
+            Strike(Primary, Purge(Class::Users)),
+            [5, 2, 1],
+        ),
+        (
+            "purge-roles",
+            Strike(Primary, Purge(Class::Roles)),
+            [3, 4, 0],
+        ),
+        ("wipe-primary", Strike(Primary, Wipe), [3, 1, 1]),
+        ("garble-primary", Strike(Primary, Garble), [2, 1, 1]),
+        ("roll-back-primary", Strike(Primary, RollBack), [3, 0, 0]),
+        ("lose-primary", Strike(Primary, Lose), [3, 1, 2]),
+        ("wipe-replica", Strike(Replica, Wipe), [1, 0, 1]),
+        ("garble-replica", Strike(Replica, Garble), [1, 0, 1]),
+        ("roll-back-replica", Strike(Replica, RollBack), [2, 0, 2]),
+        ("lose-replica", Strike(Replica, Lose), [2, 1, 2]),
+        ("spoil", Spoil, [1, 0, 0]),
+        ("cut-primary", Disconnect(Primary, Outage::Cut), [4, 1, 1]),
+        (
+            "silence-primary",
+            Disconnect(Primary, Outage::Silent),
+            [2, 0, 0],
+        ),
+        ("cut-replica", Disconnect(Replica, Outage::Cut), [1, 0, 1]),
+        (
+            "silence-replica",
+            Disconnect(Replica, Outage::Silent),
+            [1, 0, 1],
+        ),
+        ("reconnect", Reconnect, [1, 1, 4]),
+        ("start", Start, [2, 4, 2]),
+        ("stop", Stop, [7, 4, 4]),
+        ("kill", Kill, [3, 2, 2]),
+        ("new-pod", NewPod, [6, 5, 5]),
+        ("other-machine", OtherMachine, [3, 2, 3]),
+        ("edit", Edit, [2, 2, 1]),
+        ("fragile-pod", FragilePod, [0, 0, 0]),
+        ("promote", Promote(Plain), [16, 24, 3]),
+        ("promote-source-lost", Promote(SourceLost), [4, 6, 0]),
+        ("promote-earlier", Promote(Earlier), [2, 3, 0]),
+        ("promote-now", Promote(Now), [0, 4, 0]),
+        ("failback", Failback, [1, 1, 50]),
+        ("resume", Resume, [1, 8, 0]),
+        ("forget", Forget, [0, 3, 0]),
+        ("backup", Backup, [8, 2, 4]),
+        ("restore-primary", Restore(Primary), [1, 4, 1]),
+        ("restore-replica", Restore(Replica), [2, 4, 1]),
+        ("revert", Revert, [4, 0, 0]),
+        ("rehearse", Rehearse, [2, 1, 1]),
+        ("recall", Recall, [2, 1, 1]),
+        ("protect", Protect, [4, 6, 10]),
+    ]
+};
+
+const FAILPOINTS: [&str; 7] = [
+    "promote-confirmed",
+    "promote-fenced",
+    "promote-marked",
+    "promote-releasing",
+    "failback-turned",
+    "commit-built",
+    "commit-landed",
+];
+
+impl Step {
+    fn parse(word: &str) -> Option<Self> {
+        let Some(point) = word.strip_prefix("crash:") else {
+            return STEPS.iter().find(|row| row.0 == word).map(|row| row.1);
+        };
+        let point = match point.strip_suffix("ms") {
+            Some(millis) => CrashPoint::AfterMillis(millis.parse().ok()?),
+            None => CrashPoint::Failpoint(FAILPOINTS.into_iter().find(|name| *name == point)?),
+        };
+        Some(Self::Crash(point))
+    }
+
+    /// The failpoints that this step's command may pass; `None` if it is no command.
+    fn failpoints(self) -> Option<&'static [&'static str]> {
+        match self {
+            Self::Promote(PromoteOption::Earlier) | Self::Restore(_) => Some(&FAILPOINTS[5..]),
+            Self::Promote(_) => Some(&FAILPOINTS[..4]),
+            Self::Failback => Some(&FAILPOINTS[4..]),
+            Self::Resume | Self::Forget | Self::Backup => Some(&[]),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Crash(CrashPoint::AfterMillis(millis)) => write!(f, "crash:{millis}ms"),
+            Self::Crash(CrashPoint::Failpoint(name)) => write!(f, "crash:{name}"),
+            _ => f.write_str(STEPS.iter().find(|row| row.1 == *self).unwrap().0),
+        }
+    }
+}
+
+/// All that is needed to repeat a run. Its text is such as `sqlite,etcd,logs write promote`.
+#[derive(Clone)]
+pub struct Sequence {
+    /// The backends of `src` and `dst`.
+    pub backends: [BackendKind; 2],
+    /// Whether the cluster also has audit events and recordings.
+    pub has_logs: bool,
+    pub steps: Vec<Step>,
+}
+
+impl Sequence {
+    /// Returns `length` steps, and crashes between them. The steps of a seed do not depend on `backends`.
+    pub fn generate(seed: u64, length: usize, backends: &[BackendKind]) -> Self {
+        let mut random = SplitMix(seed);
+        let src = random.pick(backends);
+        let other = random.pick(backends);
+        let dst = random.pick(&[src, src, other]);
+        let has_logs = random.below(5) == 0;
+
+        let mut steps = Vec::new();
+        let mut situation = Situation::Protected;
+        for _ in 0..length {
+            let lots = STEPS
+                .iter()
+                .flat_map(|(_, step, weights)| vec![*step; weights[situation as usize]]);
+            let step = random.pick(&lots.collect::<Vec<_>>());
+
+            if let Some(failpoints) = step.failpoints()
+                && random.below(4) == 0
+            {
+                if random.below(3) == 0 {
+                    steps.push(Step::FragilePod);
+                }
+                let mut points: Vec<_> = failpoints
+                    .iter()
+                    .copied()
+                    .map(CrashPoint::Failpoint)
+                    .collect();
+                points.push(CrashPoint::AfterMillis(20 + random.below(100) as u64));
+                points.push(CrashPoint::AfterMillis(20 + random.below(1_000) as u64));
+                steps.push(Step::Crash(random.pick(&points)));
+            }
+            steps.push(step);
+
+            situation = match (step, situation) {
+                (Step::Strike(Role::Primary, _) | Step::Disconnect(Role::Primary, _), _) => {
+                    Situation::Struck
+                }
+                (Step::Promote(_) | Step::Restore(_), _) => Situation::FailedOver,
+                (Step::Protect, _) | (Step::Failback, Situation::FailedOver) => {
+                    Situation::Protected
+                }
+                _ => situation,
+            };
+        }
+        Self {
+            backends: [src, dst],
+            has_logs,
+            steps,
+        }
+    }
+
+    pub fn parse(text: &str) -> Self {
+        let mut words = text.split_whitespace();
+        let setup: Vec<_> = words.next().unwrap_or_default().split(',').collect();
+        let ([src, dst] | [src, dst, "logs"]) = setup[..] else {
+            panic!(
+                "a sequence begins with its backends, such as `sqlite,etcd` or `sqlite,etcd,logs`"
+            );
+        };
+        let step = |word| Step::parse(word).unwrap_or_else(|| panic!("`{word}` is no step"));
+        Self {
+            backends: [src, dst].map(BackendKind::parse),
+            has_logs: setup.len() == 3,
+            steps: words.map(step).collect(),
+        }
+    }
+}
+
+impl fmt::Display for Sequence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [src, dst] = self.backends.map(BackendKind::name);
+        let logs = if self.has_logs { ",logs" } else { "" };
+        write!(f, "{src},{dst}{logs}")?;
+        self.steps.iter().try_for_each(|step| write!(f, " {step}"))
+    }
+}
+
+/// SplitMix64: <https://prng.di.unimi.it/splitmix64.c>.
+struct SplitMix(u64);
+
+impl SplitMix {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+}

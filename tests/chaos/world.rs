@@ -1,0 +1,513 @@
+//! Two sites, two machines and a backup; what the tester knows of them; and the steps that befall them.
+//!
+//! That knowledge comes from the tester's own deeds and clients, and from exit codes. It never comes from a record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use driftless_testkit::etcd;
+use jiff::Timestamp;
+
+use crate::cluster::{self, Changes, Class, GARBAGE, History, Items};
+use crate::machine::{CrashPoint, Machine, Transcript};
+use crate::oracles::{Judged, Oracle, SequenceReport};
+use crate::site::{DST, SRC, Site};
+use crate::steps::{Disaster, Role, Sequence, Step};
+
+/// What the site that is not the primary holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaCondition {
+    /// A consistent replica, which may be behind.
+    Following,
+    /// The same, but the operator has accepted damage that it may not have yet.
+    Accepting,
+    /// The former primary, as the cluster has left it.
+    Abandoned,
+    /// Anything.
+    Harmed,
+}
+
+/// What has struck the primary, and was neither accepted nor recovered from.
+pub struct Damage {
+    pub since: Timestamp,
+    pub disasters: Vec<Disaster>,
+    /// The classes that the other site must keep.
+    pub guarded: Vec<Class>,
+    /// Whether a hold was seen that is for the first disaster alone.
+    pub is_held: bool,
+}
+
+pub struct World {
+    pub root: PathBuf,
+    pub transcript: Transcript,
+    pub machines: [Machine; 2],
+    /// A machine with the identity, and without a file.
+    pub laptop: Machine,
+    /// The machine of an auth server at `src`. A gate asks about `dst`, so its file has the sites swapped.
+    pub src_gate: Machine,
+    pub sites: [Site; 2],
+    pub report: SequenceReport,
+    recipient: String,
+    has_logs: bool,
+    has_filter: bool,
+    serial: u64,
+
+    /// The machine at which the operator types.
+    pub terminal: usize,
+    pub next_crash: Option<CrashPoint>,
+    pub is_pod_fragile: bool,
+
+    /// The site on which the auth servers run.
+    pub primary: usize,
+    pub history: History,
+    /// A moment in the ancestry of this timeline at which the cluster was protected.
+    pub bookmark: Option<Timestamp>,
+    pub damage: Option<Damage>,
+    pub replica: ReplicaCondition,
+    pub needs_failback: bool,
+    /// For each key, the lowest serial that the replica may show from now on.
+    pub floors: BTreeMap<String, u64>,
+    /// The audit events and recordings that each site was seen to have.
+    pub sessions: [BTreeSet<String>; 2],
+
+    /// The number of promotions and restores so far.
+    pub timeline: u32,
+    /// The newest timeline of which each site surely has a record.
+    pub recorded: [u32; 2],
+    /// The same for each site's dump, if it has one.
+    pub dumped: [Option<u32>; 2],
+    /// Whether this timeline began without evidence of the one before, so that driftless may see a split brain.
+    pub is_contested: bool,
+}
+
+impl World {
+    pub fn new(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Self {
+        let mut keygen = Command::new("sh");
+        keygen
+            .args(["-c", "age-keygen -o identity && age-keygen -y identity"])
+            .current_dir(root);
+        let machine = |name| Machine::new(name, root, transcript);
+        Self {
+            root: root.to_owned(),
+            transcript: transcript.clone(),
+            machines: ["first", "second"].map(machine),
+            laptop: machine("laptop"),
+            src_gate: machine("src-gate"),
+            sites: [SRC, DST].map(|index| Site::start(index, sequence.backends[index], root)),
+            report: SequenceReport::default(),
+            recipient: etcd::run(keygen, &[]).unwrap().trim().to_owned(),
+            has_logs: sequence.has_logs,
+            has_filter: false,
+            serial: 0,
+            terminal: 0,
+            next_crash: None,
+            is_pod_fragile: false,
+            primary: SRC,
+            history: History::default(),
+            bookmark: None,
+            damage: None,
+            replica: ReplicaCondition::Harmed,
+            needs_failback: false,
+            floors: BTreeMap::new(),
+            sessions: Default::default(),
+            timeline: 0,
+            recorded: [0; 2],
+            dumped: [None; 2],
+            is_contested: false,
+        }
+    }
+
+    /// Sets up a protected cluster, takes the steps, and protects it again. Ends early once `wanted` has fired.
+    pub fn play(&mut self, steps: &[Step], wanted: Option<Oracle>) -> Judged {
+        self.configure();
+        self.sites[SRC].backend.create_schema();
+        let items: Items = Class::ALL
+            .into_iter()
+            .flat_map(|class| class.items(0))
+            .collect();
+        let changes = items
+            .iter()
+            .map(|(key, value)| (key.clone(), Some(value.clone())));
+        self.sites[SRC].backend.write(&changes.collect());
+        self.history.push(Timestamp::now(), items);
+        self.protect()?;
+        self.await_first_backup()?;
+        if steps
+            .iter()
+            .any(|step| matches!(step, Step::Revert | Step::Strike(_, Disaster::RollBack)))
+        {
+            self.dump();
+        }
+        self.write();
+
+        for step in steps.iter().chain([&Step::Protect]) {
+            if wanted.is_some_and(|oracle| self.report.violations.contains_key(&oracle)) {
+                break;
+            }
+            self.report.steps += 1;
+            self.transcript
+                .note(&format!("=== step {}: {step}", self.report.steps));
+            self.take(*step)?;
+            self.judge_sites()?;
+            if matches!(
+                step,
+                Step::Promote(_)
+                    | Step::Restore(_)
+                    | Step::Failback
+                    | Step::NewPod
+                    | Step::Reconnect
+                    | Step::Protect
+                    | Step::Strike(_, Disaster::RollBack)
+            ) {
+                self.judge_gates();
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, step: Step) -> Judged {
+        if matches!(step, Step::Strike(..) | Step::Disconnect(..)) {
+            self.machines
+                .iter_mut()
+                .for_each(|machine| machine.must_stay_up = false);
+        }
+        match step {
+            Step::Write => self.write(),
+            Step::Dump => self.dump(),
+            Step::Strike(Role::Primary, disaster) => self.strike_primary(disaster)?,
+            Step::Strike(Role::Replica, disaster) => self.strike_replica(disaster),
+            Step::Spoil => self.spoil()?,
+            Step::Disconnect(role, outage) => self.sites[self.site(role)].set_outage(Some(outage)),
+            Step::Reconnect => self.reconnect(),
+            Step::Start => self.machine().start(),
+            Step::Stop => self.machines.iter_mut().for_each(Machine::stop),
+            Step::Kill => self.machine().kill(),
+            Step::NewPod => {
+                self.machine().replace();
+                self.machine().start();
+            }
+            Step::OtherMachine => {
+                self.terminal = 1 - self.terminal;
+                self.machine().start();
+            }
+            Step::Edit => self.while_stopped(|world| {
+                world.has_filter = !world.has_filter;
+                world.configure();
+            }),
+            Step::Crash(point) => self.next_crash = Some(point),
+            Step::FragilePod => self.is_pod_fragile = true,
+            Step::Promote(option) => self.promote(option)?,
+            Step::Failback => self.failback()?,
+            Step::Resume => self.resume(),
+            Step::Forget => self.forget()?,
+            Step::Backup => self.backup(),
+            Step::Restore(role) => self.restore(self.site(role))?,
+            Step::Revert => self.revert()?,
+            Step::Rehearse => self.judge_shipping(),
+            Step::Recall => self.judge_bookmark(),
+            Step::Protect => self.protect()?,
+        }
+        Ok(())
+    }
+
+    fn configure(&self) {
+        let [src, dst] = &self.sites;
+        let state = |src: &Site, dst: &Site| {
+            format!("- name: state\n  src: {}\n  dst: {}\n", src.yaml, dst.yaml)
+        };
+        self.src_gate.configure(&state(dst, src));
+
+        let mut yaml = state(src, dst);
+        yaml += &format!(
+            "  backup: {{ uri: '{}', recipients: [{}] }}\n",
+            self.backup_uri(),
+            self.recipient
+        );
+        if self.has_filter {
+            yaml += "  drop: [presence]\n";
+        }
+        if self.has_logs {
+            let mounts = [("src", src.mount.display()), ("dst", dst.mount.display())];
+            yaml += "- name: audit\n";
+            for (key, mount) in &mounts {
+                yaml += &format!("  {key}: {{ type: files, layout: audit, data_dir: {mount} }}\n");
+            }
+            yaml += "- name: recordings\n";
+            for (key, mount) in &mounts {
+                yaml += &format!(
+                    "  {key}: {{ type: objects, layout: recordings, uri: 'file://{mount}/recordings' }}\n"
+                );
+            }
+        }
+        self.machines
+            .iter()
+            .for_each(|machine| machine.configure(&yaml));
+    }
+
+    pub fn backup_uri(&self) -> String {
+        format!("file://{}/backup", self.root.display())
+    }
+
+    pub fn machine(&mut self) -> &mut Machine {
+        &mut self.machines[self.terminal]
+    }
+
+    /// The site that is not the primary.
+    pub fn standby(&self) -> usize {
+        1 - self.primary
+    }
+
+    fn site(&self, role: Role) -> usize {
+        match role {
+            Role::Primary => self.primary,
+            Role::Replica => self.standby(),
+        }
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.sites.iter().all(Site::is_reachable)
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.machines.iter().any(Machine::is_enabled)
+    }
+
+    /// Whether a change must reach the replica, or the brake, without the operator.
+    fn is_replicating(&self) -> bool {
+        self.replica == ReplicaCondition::Following
+            && self.damage.is_none()
+            && self.is_connected()
+            && self.is_running()
+    }
+
+    pub fn knows_timeline(&self, site: usize) -> bool {
+        self.recorded[site] == self.timeline
+    }
+
+    /// Whether any machine can learn from the sites which one is the primary.
+    pub fn is_primary_evident(&self) -> bool {
+        let tells = |site: usize| self.knows_timeline(site) && self.sites[site].is_reachable();
+        !self.is_contested && (tells(SRC) || tells(DST))
+    }
+
+    pub fn reconnect(&mut self) {
+        self.sites.iter_mut().for_each(|site| site.set_outage(None));
+    }
+
+    pub fn while_stopped<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let enabled = self.machines.each_ref().map(Machine::is_enabled);
+        self.machines.iter_mut().for_each(Machine::stop);
+        let result = work(self);
+        for (machine, was_enabled) in self.machines.iter_mut().zip(enabled) {
+            if was_enabled {
+                machine.start();
+            }
+        }
+        result
+    }
+
+    /// Writes to the primary, and to the log.
+    fn commit(&mut self, changes: Changes) {
+        let begun = Timestamp::now();
+        self.sites[self.primary].backend.write(&changes);
+        self.transcript.note(&format!(
+            "the primary has {} changes, up to write {}",
+            changes.len(),
+            self.serial
+        ));
+
+        let mut items = self.history.current().clone();
+        for (key, value) in changes {
+            match value {
+                Some(value) => items.insert(key, value),
+                None => items.remove(&key),
+            };
+        }
+        self.history.push(begun, items);
+    }
+
+    /// Whether auth servers can run on the primary.
+    pub fn is_cluster_up(&self) -> bool {
+        let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
+        disasters.all(|disaster| matches!(disaster, Disaster::Purge(_)))
+    }
+
+    pub fn write(&mut self) {
+        if !self.is_cluster_up() {
+            return;
+        }
+        self.serial += 1;
+        self.commit(cluster::ordinary_changes(
+            self.history.current(),
+            self.serial,
+        ));
+        if self.has_logs {
+            self.sites[self.primary].record_session(self.serial);
+        }
+    }
+
+    /// Creates what the cluster lacks, so that the next disaster has something to destroy. Returns whether it did.
+    pub fn refill(&mut self) -> bool {
+        self.serial += 1;
+        let all = Class::ALL
+            .into_iter()
+            .flat_map(|class| class.items(self.serial));
+        let missing = all.filter(|(key, _)| !cluster::is_usable(self.history.current(), key));
+        let changes: Changes = missing.map(|(key, value)| (key, Some(value))).collect();
+        if changes.is_empty() {
+            return false;
+        }
+        self.commit(changes);
+        true
+    }
+
+    fn dump(&mut self) {
+        if self.damage.is_some() {
+            return;
+        }
+        for site in [SRC, DST] {
+            if site == self.primary || self.replica != ReplicaCondition::Harmed {
+                self.sites[site].dump();
+                self.dumped[site] = Some(self.recorded[site]);
+            }
+        }
+    }
+
+    /// Loads the dump of a site while `run` is stopped, as the documents demand. Returns whether it did. It keeps the
+    /// last record of this timeline: without any, nobody could tell that the cluster has moved.
+    pub fn roll_back(&mut self, site: usize) -> bool {
+        let Some(dumped) = self.dumped[site] else {
+            return false;
+        };
+        if dumped != self.timeline && !self.knows_timeline(1 - site) {
+            return false;
+        }
+        self.while_stopped(|world| {
+            let begun = Timestamp::now();
+            world.sites[site].load_dump();
+            if site == world.primary {
+                world.history.push(begun, world.sites[site].backend.read());
+            }
+        });
+        self.recorded[site] = dumped;
+        true
+    }
+
+    pub fn destroy(&mut self, site: usize) {
+        let begun = Timestamp::now();
+        self.sites[site].destroy_backend();
+        self.recorded[site] = 0;
+        if site == self.primary {
+            self.history.push(begun, Items::new());
+        }
+    }
+
+    fn strike_primary(&mut self, disaster: Disaster) -> Judged {
+        if !self.is_cluster_up() {
+            return Ok(());
+        }
+        let replica = self.sites[self.standby()].backend.read();
+        let is_whole = |class: &Class| {
+            class.is_whole_in(&replica) && class.is_whole_in(self.history.current())
+        };
+        let guarded: Vec<_> = Class::ALL.into_iter().filter(is_whole).collect();
+        let must_hold =
+            self.is_replicating() && !matches!(disaster, Disaster::RollBack | Disaster::Lose);
+        // With the last record gone, a new pod would rightly take the other site for the primary.
+        let loses_last_record = disaster == Disaster::Lose && !self.knows_timeline(self.standby());
+
+        let since = Timestamp::now();
+        match disaster {
+            Disaster::Purge(class) if !guarded.contains(&class) => return Ok(()),
+            Disaster::Purge(_) | Disaster::Wipe | Disaster::Garble => {
+                self.commit(changes_of(disaster, self.history.current()))
+            }
+            Disaster::RollBack => {
+                if !self.roll_back(self.primary) {
+                    return Ok(());
+                }
+            }
+            Disaster::Lose => {
+                if loses_last_record {
+                    self.machines.iter_mut().for_each(Machine::stop);
+                }
+                self.destroy(self.primary);
+            }
+        }
+        self.report.count("disasters");
+        let damage = self.damage.get_or_insert(Damage {
+            since,
+            disasters: Vec::new(),
+            guarded,
+            is_held: false,
+        });
+        damage.disasters.push(disaster);
+
+        if loses_last_record {
+            self.recover()?;
+        } else if must_hold {
+            self.await_hold()?;
+        }
+        Ok(())
+    }
+
+    fn strike_replica(&mut self, disaster: Disaster) {
+        let site = self.standby();
+        if !self.knows_timeline(self.primary) {
+            return;
+        }
+        match disaster {
+            Disaster::Lose => self.destroy(site),
+            Disaster::RollBack => {
+                if !self.roll_back(site) {
+                    return;
+                }
+            }
+            _ => {
+                let backend = &self.sites[site].backend;
+                let changes = changes_of(disaster, &backend.read());
+                if !changes.is_empty() {
+                    backend.write(&changes);
+                }
+            }
+        }
+        self.report.count("disasters");
+        self.replica = ReplicaCondition::Harmed;
+        if let Some(damage) = &mut self.damage {
+            damage.is_held = false;
+        }
+    }
+
+    fn spoil(&mut self) -> Judged {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        let mut resources = Class::Users.items(0);
+        resources.extend(Class::Roles.items(0));
+        self.commit(changes_of(Disaster::Garble, &resources));
+
+        self.wait(|world| {
+            let has_passed = world.judge_sites()? == *world.history.current();
+            if has_passed {
+                world.flag(
+                    Oracle::GarbageReplicated,
+                    "all users and roles of the replica are garbage".into(),
+                );
+            }
+            Ok(has_passed || world.is_in_state("held"))
+        })?;
+        self.replica = ReplicaCondition::Accepting;
+        self.protect()
+    }
+}
+
+/// Returns the changes of a disaster that goes through the change stream.
+fn changes_of(disaster: Disaster, items: &Items) -> Changes {
+    let struck = match disaster {
+        Disaster::Purge(class) => class.items(0),
+        _ => items.clone(),
+    };
+    let value = (disaster == Disaster::Garble).then(|| GARBAGE.to_owned());
+    struck.into_keys().map(|key| (key, value.clone())).collect()
+}
