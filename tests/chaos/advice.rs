@@ -38,7 +38,7 @@ impl Goal {
                 "--force",
             ],
             (Self::Restore, "restore") if line.contains("--to ") => {
-                &["--to", "--at", "--identity", "--force"]
+                &["--to", "--at", "--identity", "--force", "--servers-stopped"]
             }
             _ => return false,
         };

@@ -125,7 +125,7 @@ impl Backend {
             Self::Dynamodb(_) => (
                 format!(
                     "{{ type: dynamodb, region: us-east-1, table_name: {TABLE}, endpoint: 'http://{}', \
-                     stream_settle: 100ms, reader_budget: 10 }}",
+                     stream_settle: 100ms, reader_budget: 6 }}",
                     host()
                 ),
                 format!(

@@ -184,6 +184,13 @@ impl Machine {
         command
             .env("TMPDIR", &self.folder)
             .env_remove("DRIFTLESS_CONFIG");
+        // No site has TLS, and reading the system's authorities costs more than most commands.
+        command
+            .env(
+                "SSL_CERT_FILE",
+                concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chaos/authority.crt"),
+            )
+            .env_remove("SSL_CERT_DIR");
         let config = self.folder.join("clone.yaml");
         if config.exists() {
             command.env("DRIFTLESS_CONFIG", config);

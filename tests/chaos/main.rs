@@ -33,6 +33,10 @@ use crate::oracles::{Oracle, SequenceReport, Violation};
 use crate::steps::Sequence;
 use crate::world::World;
 
+/// The less CPU a backend costs, the more often it is drawn.
+const USUAL_BACKENDS: &str =
+    "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
+
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.
 struct ChaosOptions {
     program: String,
@@ -145,10 +149,8 @@ fn sequences() -> Vec<(String, Sequence)> {
     let first =
         seed.unwrap_or_else(|| Timestamp::now().as_millisecond().unsigned_abs() % 1_000_000_000);
     let length = variable("STEPS").unwrap_or(12);
-    let backends = match variable::<String>("BACKENDS") {
-        Some(names) => names.split(',').map(BackendKind::parse).collect(),
-        None => BackendKind::ALL.to_vec(),
-    };
+    let backends = variable("BACKENDS").unwrap_or_else(|| USUAL_BACKENDS.to_owned());
+    let backends: Vec<_> = backends.split(',').map(BackendKind::parse).collect();
     (first..first + count)
         .map(|seed| {
             (

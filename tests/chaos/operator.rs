@@ -188,9 +188,8 @@ impl World {
 
     pub fn failback(&mut self) -> Judged {
         if self.damage.is_some() {
-            // A failback copies a running cluster as it is. It must not copy one that is destroyed.
-            if self.is_connected() && !Class::Identity.is_whole_in(self.history.current()) {
-                self.type_command("failback");
+            if self.is_connected() {
+                self.restore_as_advised()?;
             }
             return Ok(());
         }
@@ -335,6 +334,33 @@ impl World {
             return self.abort(Oracle::DeadEnd, result.summary());
         }
 
+        self.move_to_restored(site, begun)
+    }
+
+    /// Asks `failback` about a destroyed primary, which it must not copy, and restores that in place if it advises so.
+    fn restore_as_advised(&mut self) -> Judged {
+        if Class::Identity.is_whole_in(self.history.current()) {
+            return Ok(());
+        }
+        let refusal = self.type_command("failback");
+        self.judge_sites()?;
+
+        let in_place = format!("--to {}", SITE_NAMES[self.primary]);
+        let advice = Goal::Restore.advice(&refusal.event("error"), "failback");
+        let Some(line) = advice.iter().find(|line| line.contains(&in_place)) else {
+            return Ok(());
+        };
+        let begun = Timestamp::now();
+        let result = self.pursue(Goal::Restore, line);
+        if !result.is_success() {
+            self.flag(Oracle::HistoryUnused, result.summary());
+            return Ok(());
+        }
+        self.report.count("restores in place");
+        self.move_to_restored(self.primary, begun)
+    }
+
+    fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> Judged {
         self.report.count("restores");
         let found = self.sites[site].backend.read();
         if !Class::Identity.is_whole_in(&found) {
@@ -371,7 +397,10 @@ impl World {
         self.reconnect();
         if self.replica == ReplicaCondition::Harmed {
             let timeline = self.timeline;
-            self.restore(self.primary)?;
+            self.restore_as_advised()?;
+            if self.timeline == timeline {
+                self.restore(self.primary)?;
+            }
             if self.timeline == timeline {
                 self.report.count("sequences that lost every copy");
                 return Err(Aborted);
@@ -391,7 +420,13 @@ impl World {
             if world.timeline == timeline && error.contains("driftless restore") {
                 world.restore(world.standby())?;
             }
-            Ok(world.timeline != timeline)
+            if world.timeline != timeline {
+                return Ok(true);
+            }
+
+            // The other machine may be the owner, or have the journal.
+            world.terminal = 1 - world.terminal;
+            Ok(false)
         })?;
         if !is_recovered {
             return self.abort(Oracle::DeadEnd, refusal);

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use driftless_testkit::etcd;
+use driftless_testkit::until::within;
 use jiff::Timestamp;
 
 use crate::cluster::{self, Changes, Class, GARBAGE, History, Items};
@@ -180,12 +182,16 @@ impl World {
             Step::Spoil => self.spoil()?,
             Step::Disconnect(role, outage) => self.sites[self.site(role)].set_outage(Some(outage)),
             Step::Reconnect => self.reconnect(),
-            Step::Start => self.machine().start(),
+            Step::Start => {
+                self.machine().start();
+                self.let_run_begin();
+            }
             Step::Stop => self.machines.iter_mut().for_each(Machine::stop),
             Step::Kill => self.machine().kill(),
             Step::NewPod => {
                 self.machine().replace();
                 self.machine().start();
+                self.let_run_begin();
             }
             Step::OtherMachine => {
                 self.terminal = 1 - self.terminal;
@@ -209,6 +215,16 @@ impl World {
             Step::Protect => self.protect()?,
         }
         Ok(())
+    }
+
+    /// Gives a new process the time to do harm before the next step. Nothing is judged by this time.
+    fn let_run_begin(&self) {
+        let is_at_work = || {
+            ["following", "held", "promoted"]
+                .iter()
+                .any(|state| self.is_in_state(state))
+        };
+        within(Duration::from_secs(5), is_at_work);
     }
 
     fn configure(&self) {
