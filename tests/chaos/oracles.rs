@@ -133,11 +133,17 @@ impl World {
     /// Returns whether `is_done` has held within the patience.
     pub fn wait(&mut self, mut is_done: impl FnMut(&mut Self) -> Judged<bool>) -> Judged<bool> {
         let mut result = Ok(false);
-        within(OPTIONS.patience, || {
-            self.supervise();
-            result = is_done(self);
-            !matches!(result, Ok(false))
-        });
+        // In parts, so that one slow command cannot use up all of it.
+        for _ in 0..3 {
+            let has_result = within(OPTIONS.patience / 3, || {
+                self.supervise();
+                result = is_done(self);
+                !matches!(result, Ok(false))
+            });
+            if has_result {
+                break;
+            }
+        }
         result
     }
 
