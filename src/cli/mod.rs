@@ -28,6 +28,7 @@ mod watch;
 mod work;
 
 use std::io::IsTerminal as _;
+use std::path::Path;
 use std::time::Duration;
 
 use archive::Archive;
@@ -150,10 +151,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             printer,
         )),
         Command::Promote(options) => {
-            let (keys, mut config) = (
-                archive::identity(options.identity.as_deref())?,
-                load(&options.target)?,
-            );
+            let keys = archive::identity(options.identity.as_deref())?;
+            let mut config = match options.source_lost || options.at.is_some() {
+                true => load_without_source(&options.target)?,
+                false => load(&options.target)?,
+            };
             config.standby.operator_role = options
                 .operator_role
                 .clone()
@@ -185,7 +187,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             "cannot run a drill: this build lacks the feature `sqlite`",
         )),
         Command::Gate(options) => block_on(failover::gate(
-            &require_rows(load(&options.target)?.without_captures()?)?,
+            &require_rows(load_without_source(&options.target)?.without_captures()?)?,
             options,
             printer,
         )),
@@ -245,7 +247,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
 
 fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
     let (all, text) = (
-        read(target)?,
+        read(target, config::load)?,
         crate::commands::reverse::reverse(target.config.path(), &target.pipelines),
     );
     // Only that thread changes its user: only root may be able to write beside the configuration.
@@ -397,18 +399,23 @@ fn as_the_service(target: &Target) -> Result<Replicator> {
 
 /// Calls [`read`] and [`enter`].
 fn load(target: &Target) -> Result<Config> {
-    enter(read(target)?, target)
+    enter(read(target, config::load)?, target)
+}
+
+/// The same for a command that must work when `src` has lost its secrets.
+fn load_without_source(target: &Target) -> Result<Config> {
+    enter(read(target, config::load_without_source)?, target)
 }
 
 /// Reads the configuration of all pipelines.
-fn read(target: &Target) -> Result<Config> {
+fn read(target: &Target, load: fn(&Path) -> Result<Config>) -> Result<Config> {
     if target.config.given.is_none() && matches!(target.config.path().try_exists(), Ok(false)) {
         return Err(Error::config(format!(
             "cannot find {}; name your configuration with `-c FILE`, or write one: `driftless init --help`",
             target.config.path().display()
         )));
     }
-    let config = config::load(target.config.path())?;
+    let config = load(target.config.path())?;
     for note in &config.notes {
         tracing::info!("{note}");
     }

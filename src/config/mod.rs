@@ -17,6 +17,7 @@ mod sharing;
 mod side;
 mod standby;
 mod timing;
+pub(crate) mod unreadable;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -32,6 +33,7 @@ use driftless_core::yaml::tree::{self, Value};
 use driftless_core::yaml::{Context, Environment, Process, Section, expand};
 use driftless_engine::admit::Permissions;
 
+use crate::config::unreadable::UnreadableSource;
 use crate::registry::Registry;
 
 pub use backup::Backup;
@@ -322,13 +324,44 @@ const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
 pub fn load(path: &Path) -> Result<Config> {
+    load_into(Collector::default(), path)
+}
+
+/// Like [`load`], for a command that does without the source of a cluster. If its settings cannot be
+/// read any more, the source counts as one that does not answer.
+pub fn load_without_source(path: &Path) -> Result<Config> {
+    let mut config = load_into(
+        Collector {
+            may_lack_source: true,
+            ..Collector::default()
+        },
+        path,
+    )?;
+
+    for index in 0..config.pipelines.len() {
+        let pipeline = &config.pipelines[index];
+        if let Err(error) = config.open_source(pipeline)
+            && !pipeline.src.is_topic()
+            && let Ok(src) = UnreadableSource::instead(
+                pipeline.src.registration(),
+                pipeline.src.dataset(),
+                error,
+            )
+        {
+            config.pipelines[index].src = src;
+        }
+    }
+    Ok(config)
+}
+
+fn load_into(collector: Collector, path: &Path) -> Result<Config> {
     let text = expand::read_text(path).map_err(|why| {
         Error::config(format!(
             "cannot read configuration {}: {why}",
             path.display()
         ))
     })?;
-    let mut config = parse(&path.display().to_string(), &text, &Process)?;
+    let mut config = parse_into(collector, &path.display().to_string(), &text, &Process)?;
     // A pipe (`-c <(…)`, `-c /dev/stdin`) has no directory to resolve `state_dir` against.
     if !["/dev/fd", "/dev/stdin", "/proc"]
         .iter()
@@ -359,9 +392,26 @@ pub fn parse_with(
     text: &str,
     environment: &dyn Environment,
 ) -> Result<Config> {
+    parse_into(
+        Collector {
+            registry: registry.clone(),
+            ..Collector::default()
+        },
+        file,
+        text,
+        environment,
+    )
+}
+
+fn parse_into(
+    collector: Collector,
+    file: &str,
+    text: &str,
+    environment: &dyn Environment,
+) -> Result<Config> {
     let timing = timing::read(environment)?;
     read(
-        registry,
+        collector,
         &Context {
             is_generated: false,
             environment,
@@ -374,7 +424,7 @@ pub fn parse_with(
 /// Checks a configuration that driftless has generated. `what` names it in errors.
 pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
     read(
-        &Registry::default(),
+        Collector::default(),
         &generated(what, Timing::default()),
         text,
     )
@@ -420,6 +470,7 @@ pub(crate) fn destination(
                 &Section::new(&context, "", &tree)?,
                 Side::Sink,
                 &Registry::default(),
+                false,
             )
         }
     }
@@ -434,14 +485,11 @@ pub(crate) fn aimed(pipeline: AnyPipeline, dst: Arc<dyn Settings>) -> Result<Pip
     Ok(aimed)
 }
 
-fn read(registry: &Registry, context: &Context<'_>, text: &str) -> Result<Config> {
+fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<Config> {
     let Context { file, timing, .. } = *context;
     let tree = tree::parse(file, text)?;
     let top = Section::new(context, "", &tree)?;
-    let mut collector = Collector {
-        registry: registry.clone(),
-        ..Collector::default()
-    };
+
     collector.read(&top)?;
     match top.own("pipelines") {
         None => collector.add(&top)?,
@@ -519,6 +567,8 @@ fn read_pipeline_list(
 #[derive(Default)]
 struct Collector {
     registry: Registry,
+    /// See [`load_without_source`].
+    may_lack_source: bool,
     pipelines: Vec<Pipeline>,
     backup_pipelines: Vec<AnyPipeline>,
     object_pipelines: Vec<ObjectPipeline>,
@@ -532,7 +582,7 @@ impl Collector {
         match objects::has_object_side(section)? {
             true => self.object_pipelines.push(objects::read(section)?),
             false => {
-                let pipeline = pipeline::read(section, &self.registry)?;
+                let pipeline = pipeline::read(section, &self.registry, self.may_lack_source)?;
                 match pipeline.dst.clone() {
                     Some(dst) => self.pipelines.push(pipeline.with_dst(dst)),
                     None => self.backup_pipelines.push(pipeline),

@@ -120,14 +120,18 @@ const MAX_NAME: usize = 50;
 const MAX_PARALLEL: i64 = 1024;
 
 /// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
-pub(super) fn read(section: &Section<'_>, registry: &Registry) -> Result<AnyPipeline> {
+pub(super) fn read(
+    section: &Section<'_>,
+    registry: &Registry,
+    may_lack_source: bool,
+) -> Result<AnyPipeline> {
     let (src, backup) = (
-        side::read(section, Side::Source, registry)?,
+        side::read(section, Side::Source, registry, may_lack_source)?,
         backup::read(section)?,
     );
     let has_dst = backup.is_none() || section.own("dst").is_some();
     let dst = has_dst
-        .then(|| side::read(section, Side::Sink, registry))
+        .then(|| side::read(section, Side::Sink, registry, false))
         .transpose()?;
     let name = read_name(section, || default_name(&*src, dst.as_deref()))?;
     dst.iter()

@@ -8,6 +8,7 @@ use driftless_core::model::Dataset;
 use driftless_core::yaml::Section;
 use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
+use crate::config::unreadable::UnreadableSource;
 use crate::registry::{HAS_ALL_BACKENDS, Registry};
 
 /// The type of a pipeline's `dst`: settings, or settings that may be absent.
@@ -28,11 +29,12 @@ impl Destination for Option<Arc<dyn Settings>> {
     }
 }
 
-/// Reads one side of a pipeline.
+/// Reads one side of a pipeline. One that `may_be_lost` needs only its `type` and its `layout`.
 pub(super) fn read(
     pipeline: &Section<'_>,
     side: Side,
     registry: &Registry,
+    may_be_lost: bool,
 ) -> Result<Arc<dyn Settings>> {
     let (name, what) = match side {
         Side::Source => ("src", "the backend that the changes come from"),
@@ -70,7 +72,13 @@ pub(super) fn read(
             let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
             return Err(keys.wrong("layout", what));
         }
-        return (backend.read)(keys, side, dataset);
+        return match (backend.read)(keys, side, dataset) {
+            // The settings of a topic say which pipelines there are.
+            Err(error) if may_be_lost && kind != "kafka" => {
+                UnreadableSource::instead(backend, dataset, error)
+            }
+            read => read,
+        };
     }
     let lacking = if HAS_ALL_BACKENDS {
         ""

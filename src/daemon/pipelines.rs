@@ -489,6 +489,7 @@ async fn run_pipeline(
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
+    shared::remove_old_journals(config, &route.pipeline);
 
     let halt = stops.term.child_token();
     let (requests, mut repairs) = mpsc::channel(1);

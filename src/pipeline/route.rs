@@ -9,6 +9,7 @@ use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::PipelineRecord;
 use driftless_core::model::{Layout, PipelineId, Retention, Scope, Slice, Unseen};
 use driftless_core::source::Source;
 use driftless_core::store::Store;
@@ -22,6 +23,7 @@ use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
 use driftless_teleport::{audit, filter};
 
+use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
 use crate::recovery::sites::ClusterSites;
@@ -395,7 +397,12 @@ impl Route {
             && known
                 .lines()
                 .any(|side| ours.lines().any(|own| own == side));
-        if known.is_empty() || known == ours || has_turned {
+        if known.is_empty()
+            || known == ours
+            || has_turned
+            || (UnreadableSource::is(&*self.pipeline.src)
+                && known.lines().any(|side| side == self.sink.place))
+        {
             return Ok(());
         }
         let in_one_line = |sides: &str| sides.trim_end().replace('\n', " to ");
@@ -495,6 +502,15 @@ impl Route {
         }
     }
 
+    /// Returns what the pipeline covers. If `src` cannot say, that is what its `record` has.
+    pub(crate) fn extent_in<'a>(&'a self, record: &'a PipelineRecord) -> &'a str {
+        if UnreadableSource::is(&*self.pipeline.src) {
+            &record.scope.extent
+        } else {
+            &self.scope.extent
+        }
+    }
+
     /// Uses the number of lanes that the destination has recorded, unless the configuration sets a number. The default
     /// may differ in a new release, and another number costs a resync.
     ///
@@ -505,6 +521,7 @@ impl Route {
             && let Some(record) = self.sink.sink.inspect(&self.id).await?
         {
             self.scope.lanes = record.scope.lanes;
+            self.scope.extent = self.extent_in(&record).to_owned();
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ use driftless_journal::{
 };
 use driftless_teleport::filter::classes;
 
+use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Destination, Pipeline};
 use crate::pipeline::route::Followed;
 use crate::state_dir::StateDir;
@@ -187,7 +188,11 @@ impl Log {
     ) -> Result<Self> {
         let log = Self::of(config, pipeline)?;
         let sides = StateDir::new(&config.state_dir, &pipeline.reader).sides();
-        let Some(captured) = sides.lines().next().filter(|_| pipeline.has_default_name()) else {
+        let Some(captured) = sides
+            .lines()
+            .next()
+            .filter(|_| pipeline.has_default_name() && !UnreadableSource::is(&*pipeline.src))
+        else {
             return Ok(log);
         };
         let source = config.open_source(pipeline)?.place;
@@ -317,6 +322,37 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
         .filter(|(_, folder)| holds_any(folder))
         .map(log)
         .collect()
+}
+
+/// Removes the journals of earlier timelines that `retain` no longer keeps. No writer tidies them.
+pub(crate) fn remove_old_journals(config: &Config, pipeline: &Pipeline<impl Destination>) {
+    /// LIMIT: so many earlier timelines stay at any age: the one before a failover, and the one before its return.
+    const KEPT: usize = 2;
+
+    let age = |journal: &Path| {
+        let files = std::fs::read_dir(journal).ok()?.flatten();
+        files
+            .filter_map(|file| file.metadata().ok()?.modified().ok())
+            .max()?
+            .elapsed()
+            .ok()
+    };
+    let mut earlier = StateDir::new(&config.state_dir, &pipeline.reader).journals();
+    earlier.retain(|journal| *journal != folder(config, pipeline));
+    earlier.sort_by_cached_key(|journal| age(journal));
+
+    for journal in earlier
+        .iter()
+        .skip(KEPT)
+        .filter(|journal| age(journal) > Some(pipeline.journal.retain))
+    {
+        // Another pipeline of this reader may still be on that timeline.
+        if let Ok(_unused) = Folder::own(journal)
+            && let Err(error) = std::fs::remove_dir_all(journal)
+        {
+            tracing::warn!(%error, "cannot remove {}, which holds secrets", journal.display());
+        }
+    }
 }
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.

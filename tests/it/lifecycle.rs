@@ -225,6 +225,7 @@ fn one_process_follows_the_cluster_there_and_back() {
 
     all.assert_equal();
     assert_says(&pod.run("history", &["/alone/"]), 0, &[]);
+    assert!(!pod.log().contains("recording a gap"), "{}", pod.log());
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
 
@@ -557,6 +558,53 @@ fn a_program_backs_up_restores_and_forgets() {
     });
     all.assert_equal();
     assert_eq!(gate(pod), Some(0), "the sites keep their records");
+}
+
+#[test]
+fn a_source_whose_secret_is_gone_stops_neither_promote_nor_gate() {
+    let all = Installation::new("no-secret");
+    let Installation { pod, a, b, .. } = &all;
+    let secret = pod.folder().join("secret");
+    std::fs::write(&secret, a.folder.to_str().unwrap()).unwrap();
+    pod.configure(&all.yaml.replace(
+        &a.yaml(),
+        &format!("{{ type: sqlite, path: '${{file:{}}}' }}", secret.display()),
+    ));
+
+    assert!(all.run().stop(PATIENCE).success());
+    let capturing = pod.capture();
+    put(a, "/captured");
+    pod.wait("the journal has it", PATIENCE, || {
+        crate::history::count(pod, "/captured") > 0
+    });
+    assert!(capturing.stop(PATIENCE).success());
+
+    std::fs::remove_file(&secret).unwrap();
+    assert_eq!(pod.run("promote", &[]).code, Some(2));
+    pod.done("promote", &["--at", &moment(), "--dry-run"]);
+    assert_eq!(pod.done("promote", &["--source-lost"])["source"], "silent");
+    assert!(has(b, "/captured"));
+    assert_says(&pod.run("gate", &[]), 0, &["open (unconfirmed)"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn journals_of_old_timelines_go() {
+    let all = Installation::new("old-journals").with("  journal: { retain: 1s }\n");
+    for _ in 0..6 {
+        let running = all.run();
+        all.pod.done("promote", &[]);
+        all.pod.done("failback", &[]);
+        assert!(running.stop(PATIENCE).success());
+    }
+
+    let files = std::fs::read_dir(all.pod.folder().join("state/state")).unwrap();
+    assert_eq!(
+        files
+            .filter(|file| file.as_ref().unwrap().path().join("lock").exists())
+            .count(),
+        3
+    );
 }
 
 fn audit_logs() -> [Log; 2] {

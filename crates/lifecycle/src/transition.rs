@@ -416,6 +416,10 @@ impl Decision<'_> {
             Some(hold) if self.topology.primary() != Some(site) => {
                 Err(Refusal::Held(hold.clone().into()))
             }
+            // A dump has brought it back, and nothing else shows that the items are half written.
+            Some(hold) if hold.damage == Damage::Rewind && self.topology.role(site).is_none() => {
+                Err(Refusal::PrimaryLost(site))
+            }
             _ => Ok(vec![Action::Release(site)]),
         }
     }

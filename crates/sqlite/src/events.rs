@@ -49,12 +49,17 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
     };
     let counts =
         !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
-    let control_commit = || match counts && has_table(view.connection, "driftless_control")? {
-        true => view
+    let control_commits = || match cursor
+        .seen
+        .filter(|seen| counts && seen.counter != view.inside.counter())
+    {
+        Some(seen) if has_table(view.connection, "driftless_control")? => view
             .connection
-            .prepare_cached("select max(rowid) from driftless_control")?
-            .query_row([], |row| row.get(0)),
-        false => Ok(None),
+            .prepare_cached(
+                "select count(*) from driftless_control where counter >= ?1 and counter < ?2",
+            )?
+            .query_row([seen.counter, view.inside.counter()], |row| row.get(0)),
+        _ => Ok(0),
     };
     let next = event(
         view,
@@ -67,7 +72,7 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
         next: next.map(|event| event.id),
         counter: view.inside.counter(),
         counts,
-        control_commit: control_commit().map_err(|error| fault(ATTEMPT, error))?,
+        control_commits: control_commits().map_err(|error| fault(ATTEMPT, error))?,
         now,
     })
 }

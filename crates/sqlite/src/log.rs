@@ -127,8 +127,8 @@ pub struct LogState {
     /// Whether `counter` rises by one for each commit of Teleport, and for nothing else. False in WAL mode, or if
     /// driftless also writes to this file.
     pub counts: bool,
-    /// The counter just before driftless last wrote its control record. That commit has no event.
-    pub control_commit: Option<u32>,
+    /// How often driftless has written its control record since the position. These commits have no event.
+    pub control_commits: u32,
     /// When the transaction began, by our clock, in nanoseconds.
     pub now: i128,
 }
@@ -244,10 +244,7 @@ fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
         (Some(_), None) => return false,
     };
     let commits = look.counter.wrapping_sub(seen.counter);
-    let is_one_ours = look
-        .control_commit
-        .is_some_and(|before| before.wrapping_sub(seen.counter) < commits);
-    u64::from(commits) > explained + u64::from(is_one_ours)
+    u64::from(commits) > explained + u64::from(look.control_commits)
 }
 
 #[cfg(test)]
@@ -279,7 +276,7 @@ mod tests {
             next: rows.iter().map(|row| row.0).find(|id| *id > from.id),
             counter: 9,
             counts: false,
-            control_commit: None,
+            control_commits: 0,
             now,
         }
     }
@@ -494,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn the_control_record_explains_one_commit_once() {
+    fn each_write_of_the_control_record_explains_one_commit() {
         let cursor = LogPosition {
             seen: Some(SeenEnd {
                 at: T,
@@ -503,16 +500,19 @@ mod tests {
             }),
             ..cursor(120, T)
         };
-        let changed = |(counter, before)| {
+        let changed = |(counter, control_commits)| {
             let look = LogState {
                 counter,
                 counts: true,
-                control_commit: Some(before),
+                control_commits,
                 ..look(&cursor, &[(120, T)], T + MINUTE)
             };
             is_changed_by_hand(&cursor, &look)
         };
-        assert_eq!([(6, 5), (7, 5), (6, 4)].map(changed), [false, true, true]);
+        assert_eq!(
+            [(6, 1), (7, 1), (6, 0), (7, 2)].map(changed),
+            [false, true, true, false]
+        );
     }
 
     #[test]

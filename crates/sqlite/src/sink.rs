@@ -138,7 +138,10 @@ impl ControlStore for SqliteSink {
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
         const CREATE: &str =
             "create table if not exists driftless_control (counter integer primary key, record text not null);
-            delete from driftless_control";
+            update driftless_control set record = '' where record != ''";
+        // LIMIT: the older rows tell a reader that is up to so many commits behind which were ours.
+        const TRIM: &str =
+            "delete from driftless_control where counter not between ?1 - 1024 and ?1 - 1";
         let (options, seen, new) = (
             Arc::clone(&self.options),
             seen.map(str::to_owned),
@@ -161,6 +164,9 @@ impl ControlStore for SqliteSink {
                 .map(|reader| reader.read(WRITE_CONTROL, |view| Ok(view.inside.counter())))
                 .transpose()?;
             transaction.execute_batch(CREATE).map_err(failed)?;
+            transaction
+                .execute(TRIM, [counter.unwrap_or(0)])
+                .map_err(failed)?;
             transaction
                 .execute(
                     "insert into driftless_control values (?1, ?2)",
@@ -189,7 +195,11 @@ fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
         return Ok(None);
     }
     connection
-        .query_row("select record from driftless_control", [], |row| row.get(0))
+        .query_row(
+            "select record from driftless_control where record != ''",
+            [],
+            |row| row.get(0),
+        )
         .optional()
 }
 

@@ -218,7 +218,7 @@ async fn goal(
     };
     let needs_resync = record.is_none_or(|record| {
         matches!(
-            probe::next_step(&record, &route.scope.extent),
+            probe::next_step(&record, route.extent_in(&record)),
             Plan::Begin { .. }
         )
     }) || (has_topic

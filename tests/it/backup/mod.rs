@@ -526,7 +526,7 @@ fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
     );
     let refused = site.run("backup", &[]);
     assert!(
-        refused.code != Some(0) && refused.stderr.contains("has no `dst`"),
+        refused.code != Some(0) && refused.stderr.contains("replica/sqlite.db"),
         "{}",
         refused.stderr
     );

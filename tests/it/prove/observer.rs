@@ -227,7 +227,8 @@ fn locked<T>(db: &SqliteDb, work: impl FnOnce(&rusqlite::Connection) -> T) -> (T
     file.read_exact_at(&mut counter, 24).unwrap();
     let done = work(&connection);
     // Each write of the control record is a transaction without data, and raises its version by one.
-    let version = "select json_extract(record, '$.version') from driftless_control";
+    let version =
+        "select json_extract(record, '$.version') from driftless_control where record != ''";
     let of_control: i64 = connection
         .query_row(version, [], |row| row.get(0))
         .unwrap_or(0);

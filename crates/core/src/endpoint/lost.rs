@@ -17,10 +17,15 @@ struct Lost;
 impl SourceEndpoint {
     /// Makes every request to this source fail at once with a transient error.
     pub fn mark_lost(&mut self) {
-        *self = Self {
+        *self = Self::lost(self.place.clone());
+    }
+
+    /// Returns such a source.
+    pub fn lost(place: String) -> Self {
+        Self {
             inspector: Arc::new(Lost),
-            ..Self::new(self.place.clone(), Arc::new(Lost), Arc::new(Lost))
-        };
+            ..Self::new(place, Arc::new(Lost), Arc::new(Lost))
+        }
     }
 }
 

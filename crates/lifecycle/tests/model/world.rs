@@ -32,7 +32,7 @@ pub struct World {
     // No process sees the rest.
     /// The first record of each timeline.
     pub committed: Vec<(Site, Interned<SiteRecord>)>,
-    /// The timelines of which a `failback` could not know when it set out to overwrite their primary.
+    /// The timelines of which an operator could not know, who has given their primary a new role.
     given_up: Vec<TimelineId>,
     /// How many of the disasters an operator has seen and accepted.
     accepted: u8,
@@ -363,12 +363,10 @@ impl World {
             return Ok(false);
         }
 
-        if request.0 == Command::Failback {
-            self.give_up_unknown(
-                machine,
-                plan.current.primary.site.other(),
-                &plan.current.timeline,
-            );
+        for (action, _) in plan.actions.iter().filter(|_| request.0 != Command::Run) {
+            if let Action::Record(site, _) | Action::Inform(site, _) = action {
+                self.give_up_unknown(machine, *site, &plan.current.timeline);
+            }
         }
         self.timelines_begun += u8::from(plan.begins_timeline);
         self.machines[machine].process = Some(Process {
