@@ -52,6 +52,7 @@ pub use self::pipeline::source_health::Source;
 pub use self::pipeline::view::{State, View};
 pub use self::registry::Registry;
 pub use self::replicator::Replicator;
+
 #[cfg(feature = "dynamodb")]
 pub use driftless_dynamodb as dynamodb;
 #[cfg(feature = "etcd")]

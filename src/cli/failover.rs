@@ -474,7 +474,12 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
                 return Ok(Exit::Done);
             }
             Ok(gate::Gate::Closed { pipeline, reason }) if !options.wait => {
-                let value = json!({ "open": false, "pipeline": pipeline, "reason": format!("{reason:#}"), "remedies": reason.remedies() });
+                let value = json!({
+                    "open": false,
+                    "pipeline": pipeline,
+                    "reason": format!("{reason:#}"),
+                    "remedies": reason.remedies(),
+                });
                 printer.event("gate", &value, &line(format!("closed: {reason}")))?;
                 return Ok(Exit::Failed);
             }

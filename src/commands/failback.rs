@@ -12,13 +12,15 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::guard::Guard as _;
-use driftless_core::model::{Checkpoint, Level, Slice};
+use driftless_core::model::{Checkpoint, Damage, Hold, Level, Slice};
 use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
+use driftless_engine::phase::hold::{census, removals};
 use driftless_engine::preflight::refusals::refusals;
 use driftless_engine::status::{Phase, StatusHandle};
 use driftless_lifecycle::{Action, Advice, Command, Site};
+use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +37,7 @@ use crate::pipeline::{copy, hold, owner, probe, work};
 use crate::recovery::direction::{self, Directions};
 use crate::recovery::execute::release;
 use crate::recovery::guard::WritePermit;
-use crate::recovery::observe::ClusterView;
+use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
@@ -198,6 +200,16 @@ impl Turn {
             return Ok(());
         }
         Box::pin(refuse_harm(after, route)).await?;
+        if route.pipeline.leader.is_none() && !after.permissions.replace_copy {
+            let facts = CommandFacts {
+                hold: Box::pin(self.damage(after, route)).await?,
+                ..CommandFacts::default()
+            };
+            self.view
+                .decide_with(Command::Failback, facts)
+                .await
+                .map_err(|error| error.during(format!("fail back {name}")))?;
+        }
 
         let record = probe::inspect(route).await?;
         if let Some(servers) = route.heartbeats() {
@@ -220,6 +232,23 @@ impl Turn {
             }
         }
         Ok(())
+    }
+
+    /// Returns the damage that the primary has had while no replica's brake watched it: what the
+    /// brake of its backup has found, or what the copy would delete from the old side.
+    async fn damage(&self, config: &Config, route: &Route) -> Result<Option<Hold>> {
+        let Some(threshold) = route.pipeline.brake else {
+            return Ok(None);
+        };
+        if let Some(hold) = self.view.hold_of_backup().await {
+            return Ok(Some(hold));
+        }
+
+        let observer = work::observer(route, config);
+        let mut found = removals(&observer, &census(&observer, threshold).await?).await?;
+        // Other keys show a rotation, or damage to the old side.
+        found.retain(|damage| matches!(damage, Damage::Deletions { .. }));
+        Ok(Hold::naming(found, Timestamp::now()))
     }
 
     async fn carry_out(&mut self, before: &Config, routes: &[Route]) -> Result<()> {

@@ -57,7 +57,7 @@ pub(crate) async fn forget(
         }
         if !pipeline.dst.is_topic() {
             let facts = CommandFacts {
-                hold: hold::pending(&route).await?,
+                hold: hold::edit(&route, |known| known).await?,
                 ..CommandFacts::default()
             };
             let mut view = ClusterSites::open(config, pipeline)?

@@ -102,14 +102,21 @@ impl RestoreSource {
             .complete()
             .and_then(commit_time)
             .max(local.state().resumed);
-        judge::first_hold(
+        match judge::first_hold(
             self.log.clone(),
             None,
             Arc::clone(&self.reader.src),
             threshold,
             accepted,
         )
-        .await
+        .await?
+        {
+            Some(hold) if hold.before.is_none() => Err(Error::config(format!(
+                "cannot choose a time: in a gap of the journal, {}; add an `--at` from `driftless history`",
+                hold.cause()
+            ))),
+            found => Ok(found),
+        }
     }
 
     fn timeline(&self) -> TimelineId {
@@ -320,11 +327,15 @@ impl<'c> SiteRestore<'c> {
         else {
             return Ok(None);
         };
+        if source.backup.is_none() {
+            self.refuse_stale_journal(&view, source, at, restored.later)
+                .await?;
+        }
         let scratch = rewind::scratch_route(config, &fill)?;
         let contents = read_authorities(&*scratch.whole_sink, &*scratch.codecs()?[1]).await?;
         if let Some(why) = contents.refusals().first() {
             return Err(self.refusal(format!(
-                "at {at}, {why}; choose an earlier `--at` from `driftless history`"
+                "at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup with `--identity FILE`"
             )));
         }
 
@@ -337,7 +348,10 @@ impl<'c> SiteRestore<'c> {
         let (review, locks, _) =
             rewind::compare(source.log.clone(), &route, &scratch, since, false).await?;
         if let Some(kind) = review.rotated.as_ref().filter(|_| !allowed.force) {
-            return Err(self.refusal(format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time, or add `--force`")));
+            return Err(self.refusal(format!(
+                "the {kind} authority was rotated since, and agents trust its new keys; \
+                 choose a later time, or add `--force`"
+            )));
         }
         rewind::add(&scratch, &locks).await?;
 
@@ -419,6 +433,36 @@ impl<'c> SiteRestore<'c> {
             }
             None => Ok(()),
         }
+    }
+
+    /// Fails if another machine has captured what came after the end of this one's journal.
+    async fn refuse_stale_journal(
+        &self,
+        view: &ClusterView,
+        source: &RestoreSource,
+        at: &Bound,
+        has_later: bool,
+    ) -> Result<()> {
+        const BACKUP: &str = "or read the backup with `--identity FILE`";
+
+        let timeline = view.topology.timeline();
+        if source.timeline() != timeline.id() {
+            if timeline
+                .fork()
+                .is_some_and(|fork| at.time().is_none_or(|at| at >= fork.began))
+            {
+                return Err(self.refusal(format!("this machine has no journal of timeline {}; use the one that ran driftless since, {BACKUP}", timeline.number())));
+            }
+        } else if !has_later
+            && let Some(capturer) = view.capturer().await
+            && !owner::is_this_folder(&self.sites.state_dir, &capturer)
+        {
+            return Err(self.refusal(format!(
+                "this journal has ended, and another machine has gone on; restore on {}, {BACKUP}",
+                capturer.host()
+            )));
+        }
+        Ok(())
     }
 
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.

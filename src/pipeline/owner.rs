@@ -130,6 +130,14 @@ pub(crate) fn peek(local: &StateDir) -> Option<Owner> {
     text.trim().parse().ok().map(named)
 }
 
+/// Whether `owner` has worked with the directory `local`, perhaps before a reboot or under another host name.
+pub(crate) fn is_this_folder(local: &StateDir, owner: &Owner) -> bool {
+    let id = local
+        .read("owner")
+        .and_then(|text| text.trim().parse::<Uuid>().ok());
+    id.is_some_and(|id| owner.0.starts_with(&id.to_string()))
+}
+
 fn named(id: Uuid) -> Owner {
     // Empty if the system has no boot id.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();

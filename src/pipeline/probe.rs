@@ -113,6 +113,15 @@ pub(crate) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
         && plan::generation(&record.checkpoints()) > 1
 }
 
+/// Whether a `failback` has claimed the old primary, and has not made it a complete replica yet.
+pub(crate) fn is_rejoining(route: &Route, record: &PipelineRecord) -> bool {
+    let lanes = record.checkpoints();
+    route.pipeline.direction.is_seeded
+        && plan::generation(&lanes) <= 1
+        && !plan::was_consistent(&lanes)
+        && !is_copied_once(record)
+}
+
 /// Whether `clone` has finished this copy, and no process has followed the source since.
 pub(crate) fn is_copied_once(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::failpoint;
 use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{Batch, Checkpoint, PipelineId, PipelineRecord};
 use driftless_core::pool::Pool;
@@ -127,6 +128,7 @@ impl Demote for ReplicaEnrollment {
                 return Ok(());
             }
 
+            failpoint::reach("replica-enrolling");
             let overrides = Overrides {
                 overwrite_live_cluster: self.overwrites_primary,
                 ..Overrides::default()

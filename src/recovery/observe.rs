@@ -7,8 +7,9 @@ use std::time::Duration;
 use driftless_core::control::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Damage, Hold};
+use driftless_core::model::{Damage, Hold, Owner};
 use driftless_core::pages::any_row;
+use driftless_journal::backup::Entry;
 use driftless_lifecycle::{
     Action, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides, PrimaryClaim,
     Refusal, Role, Site, SiteContent, SiteReading, SiteRecord, TimelineId, Topology, decide,
@@ -38,6 +39,7 @@ struct SiteAnswer {
     receipts: BTreeMap<String, Value>,
     /// Whether it has the hold of a rewind.
     is_rewinding: bool,
+    lease_holder: Option<Owner>,
     /// Why there is no answer, if the site was asked.
     failure: Option<(Fault, String)>,
 }
@@ -59,6 +61,7 @@ impl SiteAnswer {
         reading: SiteReading::Unreachable,
         receipts: BTreeMap::new(),
         is_rewinding: false,
+        lease_holder: None,
         failure: None,
     };
 
@@ -85,6 +88,7 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
     Ok(SiteAnswer {
         reading: reading_in(&control)?,
         receipts: control.receipts,
+        lease_holder: control.lease.map(|lease| Owner(lease.owner)),
         is_rewinding: control
             .holds
             .values()
@@ -112,7 +116,10 @@ impl ClusterSites {
             self.ask_within(Site::Dst, limit),
             self.ask_backup()
         );
-        self.view(BySite { src, dst }, backup)
+        self.view(
+            BySite { src, dst },
+            backup.and_then(|entry| Some(*entry.origin.timeline?)),
+        )
     }
 
     /// The same without the backup, for a caller that asks again and again.
@@ -213,17 +220,11 @@ impl ClusterSites {
             .unwrap_or(SiteAnswer::UNASKED)
     }
 
-    /// Returns the timeline of the backup's newest entry. No command fails for a bucket.
-    async fn ask_backup(&self) -> Option<PrimaryClaim> {
+    /// Returns the backup's newest entry. No command fails for a bucket.
+    async fn ask_backup(&self) -> Option<Entry> {
         let repository = self.backup.as_ref()?.open().ok()?;
         let newest = tokio::time::timeout(self.timing.limits.answer, Box::pin(repository.newest()));
-        newest
-            .await
-            .ok()?
-            .ok()??
-            .origin
-            .timeline
-            .map(|claim| *claim)
+        newest.await.ok()?.ok()?
     }
 
     fn view_of_one(&self, site: Site, answer: SiteAnswer) -> ClusterView {
@@ -297,6 +298,24 @@ impl ClusterView {
             true => Ok(()),
             false => Err(self.error(&Refusal::Unreachable(site))),
         }
+    }
+
+    /// Returns the damage on the current timeline at which a restore of the backup would stop.
+    pub(crate) async fn hold_of_backup(&self) -> Option<Hold> {
+        let newest = self.sites.ask_backup().await?;
+        let is_current = newest.origin.timeline?.timeline == *self.topology.timeline();
+        newest.brake.hold.filter(|_| is_current)
+    }
+
+    /// Returns who has last captured the current timeline, if a site says so.
+    pub(crate) async fn capturer(&self) -> Option<Owner> {
+        let primary = self.topology.primary()?;
+        if self.topology.is_replica(primary.other())
+            && self.topology.reading(primary.other()).is_answer()
+        {
+            return self.sites.pipeline_owner(primary.other()).await.ok()?;
+        }
+        self.answers[primary].lease_holder.clone()
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.
@@ -445,7 +464,7 @@ impl ClusterView {
             Command::Promote { .. } | Command::Failback => {
                 is_primary && self.topology.is_promoted(site)
             }
-            Command::Run => {
+            Command::Run | Command::Copy(_) => {
                 is_primary && self.topology.is_promoted(site) && !self.has_primary_record(site)
             }
             _ => false,

@@ -340,7 +340,7 @@ impl World {
     /// Asks `failback` about a destroyed primary, which it must not copy, and restores that in place if it advises so.
     fn restore_as_advised(&mut self) -> Judged {
         if Class::Identity.is_whole_in(self.history.current()) {
-            return Ok(());
+            return self.fail_back_unaware();
         }
         let refusal = self.type_command("failback");
         self.judge_sites()?;
@@ -358,6 +358,27 @@ impl World {
         }
         self.report.count("restores in place");
         self.move_to_restored(self.primary, begun)
+    }
+
+    /// An operator who has not noticed a purge of the new primary fails back, as `status` advises.
+    fn fail_back_unaware(&mut self) -> Judged {
+        let old = self.sites[self.standby()].backend.read();
+        let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
+        let has_only_copy =
+            disasters.all(|one| matches!(one, Disaster::Purge(class) if class.is_whole_in(&old)));
+        if self.replica != ReplicaCondition::Abandoned || !self.needs_failback || !has_only_copy {
+            return Ok(());
+        }
+
+        self.report.count("failbacks of a purged primary");
+        self.type_command("failback");
+        match difference(&self.judge_sites()?, &[&old]) {
+            Some(wrong) => self.abort(
+                Oracle::DisasterReplicated,
+                format!("after `failback`, {wrong}"),
+            ),
+            None => Ok(()),
+        }
     }
 
     fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> Judged {

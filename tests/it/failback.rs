@@ -285,7 +285,7 @@ fn the_first_backend_is_lost_again_just_after_the_cluster_went_back() {
             &["PROMOTED", "no pipeline kept"],
         );
         assert_eq!(site.run("gate", &[]).code, Some(0), "{is_planned}");
-        site.done("failback", &[]);
+        site.done("failback", &["--replace-copy"]);
         assert_same(&new.dump(now_us()), &old.dump(now_us()));
     }
 }

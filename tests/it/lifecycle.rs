@@ -298,6 +298,9 @@ fn under_a_hold_no_machine_forgets_and_promote_chooses_the_moment_before() {
     );
     pod.done("promote", &["--source-lost"]);
     assert_eq!(roles(b), ROLES);
+
+    let back = pod.run("promote", &["--to", "src", "--source-lost"]);
+    assert_says(&back, 2, &["may have the damage", "restore --to src"]);
 }
 
 #[test]
@@ -605,6 +608,64 @@ fn journals_of_old_timelines_go() {
             .count(),
         3
     );
+}
+
+#[test]
+fn failback_does_not_spread_damage_to_the_new_primary() {
+    let all = Installation::new("damaged-primary");
+    let Installation { pod, a, b, .. } = &all;
+    let _running = all.run();
+    pod.done("promote", &[]);
+    pod.wait("the new timeline has a snapshot", PATIENCE, || {
+        pod.log().matches("has a new snapshot").count() > 1
+    });
+    put(b, "/since");
+    moment();
+    (0..ROLES).for_each(|n| b.delete(&role(n)));
+    put(b, "/last");
+    pod.wait("the journal has it", PATIENCE, || {
+        pod.run("history", &["/last"]).stdout.contains("1 change")
+    });
+
+    assert_says(&all.new_pod().run("failback", &[]), 2, &["12 of 12"]);
+    follow_advice(pod, &["failback"], "looks damaged", 0);
+    pod.done("failback", &[]);
+    assert_eq!((roles(a), has(a, "/since")), (ROLES, true));
+}
+
+#[test]
+fn a_journal_that_another_machine_has_outrun_is_not_restored_in_place() {
+    let all = Installation::new("stale-journal");
+    let Installation { pod, a, b, .. } = &all;
+    all.run().kill();
+    let second = all.new_pod();
+    let _running = second.start("run", &["--takeover"]);
+    replicates(&second, a, b, "/later");
+
+    let restore = || pod.run("restore", &["--to", "src", "--force", "--servers-stopped"]);
+    assert_says(&restore(), 2, &["another machine has gone on"]);
+    second.done("promote", &[]);
+    assert_says(&restore(), 2, &["no journal of timeline 2"]);
+    assert!(has(a, "/later"));
+}
+
+#[test]
+fn the_old_side_can_be_promoted_after_a_killed_failback() {
+    let all = Installation::new("half-back");
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &[]);
+    pod.spawn_until(pod.command("failback", &[]), "replica-enrolling", 1)
+        .kill();
+    std::fs::remove_dir_all(&b.folder).unwrap();
+
+    assert_says(
+        &pod.run("promote", &["--source-lost"]),
+        2,
+        &["a failback is not finished", "--force"],
+    );
+    pod.done("promote", &["--source-lost", "--force"]);
+    assert_eq!((roles(a), gate(pod)), (ROLES, Some(1)));
 }
 
 fn audit_logs() -> [Log; 2] {

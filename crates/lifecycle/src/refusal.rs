@@ -31,6 +31,8 @@ pub enum Refusal {
     NeverPromoted,
     /// The primary no longer holds the cluster.
     PrimaryLost(Site),
+    /// The primary has had damage that nobody has accepted, and that the other site may still be free of.
+    PrimaryDamaged(Site, Box<Hold>),
     /// A restore of the site to this time is not finished.
     Restoring(Site, Option<Timestamp>),
     /// The site is the primary already, with the state of another time than this one.
@@ -54,6 +56,8 @@ pub enum Advice {
     PromoteWithDamage(Timestamp),
     /// Make the other site the replica.
     Failback,
+    /// The same, although the primary has lost much of what that site has.
+    FailbackWithDamage,
     /// Accept the held changes.
     Resume,
     /// Restore this site in place, to this time or to the end of the history.
@@ -75,7 +79,13 @@ impl Refusal {
             Self::StillReplica(_) => vec![Advice::Promote],
             Self::PrimaryLost(site) => vec![
                 Advice::Restore(*site, None),
+                Advice::Restore(site.other(), None),
                 Advice::PromoteSite(site.other()),
+            ],
+            Self::PrimaryDamaged(site, hold) => vec![
+                Advice::Restore(*site, hold.before),
+                Advice::PromoteSite(site.other()),
+                Advice::FailbackWithDamage,
             ],
             Self::Restoring(site, to) => vec![
                 Advice::Restore(*site, *to),
@@ -146,6 +156,11 @@ impl Refusal {
                 "the primary, {}, no longer holds the cluster; start no auth server there",
                 named(*site)
             ),
+            Self::PrimaryDamaged(site, hold) => format!(
+                "the primary, {}, looks damaged, so the other side keeps what it has: {}",
+                named(*site),
+                hold.cause()
+            ),
             Self::Restoring(site, _) => format!("a restore into {} is not finished", named(*site)),
             Self::TooLateToRewind(site, at) => format!(
                 "{} is the live backend already, and not with the state of {at}; auth servers may be using it",
@@ -168,6 +183,7 @@ impl Advice {
             Self::PromoteBeforeDamage(_) => "Fail over to before that".to_owned(),
             Self::PromoteWithDamage(_) | Self::Resume => "It was on purpose".to_owned(),
             Self::Failback => "Make the other side its replica".to_owned(),
+            Self::FailbackWithDamage => "It was on purpose".to_owned(),
             Self::Restore(site, _) => format!("Stop the auth servers, and restore {site}"),
         }
     }
@@ -183,6 +199,7 @@ impl fmt::Display for Advice {
             Self::PromoteBeforeDamage(None) => f.write_str("promote --source-lost"),
             Self::PromoteWithDamage(at) => write!(f, "promote --at {at} --accept-held"),
             Self::Failback => f.write_str("failback"),
+            Self::FailbackWithDamage => f.write_str("failback --replace-copy"),
             Self::Resume => f.write_str("resume"),
             Self::Restore(site, at) => {
                 write!(f, "restore --to {site} --force --servers-stopped")?;

@@ -1,5 +1,6 @@
 //! Works out which site is primary, from all that the sites, this machine and the backup know.
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
@@ -90,6 +91,8 @@ pub struct Topology {
     readings: BySite<SiteReading>,
     /// One claim for each timeline that counts.
     known: Vec<PrimaryClaim>,
+    /// Those that only a witness names, and against which an operator has decided.
+    dismissed: Vec<PrimaryClaim>,
     /// The index of the current one. In a split brain, of any that is not superseded.
     current: usize,
     primary: Option<Site>,
@@ -104,12 +107,13 @@ pub fn resolve(observation: Observation) -> Topology {
         mut witnesses,
     } = observation;
 
+    let mut dismissed = Vec::new();
     // If both sites are on one timeline, an operator has decided against its rivals.
     if let (Some(src), Some(dst)) = (readings.src.record(), readings.dst.record())
         && src.timeline() == dst.timeline()
     {
         let agreed = src.timeline();
-        witnesses.retain(|witness| {
+        (witnesses, dismissed) = witnesses.into_iter().partition(|witness| {
             witness.timeline.supersedes(agreed) || agreed.supersedes(&witness.timeline)
         });
     }
@@ -174,6 +178,7 @@ pub fn resolve(observation: Observation) -> Topology {
         pair,
         readings,
         known,
+        dismissed,
         current,
         primary,
         certainty,
@@ -234,6 +239,14 @@ impl Topology {
         &self.known
     }
 
+    /// Returns every timeline that a new one must supersede.
+    pub(crate) fn timelines(&self) -> impl Iterator<Item = &Timeline> {
+        self.known
+            .iter()
+            .chain(&self.dismissed)
+            .map(|claim| &claim.timeline)
+    }
+
     /// Returns the sites.
     pub fn pair(&self) -> &SitePair {
         &self.pair
@@ -252,7 +265,7 @@ impl Topology {
         resolve(Observation {
             pair: self.pair.clone(),
             readings,
-            witnesses: self.known.clone(),
+            witnesses: [&self.known[..], &self.dismissed].concat(),
         })
     }
 
@@ -288,6 +301,24 @@ impl Topology {
                 fork.location.site == Site::Dst || is_new_site
             }
         }
+    }
+
+    /// Returns the time to which the cluster went back when it left `site`, if `site` has followed no
+    /// timeline since. Then it still has what the operator wanted to be rid of.
+    pub fn rewound_from(&self, site: Site) -> Option<Timestamp> {
+        let mut known: Vec<_> = self.known.iter().collect();
+        known.sort_by_key(|claim| claim.timeline.number());
+        let elsewhere = known
+            .iter()
+            .rev()
+            .take_while(|claim| self.pair.find(&claim.primary) != Some(site));
+
+        elsewhere
+            .last()?
+            .timeline
+            .fork()?
+            .rewound_to
+            .filter(|_| !self.is_replica(site))
     }
 
     /// Whether `src` is itself the replica of a third site, and `dst` may follow it.

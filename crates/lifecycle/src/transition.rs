@@ -70,7 +70,8 @@ pub struct Evidence {
     pub content: BySite<SiteContent>,
     /// The id of the Teleport cluster that would become the primary.
     pub cluster: Option<String>,
-    /// The replica's hold, if it waits for a decision.
+    /// The replica's hold, whether or not it is accepted. For `failback`, the one that the brake would
+    /// record for the first copy.
     pub hold: Option<Hold>,
     /// Whether a promotion can give the replica an earlier state: only that of a cluster, without a topic.
     pub can_rewind: bool,
@@ -85,7 +86,7 @@ pub struct Evidence {
 pub struct Overrides {
     /// `--source-lost`.
     pub source_lost: bool,
-    /// `--accept-held`.
+    /// `--accept-held`; for `failback`, `--replace-copy`.
     pub accept_held: bool,
     /// `--overwrite-live-cluster`.
     pub overwrite_live_cluster: bool,
@@ -227,6 +228,14 @@ impl Decision<'_> {
             return Err(Refusal::Unreachable(to.other()));
         }
 
+        // A primary that is known only by hearsay must show the cluster before it overwrites a site.
+        if self.topology.is_promoted(to.other())
+            && self.topology.role(to.other()).is_none()
+            && !self.overrides.overwrite_live_cluster
+        {
+            self.refuse_lost(to.other())?;
+        }
+
         let is_recorded = match self.topology.reading(to).record() {
             Some(own) => *own.timeline() == claim.timeline && matches!(own.role, Role::Replica(_)),
             None => claim.timeline.fork().is_none() || self.topology.is_cascade(),
@@ -253,7 +262,11 @@ impl Decision<'_> {
         let source = to.other();
         self.refuse_restoring(source)?;
 
-        let is_superseded = |timeline| self.timelines().any(|other| other.supersedes(timeline));
+        let is_superseded = |timeline| {
+            self.topology
+                .timelines()
+                .any(|other| other.supersedes(timeline))
+        };
         Ok(match self.topology.reading(source).record() {
             Some(own) if own.is_primary() && !is_superseded(own.timeline()) => PrimaryClaim {
                 timeline: own.timeline().clone(),
@@ -290,7 +303,7 @@ impl Decision<'_> {
 
         let mut actions = Vec::new();
         let rewound_to = self.recovery_point(at)?;
-        match (rewound_to, &self.evidence.hold) {
+        match (rewound_to, self.hold()) {
             (Some(at), _) => actions.push(Action::Rewind(to, at)),
             (None, _) if follows.is_err() => {}
             (None, None) => actions.push(Action::CatchUp(to)),
@@ -313,7 +326,7 @@ impl Decision<'_> {
 
     /// Returns the time to which a promotion rewinds the replica, if it does.
     fn recovery_point(&self, at: Option<Timestamp>) -> Result<Option<Timestamp>, Refusal> {
-        let Some(hold) = &self.evidence.hold else {
+        let Some(hold) = self.hold() else {
             return Ok(at);
         };
 
@@ -357,6 +370,10 @@ impl Decision<'_> {
         let mut actions = Vec::new();
         let is_enrolled = matches!(self.topology.role(replica), Some(Role::Replica(_)));
         if !(is_enrolled && self.topology.is_replica(replica)) {
+            if let Some(hold) = self.hold().filter(|_| !self.overrides.accept_held) {
+                return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
+            }
+
             // A checkpoint of another timeline says nothing about this one.
             actions.push(Action::Release(replica));
             actions.push(Action::Record(
@@ -412,7 +429,7 @@ impl Decision<'_> {
             .into_iter()
             .try_for_each(|site| self.refuse_restoring(site))?;
 
-        match &self.evidence.hold {
+        match self.hold() {
             Some(hold) if self.topology.primary() != Some(site) => {
                 Err(Refusal::Held(hold.clone().into()))
             }
@@ -493,7 +510,7 @@ impl Decision<'_> {
         };
 
         PrimaryClaim {
-            timeline: Timeline::after(self.timelines(), self.evidence.fresh_id, fork),
+            timeline: Timeline::after(self.topology.timelines(), self.evidence.fresh_id, fork),
             primary,
         }
     }
@@ -546,8 +563,12 @@ impl Decision<'_> {
         }
     }
 
-    fn timelines(&self) -> impl Iterator<Item = &Timeline> {
-        self.topology.known().iter().map(|claim| &claim.timeline)
+    /// Returns the hold that stands in the way. A rewind does until its replica is whole again.
+    fn hold(&self) -> Option<&Hold> {
+        self.evidence
+            .hold
+            .as_ref()
+            .filter(|hold| hold.accepted.is_none() || hold.damage == Damage::Rewind)
     }
 
     fn destination(&self) -> Site {

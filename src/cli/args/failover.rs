@@ -84,7 +84,7 @@ pub(crate) struct Failback {
     /// Which configuration.
     #[command(flatten)]
     pub target: Target,
-    /// Overwrite the old backend even if it holds another cluster now, or create it if it is gone
+    /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it is gone
     #[arg(long)]
     pub replace_copy: bool,
     /// Only print the IAM policies for both directions; connects to nothing

@@ -217,10 +217,11 @@ async fn goal(
         return Ok(None);
     };
     let needs_resync = record.is_none_or(|record| {
-        matches!(
-            probe::next_step(&record, route.extent_in(&record)),
-            Plan::Begin { .. }
-        )
+        probe::is_rejoining(route, &record)
+            || matches!(
+                probe::next_step(&record, route.extent_in(&record)),
+                Plan::Begin { .. }
+            )
     }) || (has_topic
         && end.iter().any(|(partition, _)| !frontier.names(partition)));
     if needs_resync && !receipt.source_used {

@@ -58,9 +58,11 @@ impl Replica {
     /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
     /// was away, or the process died before it could record the hold.
     pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
-        let (Some(earlier), Some(threshold), None) =
-            (&self.earlier, self.slices[0].brake, &self.hold)
-        else {
+        let (Some(earlier), Some(threshold), None) = (
+            &self.earlier,
+            self.slices[0].brake,
+            self.hold.as_ref().filter(|hold| hold.accepted.is_none()),
+        ) else {
             return Ok(());
         };
         let applied = complete_until(observed).await?.0.and_then(commit_time);
@@ -129,12 +131,9 @@ impl Replica {
     }
 }
 
-/// Returns the hold that waits for a decision, with the moment before its damage if a journal shows it.
-pub(super) async fn pending_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
-    match first_hold(config, slices)
-        .await?
-        .filter(|(_, hold)| hold.accepted.is_none())
-    {
+/// Returns the replica's hold, with the moment before its damage if a journal shows it.
+pub(super) async fn dated_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
+    match first_hold(config, slices).await? {
         Some((route, hold)) if hold.before.is_none() => Ok(Some(
             Box::pin(resume::review(config, &route, hold, false))
                 .await?
@@ -186,7 +185,8 @@ pub(super) async fn earlier_state(
     };
     if hold.damage == Damage::Rewind {
         return Err(error.with(
-            "the replica is set back in part; if no journal has that time, add `--identity` to use the backup, or let `driftless resume` copy the source again",
+            "the replica is set back in part; if no journal has that time, add `--identity` to use the backup, \
+             or let `driftless resume` copy the source again",
         ));
     }
     if error.fault().is_transient() || hold.accepted.is_some() {

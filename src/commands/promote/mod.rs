@@ -23,7 +23,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
-use driftless_lifecycle::{Action, Command, Overrides};
+use driftless_lifecycle::{Action, Advice, Command, Overrides};
 use driftless_teleport::cluster::{self, Contents};
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
@@ -68,6 +68,9 @@ const STALE: &str =
 /// The objection to a replica for which [`probe::resyncs_after_restart`] holds.
 const MIXED: &str = "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
 
+/// The objection to a replica for which [`probe::is_rejoining`] holds, once its copy has begun.
+const HALF_FAILED_BACK: &str = "a failback is not finished, so some items are old or missing";
+
 /// Which state a promotion makes the live one. By default, the newest one, in the side that is the replica.
 #[derive(Clone, Debug, Default)]
 pub struct FailoverOptions {
@@ -108,7 +111,7 @@ pub(crate) struct Replica {
     /// The sites that decide for it.
     pub cluster: ClusterView,
     options: FailoverOptions,
-    /// Its hold, if that waits for a decision.
+    /// Its hold, or the one that the brake would record.
     hold: Option<Hold>,
     /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
     actions: Vec<Action>,
@@ -184,7 +187,10 @@ impl Replica {
         self.is_left_behind = true;
         self.receipt.source_used = false;
         self.receipt.set_complete(None, false);
-        self.receipt.warn(format!("audit events are missing ({why}); the cluster starts without them, and `driftless failback` copies them"));
+        self.receipt.warn(format!(
+            "audit events are missing ({why}); the cluster starts without them, \
+             and `driftless failback` copies them"
+        ));
     }
 
     /// Whether the replica gets the last changes that can be had.
@@ -278,7 +284,7 @@ impl Replica {
             .flat_map(|one| shared::folders(config, one))
             .try_for_each(|local| owner::may_acquire(&local))?;
 
-        self.hold = held::pending_hold(config, slices).await?;
+        self.hold = held::dated_hold(config, slices).await?;
         // An interrupted rewind has had its consent.
         self.options.source_lost |= self
             .hold
@@ -320,6 +326,15 @@ impl Replica {
                 .extend(other_cluster(&self.cluster, &receipt)),
         }
 
+        if let Some(good) = self
+            .cluster
+            .topology
+            .rewound_from(to)
+            .filter(|_| at.is_none() && !self.is_follower())
+        {
+            receipt.replica_errors.push(format!("the cluster left this side for its state of {good}, so it may have the damage from after that; \
+                 `{}` gives it the newest good state", Advice::Restore(to, None)));
+        }
         for follower in config.unselected.iter().filter(|one| {
             one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
         }) {
@@ -604,7 +619,11 @@ impl Observed {
                     receipt.warn(STALE);
                 }
             }
-            Some(record) if is_lost && probe::resyncs_after_restart(record) => {
+            Some(record) if is_lost && probe::is_rejoining(route, record) => match plan::generation(&record.checkpoints()) {
+0 => receipt.warn(STALE),
+_ => receipt.replica_errors.push(HALF_FAILED_BACK.to_owned()),
+},
+Some(record) if is_lost && probe::resyncs_after_restart(record) => {
                 receipt.replica_errors.push(MIXED.to_owned())
             }
             None if is_lost && holds_older_state(route).await? => {

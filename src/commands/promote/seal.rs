@@ -22,7 +22,7 @@ use crate::pipeline::view::was_consistent;
 use crate::pipeline::{probe, schema};
 use crate::recovery::execute::{Receipts, fence, release};
 
-/// Fences every writer, writes the promotion records, and removes the pipelines' records. `has_run` says whether the
+/// Fences every writer, records the new timelines, and removes the pipelines' records. `has_run` says whether the
 /// replicas have changed since the receipts were made. Calls `done` with each receipt.
 ///
 /// # Errors
@@ -181,6 +181,8 @@ async fn fence_and_check(
     .await?;
     for record in records.iter().flatten() {
         let is_forced = !receipt.replica_errors.is_empty() && probe::resyncs_after_restart(record);
+        // The preview has objected to an unfinished failback.
+        let is_forced = is_forced || (!receipt.source_used && probe::is_rejoining(route, record));
         if !is_forced && !probe::is_copied_once(record) && !was_consistent(&record.frontier()) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(

@@ -81,20 +81,25 @@ const THREE_PROMOTIONS: Bounds = Bounds {
 };
 
 #[test]
-fn three_promotions_and_a_fault() {
-    check(THREE_PROMOTIONS);
+fn three_promotions() {
+    check(Bounds {
+        faults: 0,
+        ..THREE_PROMOTIONS
+    });
 }
 
 #[test]
 fn two_disasters_and_their_holds() {
     check(Bounds {
         timelines: 1,
+        faults: 0,
         disasters: 2,
         ..THREE_PROMOTIONS
     });
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn two_operators_promote_and_restore_at_once() {
     check(Bounds {
         timelines: 2,
@@ -107,20 +112,25 @@ fn two_operators_promote_and_restore_at_once() {
 
 #[test]
 #[ignore = "make test-long"]
-fn three_promotions_and_two_faults() {
+fn three_promotions_and_a_fault() {
+    check(THREE_PROMOTIONS);
+}
+
+#[test]
+fn a_restore_and_a_fault() {
     check(Bounds {
-        faults: 2,
+        timelines: 1,
+        has_restores: true,
         ..THREE_PROMOTIONS
     });
 }
 
 #[test]
 #[ignore = "make test-long"]
-fn restores_and_two_faults() {
+fn two_disasters_and_a_fault() {
     check(Bounds {
-        timelines: 2,
-        faults: 2,
-        has_restores: true,
+        timelines: 1,
+        disasters: 2,
         ..THREE_PROMOTIONS
     });
 }

@@ -34,7 +34,7 @@ pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
     ];
 
     // Without such states, the properties above would be empty.
-    if bounds.timelines > 1 {
+    if bounds.timelines > 1 && (bounds.faults > 0 || bounds.operators > 1) {
         all.push(Property::<Bounds>::sometimes(
             "sometimes the brain splits",
             |_, world| {
@@ -152,10 +152,10 @@ fn has_no_dead_end(_: &Bounds, world: &World) -> bool {
 }
 
 fn can_be_protected(mut world: World, commands: u8) -> bool {
-    let Some(refusal) = complaint(&mut world) else {
-        return true;
-    };
+    complaint(&mut world).is_none_or(|refusal| advice_helps(&world, &refusal, commands))
+}
 
+fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
     let is_restoring = matches!(refusal, Refusal::Restoring(..));
     commands > 0
         && refusal.advice().into_iter().any(|advice| {
@@ -164,14 +164,17 @@ fn can_be_protected(mut world: World, commands: u8) -> bool {
                 Advice::PromoteSite(site) => promote(site, None, false),
                 Advice::PromoteBeforeDamage(at) => promote(Site::Dst, at, false),
                 Advice::PromoteWithDamage(at) => promote(Site::Dst, Some(at), true),
-                Advice::Failback => plain(Command::Failback),
+                Advice::Failback | Advice::FailbackWithDamage => plain(Command::Failback),
                 Advice::Resume => plain(Command::Resume),
                 // Only an earlier restore shows that there is a history.
                 Advice::Restore(site, _) if is_restoring => restore(site),
                 Advice::Restore(..) => return false,
             };
             let mut next = world.clone();
-            run(&mut next, request) == Ok(true) && can_be_protected(next, commands - 1)
+            match run(&mut next, request) {
+                Ok(has_run) => has_run && can_be_protected(next, commands - 1),
+                Err(refusal) => advice_helps(world, &refusal, commands - 1),
+            }
         })
 }
 

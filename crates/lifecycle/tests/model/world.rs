@@ -194,7 +194,8 @@ impl Question {
             cluster: None,
             can_rewind: true,
             hold: self.sites[replica]
-                .and_then(|backend| backend.pending_hold())
+                .and_then(|backend| backend.hold)
+                .filter(|_| command != Command::Failback)
                 .as_deref()
                 .cloned(),
             fresh_id: TimelineId(self.fresh_id.into()),
