@@ -571,6 +571,7 @@ async fn engine(span: Span, total: u64) -> Duration {
     let stop = CancellationToken::new();
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
+        append_only: None,
         settings: Settings {
             id: PipelineId::new("bench"),
             owner: Owner("bench".into()),

@@ -87,6 +87,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let status = StatusHandle::new("bench");
     let converter: Arc<dyn Converter> = Arc::from(memory::converter());
     let pipeline = Pipeline {
+        append_only: None,
         settings: Settings {
             id: PipelineId::new("bench"),
             owner: Owner("bench".into()),

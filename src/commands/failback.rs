@@ -224,7 +224,7 @@ impl Turn {
                 .into_iter()
                 .find(|finding| finding.level == Level::Error)
             {
-                return Err(Error::config(
+                return Err(Error::refused(
                     [refusal.what, refusal.advice]
                         .join("; ")
                         .trim_end_matches("; "),

@@ -253,7 +253,9 @@ fn from_records(
 
 #[cfg(test)]
 mod tests {
+    use driftless_core::model::Position;
     use driftless_core::model::{LaneRecord, Owner, PartitionId, Scope};
+    use driftless_engine::plan;
 
     use super::*;
 

@@ -43,7 +43,7 @@ impl Requests {
         let mut all = Self(BTreeMap::new());
         for sample in samples() {
             let context = generated("a sample", Timing::default());
-            read(&Registry::default(), &context, &sample.to_string()).unwrap();
+            read(super::Collector::default(), &context, &sample.to_string()).unwrap();
             for (section, key, expected) in context.requests.take() {
                 let section = sample[&section]["type"]
                     .as_str()

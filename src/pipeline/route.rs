@@ -432,7 +432,7 @@ impl Route {
         }
         let sink = self.sink.inspector.identity().await?;
         // If the destination was promoted, fail now instead of waiting for the old source.
-        self.guard().permit.check(&self.id).await?;
+        Box::pin(self.guard().permit.check(&self.id)).await?;
         self.keep_lanes().await?;
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
