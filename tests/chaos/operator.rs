@@ -360,17 +360,21 @@ impl World {
         self.move_to_restored(self.primary, begun)
     }
 
-    /// An operator who has not noticed a purge of the new primary fails back, as `status` advises.
+    /// An operator who has not noticed damage to the new primary fails back, as `status` advises.
     fn fail_back_unaware(&mut self) -> Judged {
         let old = self.sites[self.standby()].backend.read();
         let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
-        let has_only_copy =
-            disasters.all(|one| matches!(one, Disaster::Purge(class) if class.is_whole_in(&old)));
+        let has_only_copy = disasters.all(|one| match one {
+            Disaster::Purge(class) => class.is_whole_in(&old),
+            Disaster::RollBack => self.recorded[self.primary] != self.timeline,
+            Disaster::Wipe | Disaster::Garble | Disaster::Lose => false,
+        });
+
         if self.replica != ReplicaCondition::Abandoned || !self.needs_failback || !has_only_copy {
             return Ok(());
         }
 
-        self.report.count("failbacks of a purged primary");
+        self.report.count("failbacks of a damaged primary");
         self.type_command("failback");
         match difference(&self.judge_sites()?, &[&old]) {
             Some(wrong) => self.abort(

@@ -342,6 +342,31 @@ fn a_primary_that_lost_its_record_stays_primary() {
 }
 
 #[test]
+fn failback_does_not_put_an_older_dump_over_the_newer_side() {
+    for (remedy, keeps_lock) in [(0, true), (1, false)] {
+        let all = Installation::new("set-back");
+        let Installation { pod, a, b, .. } = &all;
+        pod.done("clone", &[]);
+        let dump = pod.folder().join("dump");
+        replace_folder(&b.folder, &dump);
+        put(a, "/locks/late");
+        pod.done("promote", &[]);
+
+        replace_folder(&dump, &b.folder);
+        assert_says(&pod.run("failback", &[]), 2, &["may be newer"]);
+
+        // This writes the lost record again, and the site itself then tells a new machine.
+        outlives_promotion(pod, pod.start("run", &[]));
+        let new_pod = all.new_pod();
+        follow_advice(&new_pod, &["failback"], "may be newer", remedy);
+        new_pod.done("failback", &[]);
+
+        assert_eq!(has(a, "/locks/late"), keeps_lock);
+        all.assert_equal();
+    }
+}
+
+#[test]
 fn the_backup_alone_remembers_a_promotion() {
     let all = Installation::new("witness").with_backup();
     let Installation { pod, b, .. } = &all;

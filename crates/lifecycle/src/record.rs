@@ -25,6 +25,10 @@ pub struct PrimaryClaim {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SiteRecord {
     pub(crate) role: Role,
+    /// Whether a primary has lost its record while it had no replica. A dump from before the
+    /// timeline does that, so the other site may have newer items.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) set_back: bool,
     #[serde(flatten)]
     pub(crate) claim: PrimaryClaim,
 }

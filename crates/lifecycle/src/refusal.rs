@@ -33,6 +33,8 @@ pub enum Refusal {
     PrimaryLost(Site),
     /// The primary has had damage that nobody has accepted, and that the other site may still be free of.
     PrimaryDamaged(Site, Box<Hold>),
+    /// The primary has got a dump from before its timeline, so the other site may be newer.
+    PrimarySetBack(Site),
     /// A restore of the site to this time is not finished.
     Restoring(Site, Option<Timestamp>),
     /// The site is the primary already, with the state of another time than this one.
@@ -84,6 +86,10 @@ impl Refusal {
             ],
             Self::PrimaryDamaged(site, hold) => vec![
                 Advice::Restore(*site, hold.before),
+                Advice::PromoteSite(site.other()),
+                Advice::FailbackWithDamage,
+            ],
+            Self::PrimarySetBack(site) => vec![
                 Advice::PromoteSite(site.other()),
                 Advice::FailbackWithDamage,
             ],
@@ -160,6 +166,10 @@ impl Refusal {
                 "the primary, {}, looks damaged, so the other side keeps what it has: {}",
                 named(*site),
                 hold.cause()
+            ),
+            Self::PrimarySetBack(site) => format!(
+                "the primary, {}, has lost the record of its promotion, as with an older dump, so the other side may be newer",
+                named(*site)
             ),
             Self::Restoring(site, _) => format!("a restore into {} is not finished", named(*site)),
             Self::TooLateToRewind(site, at) => format!(

@@ -370,8 +370,8 @@ impl Decision<'_> {
         let mut actions = Vec::new();
         let is_enrolled = matches!(self.topology.role(replica), Some(Role::Replica(_)));
         if !(is_enrolled && self.topology.is_replica(replica)) {
-            if let Some(hold) = self.hold().filter(|_| !self.overrides.accept_held) {
-                return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
+            if !self.overrides.accept_held {
+                self.refuse_damaged(primary)?;
             }
 
             // A checkpoint of another timeline says nothing about this one.
@@ -459,24 +459,20 @@ impl Decision<'_> {
     /// Brings lost and outdated records up to date. Changes no role.
     fn repairs(&self) -> Vec<Action> {
         let topology = self.topology;
-        let (Some(primary), Some(fork)) = (topology.primary(), topology.timeline().fork()) else {
+        let Some(primary) = topology
+            .primary()
+            .filter(|site| topology.is_promoted(*site))
+        else {
             return Vec::new();
         };
         let mut actions = Vec::new();
 
-        let has_lost_record = match topology.reading(primary) {
-            SiteReading::Record(_) => !matches!(topology.role(primary), Some(Role::Primary { .. })),
-            // A source that was never promoted gets no record (P8).
-            SiteReading::Absent => fork.cause != ForkCause::Overwrite,
-            SiteReading::Unreachable | SiteReading::Unreadable => false,
-        };
-        if has_lost_record && self.evidence.content[primary] == SiteContent::Intact {
+        if self.has_lost_record(primary) && self.evidence.content[primary] == SiteContent::Intact {
             let has_replica =
                 topology.role(primary.other()) == Some(Role::Replica(Enrollment::Failback));
-            actions.push(Action::Inform(
-                primary,
-                record(topology.current(), Role::Primary { has_replica }),
-            ));
+            let mut repaired = record(topology.current(), Role::Primary { has_replica });
+            repaired.set_back = !has_replica;
+            actions.push(Action::Inform(primary, repaired));
         }
 
         if topology
@@ -490,6 +486,19 @@ impl Decision<'_> {
             ));
         }
         actions
+    }
+
+    fn has_lost_record(&self, primary: Site) -> bool {
+        let topology = self.topology;
+        match topology.reading(primary) {
+            SiteReading::Record(_) => !matches!(topology.role(primary), Some(Role::Primary { .. })),
+            // A source that was never promoted gets no record (P8).
+            SiteReading::Absent => topology
+                .timeline()
+                .fork()
+                .is_some_and(|fork| fork.cause != ForkCause::Overwrite),
+            SiteReading::Unreachable | SiteReading::Unreadable => false,
+        }
     }
 
     fn begin_timeline(
@@ -614,6 +623,19 @@ impl Decision<'_> {
         }
     }
 
+    /// Fails if the primary has come to harm while no replica's brake watched it.
+    fn refuse_damaged(&self, primary: Site) -> Result<(), Refusal> {
+        if let Some(hold) = self.hold() {
+            return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
+        }
+
+        let own = self.topology.reading(primary).record();
+        if self.has_lost_record(primary) || own.is_some_and(|own| own.set_back) {
+            return Err(Refusal::PrimarySetBack(primary));
+        }
+        Ok(())
+    }
+
     /// Fails if `dst` is a primary that has nothing to do with `src`: the file is a mistake.
     fn refuse_foreign_primary(&self) -> Result<(), Refusal> {
         let topology = self.topology;
@@ -633,6 +655,7 @@ impl Decision<'_> {
 fn record(claim: &PrimaryClaim, role: Role) -> Box<SiteRecord> {
     Box::new(SiteRecord {
         role,
+        set_back: false,
         claim: claim.clone(),
     })
 }

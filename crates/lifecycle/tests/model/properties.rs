@@ -6,7 +6,8 @@ use stateright::Property;
 use crate::Bounds;
 use crate::interned::Interned;
 use crate::world::{
-    Items, MACHINES, Request, Step, Violation, World, operator_requests, plain, promote, restore,
+    Items, MACHINES, Request, Step, Violation, World, failback_with_damage, operator_requests,
+    plain, promote, restore,
 };
 
 pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
@@ -164,7 +165,8 @@ fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
                 Advice::PromoteSite(site) => promote(site, None, false),
                 Advice::PromoteBeforeDamage(at) => promote(Site::Dst, at, false),
                 Advice::PromoteWithDamage(at) => promote(Site::Dst, Some(at), true),
-                Advice::Failback | Advice::FailbackWithDamage => plain(Command::Failback),
+                Advice::Failback => plain(Command::Failback),
+                Advice::FailbackWithDamage => failback_with_damage(),
                 Advice::Resume => plain(Command::Resume),
                 // Only an earlier restore shows that there is a history.
                 Advice::Restore(site, _) if is_restoring => restore(site),

@@ -136,6 +136,14 @@ pub fn promote(to: Site, at: Option<Timestamp>, accept_held: bool) -> Request {
     )
 }
 
+pub fn failback_with_damage() -> Request {
+    let overrides = Overrides {
+        accept_held: true,
+        ..Overrides::default()
+    };
+    (Command::Failback, overrides)
+}
+
 pub fn restore(to: Site) -> Request {
     plain(Command::Restore {
         to,
@@ -151,6 +159,9 @@ fn second(second: u8) -> Timestamp {
 /// Returns the commands that an operator may type.
 pub fn operator_requests(bounds: &Bounds) -> Vec<Request> {
     let mut all = vec![plain(Command::Failback)];
+    if bounds.faults > 0 {
+        all.push(failback_with_damage());
+    }
     all.extend(Site::BOTH.map(|to| promote(to, None, false)));
     if bounds.has_restores {
         all.extend(Site::BOTH.map(restore));
