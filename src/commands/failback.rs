@@ -19,7 +19,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_engine::preflight::refusals::refusals;
 use driftless_engine::status::{Phase, StatusHandle};
-use driftless_lifecycle::{Action, Advice, Command, Site};
+use driftless_lifecycle::{Action, Advice, Command, Overrides, Site};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -153,7 +153,14 @@ impl Turn {
                 .map_err(|error| error.with(ABSENT))?;
         }
 
-        let actions = view.decide(Command::Failback).await?;
+        let facts = CommandFacts {
+            overrides: Overrides {
+                accept_held: written.permissions.replace_copy,
+                ..Overrides::default()
+            },
+            ..CommandFacts::default()
+        };
+        let actions = view.decide_with(Command::Failback, facts).await?;
         let Some(&Action::ReplicateTo(replica)) = actions.last() else {
             return Err(Error::bug("the life cycle names no replica"));
         };

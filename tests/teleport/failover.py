@@ -235,7 +235,7 @@ class Failover(Sandbox):
     def protect_again(self, operator):
         operator.does("failback", self.driftless, "failback").output()
         self.assertFalse(self.driftless("gate").succeeds())
-        self.home.create(role("made-at-home"))
+        self.home.create(role(f"made-at-home-{len(self.sessions)}"))
         self.wait_for_replica()
         operator.sees("verified")
         figure(f"teleport {type(self).__name__.lower()} replicating again: {operator}")
