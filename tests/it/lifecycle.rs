@@ -719,6 +719,7 @@ fn the_owner_of_the_state_owns_the_audit_events() {
     outlives_promotion(&all.pod, first);
 }
 
+/// P14: the receipt names what the new primary lacks.
 #[test]
 fn missing_audit_events_are_named_and_copied_later() {
     for selection in [&[][..], &["-p", "state"]] {
