@@ -288,6 +288,18 @@ impl Controller {
                 sides,
             });
         }
+        // The partitions of a topic have no part in a term that does not read it.
+        for (name, status) in &self.statuses {
+            if roster
+                .entries
+                .iter()
+                .all(|entry| entry.status.get().name != *name)
+            {
+                status.reset();
+                status.update(|status| status.phase = Phase::Passive);
+                report::status(&report::Gauges::new(name), &status.get());
+            }
+        }
         self.roster.send_replace(roster);
 
         for (pipeline, assignment) in &idle {

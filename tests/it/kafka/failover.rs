@@ -127,6 +127,25 @@ fn promote_applies_what_only_the_topic_has() {
 
 #[test]
 #[ignore = "make test-long"]
+fn appliers_join_their_group_again_when_the_cluster_is_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let (old, new, sites, _running) = chain(shared(), folder.path());
+    for command in ["promote", "failback", "promote"] {
+        sites[0].done(command, &[]);
+    }
+    sites[3].wait("the topic has caught up", PATIENCE, || {
+        sites[3].run("verify", &["-p", "capture"]).code == Some(0)
+    });
+    sites[0].done("failback", &[]);
+
+    add(&old, "home");
+    sites[0].wait("the same processes apply every partition", PATIENCE, || {
+        new.query("select count(*) from kv where key like '/home/%'") == "9"
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn appliers_hold_a_wipe_that_the_topic_brings() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new, sites, _running) = chain(shared(), folder.path());

@@ -228,11 +228,12 @@ impl TopicReader for Partition {
 
     fn join(&self) -> Result<watch::Receiver<Assignment>> {
         let mut joined = self.topic.group.lock();
+        joined.take_if(|group| group.was_left_by(self.index));
         let group = match &mut *joined {
             Some(group) => group,
             none => none.insert(Group::join(&self.topic)?),
         };
-        Ok(group.assignment(self.index))
+        Ok(group.enter(self.index))
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {

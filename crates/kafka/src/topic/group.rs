@@ -2,7 +2,7 @@
 //!
 //! The member reads no records. Each stream has its own consumer, which starts at the destination's checkpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,8 @@ const PROPERTIES: &[(&str, &str)] = &[
 pub(crate) struct Group {
     /// The assignment of each partition.
     assignments: Vec<watch::Sender<Assignment>>,
+    /// The partitions whose streams have taken part.
+    entered: Mutex<BTreeSet<u16>>,
     /// The applied offsets that the group does not know yet, by partition.
     applied: Mutex<BTreeMap<u16, i64>>,
     /// Becomes true when the group knows that this member has left.
@@ -106,6 +108,7 @@ impl Group {
         let assignments = (0..options.partitions).map(|_| waits()).collect();
         let group = Arc::new(Self {
             assignments,
+            entered: Mutex::default(),
             applied: Mutex::default(),
             has_left: watch::Sender::new(false),
             timing: *topic.timing(),
@@ -177,8 +180,17 @@ impl Group {
         }
     }
 
-    /// Returns the assignment of a partition.
-    pub(crate) fn assignment(&self, index: u16) -> watch::Receiver<Assignment> {
+    /// Whether the stream of a partition has been part of this membership, and that is over.
+    pub(crate) fn was_left_by(&self, index: u16) -> bool {
+        self.entered.lock().contains(&index)
+            && *self.assignments[usize::from(index)].borrow() == Assignment::Left
+    }
+
+    /// Lets the stream of a partition take part, and returns its assignment. One that comes after
+    /// the others have left ends with them.
+    pub(crate) fn enter(&self, index: u16) -> watch::Receiver<Assignment> {
+        self.entered.lock().insert(index);
+
         self.assignments[usize::from(index)].subscribe()
     }
 
