@@ -158,13 +158,18 @@ fn can_be_protected(mut world: World, commands: u8) -> bool {
 
 fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
     let is_restoring = matches!(refusal, Refusal::Restoring(..));
+    // Without `--to`, `promote` means the replica, which after a failback may be `src`.
+    let replica = world
+        .ask(0, plain(Command::Backup))
+        .map_or(Site::Dst, |plan| plan.current.primary.site.other());
+
     commands > 0
         && refusal.advice().into_iter().any(|advice| {
             let request = match advice {
-                Advice::Promote => promote(Site::Dst, None, false),
+                Advice::Promote => promote(replica, None, false),
                 Advice::PromoteSite(site) => promote(site, None, false),
-                Advice::PromoteBeforeDamage(at) => promote(Site::Dst, at, false),
-                Advice::PromoteWithDamage(at) => promote(Site::Dst, Some(at), true),
+                Advice::PromoteBeforeDamage(at) => promote(replica, at, false),
+                Advice::PromoteWithDamage(at) => promote(replica, Some(at), true),
                 Advice::Failback => plain(Command::Failback),
                 Advice::FailbackWithDamage => failback_with_damage(),
                 Advice::Resume => plain(Command::Resume),
