@@ -418,14 +418,22 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
     let Some(topic) = &route.source.topic else {
         return Ok(());
     };
-    probe::head(route).await?;
-    if topic.complete().is_none() || topic.delay(wall_clock()) > route.pipeline.lag_budget {
-        let name = Slice::pipeline(&route.pipeline.name);
-        return Err(Error::transient(format!(
-            "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
-        )));
+
+    // The capture's lag rises and falls, so one look is not enough.
+    let deadline = tokio::time::Instant::now() + route.timing.limits.broker;
+    loop {
+        probe::head(route).await?;
+        if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
+            return Ok(());
+        }
+        if tokio::time::Instant::now() >= deadline {
+            let name = Slice::pipeline(&route.pipeline.name);
+            return Err(Error::transient(format!(
+                "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
+            )));
+        }
+        tokio::time::sleep(route.timing.periods.tick).await;
     }
-    Ok(())
 }
 
 /// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.
