@@ -87,7 +87,7 @@ sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
 
 chaos: servers ## COUNT=300 random sequences of disasters and recoveries (SEED=n or REPLAY='…' repeats one)
-	$(CARGO) test --locked --workspace --test chaos
+	$(CARGO) test --locked --workspace --profile long --test chaos
 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh
