@@ -66,7 +66,7 @@ pub struct Machine {
 /// A command between two of its actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Process {
-    request: Request,
+    command: Command,
     plan: Interned<Plan>,
     next: usize,
     /// The records that it has read or written.
@@ -252,8 +252,26 @@ impl Backend {
 }
 
 impl Process {
+    /// Drops the records that no later action compares, so that fewer states differ.
+    fn forgetful(mut self) -> Self {
+        let mut needed = BySite::default();
+        for (action, _) in &self.plan.actions[self.next..] {
+            if let Action::Record(site, _)
+            | Action::Inform(site, _)
+            | Action::Fence(site)
+            | Action::Release(site)
+            | Action::Rewind(site, _)
+            | Action::Restore(site) = *action
+            {
+                needed[site] = self.seen[site];
+            }
+        }
+        self.seen = needed;
+        self
+    }
+
     fn is_operator(&self) -> bool {
-        !matches!(self.request.0, Command::Run | Command::Copy(_))
+        !matches!(self.command, Command::Run | Command::Copy(_))
     }
 }
 
@@ -382,14 +400,15 @@ impl World {
         }
         self.timelines_begun += u8::from(plan.begins_timeline);
         self.machines[machine].process = Some(Process {
-            request,
+            command: request.0,
             plan,
             next: 0,
             seen: BySite::from_fn(|site| self.sites[site].record),
             shown: self.sites.dst.pending_hold(),
             claim: None,
         })
-        .filter(|_| !plan.actions.is_empty());
+        .filter(|_| !plan.actions.is_empty())
+        .map(Process::forgetful);
         Ok(true)
     }
 
@@ -403,7 +422,7 @@ impl World {
         }
 
         if process.next < process.plan.actions.len() {
-            self.machines[machine].process = Some(process);
+            self.machines[machine].process = Some(process.forgetful());
         } else {
             self.machines[machine].cache =
                 Some(process.plan.known).filter(|known| !known.is_empty());
@@ -431,7 +450,7 @@ impl World {
             Action::Release(site) => {
                 self.require_unchanged(process, site)?;
                 let waits = self.sites[site].pending_hold();
-                if process.request.0 == Command::Forget && waits.is_some() {
+                if process.command == Command::Forget && waits.is_some() {
                     // A hold that has come since shows a running process, which `forget` refuses.
                     (waits == process.shown).then_some(())?;
                     if !self.is_primary_for(machine, site) {
