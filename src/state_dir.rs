@@ -60,6 +60,8 @@ pub(crate) struct CachedState {
     pub authorities: Option<Contents>,
     /// When `resume` last ran, for a backup that has its own brake.
     pub resumed: Option<Timestamp>,
+    /// The timeline whose failback began here, unless another machine has gone on with its copy.
+    pub failed_back: Option<TimelineId>,
     /// Whether the clock went back, and the replica is not repaired yet.
     pub has_clock_stepped: bool,
     /// What the last listing of objects has found.

@@ -259,6 +259,7 @@ pub(super) fn failed_back(
         from,
         to,
         lost,
+        partly_elsewhere,
         ..
     }: &FailedBack,
 ) -> String {
@@ -269,6 +270,9 @@ pub(super) fn failed_back(
         _ => names.join(", "),
     };
     let mut text = format!("{pipeline}: {to} is now the replica of {from}\n");
+    if *partly_elsewhere {
+        text += "  NOT ALL LISTED  another machine has copied too; `driftless failback` there lists what it has replaced\n";
+    }
     text.extend(
         lost.only_old
             .iter()

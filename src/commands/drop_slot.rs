@@ -70,6 +70,7 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
             level,
             what,
             advice,
+            ..
         } in slot.remove().await?
         {
             done.push(Dropped {

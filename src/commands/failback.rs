@@ -56,6 +56,8 @@ pub struct FailedBack {
     pub to: String,
     /// Whether the pipeline now runs from the file's `dst` to its `src`.
     pub reversed: bool,
+    /// Whether another machine may have made a part of the copy. `lost` lacks what that has replaced.
+    pub partly_elsewhere: bool,
     /// What the replica had, and the live backend has not.
     #[serde(flatten)]
     pub lost: LostItems,
@@ -72,7 +74,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     for sites in ClusterSites::all(written)? {
         let attempt = format!("fail back {}", sites.name());
         turns.push(
-            Box::pin(Turn::decide(written, sites))
+            Box::pin(Turn::plan(written, sites))
                 .await
                 .map_err(|error| with_rights(error).during(attempt))?,
         );
@@ -93,7 +95,7 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     let mut routes = Vec::new();
     for pipeline in &after.pipelines {
         let route = Route::open(&after, pipeline)?;
-        refuse_stale_topic(&route).await?;
+        waiting("the capture to catch up", refuse_stale_topic(&route)).await?;
         if let Some(turn) = turns.iter().find(|turn| turn.enrolls(pipeline)) {
             Box::pin(turn.check(&before, &after, &route))
                 .await
@@ -119,6 +121,9 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     Box::pin(complete_replicas(&after, &routes))
         .await
         .map_err(with_rights)?;
+    for turn in &turns {
+        turn.note_other_copier().await?;
+    }
     copy_objects(&after).await;
 
     after
@@ -136,7 +141,9 @@ struct Turn {
 }
 
 impl Turn {
-    async fn decide(written: &Config, sites: ClusterSites) -> Result<Self> {
+    /// Finds out from the records which way the cluster turns. Only then can a pipeline be opened
+    /// to compare the items, so [`Turn::check`] may still refuse.
+    async fn plan(written: &Config, sites: ClusterSites) -> Result<Self> {
         let mut view = sites.observe().await;
         if let Some(primary) = view
             .topology
@@ -153,14 +160,7 @@ impl Turn {
                 .map_err(|error| error.with(ABSENT))?;
         }
 
-        let facts = CommandFacts {
-            overrides: Overrides {
-                accept_held: written.permissions.replace_copy,
-                ..Overrides::default()
-            },
-            ..CommandFacts::default()
-        };
-        let actions = view.decide_with(Command::Failback, facts).await?;
+        let actions = decide(&view, written, None).await?;
         let Some(&Action::ReplicateTo(replica)) = actions.last() else {
             return Err(Error::bug("the life cycle names no replica"));
         };
@@ -207,13 +207,10 @@ impl Turn {
             return Ok(());
         }
         Box::pin(refuse_harm(after, route)).await?;
-        if route.pipeline.leader.is_none() && !after.permissions.replace_copy {
-            let facts = CommandFacts {
-                hold: Box::pin(self.damage(after, route)).await?,
-                ..CommandFacts::default()
-            };
-            self.view
-                .decide_with(Command::Failback, facts)
+        if route.pipeline.leader.is_none()
+            && let Some(damage) = Box::pin(self.damage(after, route)).await?
+        {
+            decide(&self.view, after, Some(damage))
                 .await
                 .map_err(|error| error.during(format!("fail back {name}")))?;
         }
@@ -231,11 +228,7 @@ impl Turn {
                 .into_iter()
                 .find(|finding| finding.level == Level::Error)
             {
-                return Err(Error::refused(
-                    [refusal.what, refusal.advice]
-                        .join("; ")
-                        .trim_end_matches("; "),
-                ));
+                return Err(refusal.to_error());
             }
         }
         Ok(())
@@ -244,10 +237,18 @@ impl Turn {
     /// Returns the damage that the primary has had while no replica's brake watched it: what the
     /// brake of its backup has found, or what the copy would delete from the old side.
     async fn damage(&self, config: &Config, route: &Route) -> Result<Option<Hold>> {
-        let Some(threshold) = route.pipeline.brake else {
+        // `--replace-copy` accepts any damage, so it is not worth a scan.
+        let Some(threshold) = route
+            .pipeline
+            .brake
+            .filter(|_| !config.permissions.replace_copy)
+        else {
             return Ok(None);
         };
-        if let Some(hold) = self.view.hold_of_backup().await {
+        // The sites know of an older dump themselves, and sooner whether it was accepted.
+        if let Some(hold) = self.view.hold_of_backup().await
+            && !matches!(hold.damage, Damage::RolledBack(_))
+        {
             return Ok(Some(hold));
         }
 
@@ -286,9 +287,46 @@ impl Turn {
             }
             release(&follower.sink, &follower.id, &owner, None).await?;
         }
+
+        if self.actions.contains(&Action::Release(self.replica)) {
+            let timeline = self.view.topology.timeline().id();
+            self.view
+                .sites
+                .state_dir
+                .update(|state| state.failed_back = Some(timeline))?;
+        }
         self.view.execute(&self.actions, &owner).await?;
-        self.view.remember()
+        self.view.remember()?;
+        self.note_other_copier().await
     }
+
+    /// Notes it if another machine has claimed the copy.
+    async fn note_other_copier(&self) -> Result<()> {
+        let sites = &self.view.sites;
+        match sites.pipeline_owner(self.replica).await? {
+            Some(owner) if !owner::is_this_folder(&sites.state_dir, &owner) => {
+                sites.state_dir.update(|state| state.failed_back = None)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn is_copied_here(&self) -> bool {
+        self.view.sites.state_dir.state().failed_back == Some(self.view.topology.timeline().id())
+    }
+}
+
+async fn decide(view: &ClusterView, config: &Config, damage: Option<Hold>) -> Result<Vec<Action>> {
+    let overrides = Overrides {
+        accept_held: config.permissions.replace_copy,
+        ..Overrides::default()
+    };
+    let facts = CommandFacts {
+        overrides,
+        hold: damage,
+        ..CommandFacts::default()
+    };
+    view.decide_with(Command::Failback, facts).await
 }
 
 /// Adds to the live audit log the events that had not reached it by the promotion.
@@ -419,8 +457,8 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
         return Ok(());
     };
 
-    // The capture's lag rises and falls, so one look is not enough.
-    let deadline = tokio::time::Instant::now() + route.timing.limits.broker;
+    // The capture's lag rises and falls, and it resyncs after a failback has written to its source.
+    let deadline = tokio::time::Instant::now() + route.timing.limits.progress;
     loop {
         probe::head(route).await?;
         if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
@@ -485,6 +523,7 @@ fn report(config: &Config, slices: &[Pipeline], turns: &[Turn]) -> Result<Failed
     Ok(FailedBack {
         pipeline: Slice::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
+        partly_elsewhere: route.is_cluster() && !turn.is_some_and(Turn::is_copied_here),
         lost: replaced::lost(&folders, since)?,
         from: route.source.place,
         to: route.sink.place,

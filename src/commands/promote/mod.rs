@@ -522,6 +522,7 @@ async fn observe(
         level,
         what,
         advice,
+        ..
     } in review
         .findings
         .into_iter()

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::error::Error;
+use crate::error::{Error, Fault};
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -27,6 +27,8 @@ pub struct Finding {
     pub what: String,
     /// How to fix it; empty if no advice is known.
     pub advice: String,
+    /// The kind of the error from which it was made, if it was.
+    pub fault: Option<Fault>,
 }
 
 /// Data that a comparison of rows does not check, such as a table that is not copied or a generated column.
@@ -61,6 +63,7 @@ impl Finding {
             level,
             what: what.into(),
             advice: advice.into(),
+            fault: None,
         }
     }
 
@@ -86,6 +89,18 @@ impl Finding {
 
     /// Creates a finding from an error whose own message says how to fix it.
     pub fn of_error(error: &Error) -> Self {
-        Self::new(Level::Error, error.to_string(), "")
+        Self {
+            fault: Some(error.fault()),
+            ..Self::error(error.to_string(), "")
+        }
+    }
+
+    /// Returns the error of a command that this finding stops.
+    pub fn to_error(&self) -> Error {
+        let message = match self.advice.as_str() {
+            "" => self.what.clone(),
+            advice => format!("{}; {advice}", self.what),
+        };
+        Error::new(self.fault.unwrap_or(Fault::Config), message)
     }
 }
