@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Hold, commit_time};
+use driftless_core::model::{Damage, Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
@@ -13,6 +13,7 @@ use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
 use driftless_journal::Reader;
 use driftless_journal::backup::{BrakeState, Shipper};
 use driftless_journal::relay::{Relay, blocking};
+use driftless_lifecycle::Site;
 use jiff::Timestamp;
 use metrics::gauge;
 use parking_lot::Mutex;
@@ -23,6 +24,8 @@ use super::judge::Judge;
 use super::{files, own_brake, resumed, uploader};
 use crate::config::{AnyPipeline, Backup, Config};
 use crate::recovery::direction::timeline_read;
+use crate::recovery::observe::ClusterView;
+use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
 /// The backup of a running pipeline.
@@ -34,6 +37,9 @@ pub(crate) struct Shipping {
     pipeline: AnyPipeline,
     local: StateDir,
     judge: Arc<Mutex<Option<Judge>>>,
+    /// Set if the pipeline reads a promoted primary that has no replica.
+    sites: Option<ClusterSites>,
+    timing: Timing,
 }
 
 impl Shipping {
@@ -51,6 +57,12 @@ impl Shipping {
             uploader(pipeline, &backup, timeline_read(config, pipeline)?)?,
             Arc::clone(&relay),
         );
+        let sites = config
+            .replica_of(pipeline)
+            .filter(|_| pipeline.dst.is_none())
+            .map(|replica| ClusterSites::open(config, replica))
+            .transpose()?;
+
         Ok(Some(Box::new(Self {
             shipper,
             backup,
@@ -59,15 +71,14 @@ impl Shipping {
             pipeline: pipeline.clone(),
             local: StateDir::new(&config.state_dir, &pipeline.name),
             judge: Arc::default(),
+            sites,
+            timing: config.timing,
         })))
     }
 
     /// Ships until `work` has ended, and then once more, if the bucket answers at once.
-    pub(crate) async fn during<T>(
-        mut self: Box<Self>,
-        timing: Timing,
-        work: impl Future<Output = T>,
-    ) -> T {
+    pub(crate) async fn during<T>(mut self: Box<Self>, work: impl Future<Output = T>) -> T {
+        let timing = self.timing;
         let (status, has_replica, stop) = (
             self.status.clone(),
             self.pipeline.dst.is_some(),
@@ -82,8 +93,7 @@ impl Shipping {
         });
         let stops = stop.clone().drop_guard();
         let shipping = tokio::spawn(async move {
-            stop.run_until_cancelled(Box::pin(self.rounds(timing)))
-                .await;
+            stop.run_until_cancelled(Box::pin(self.rounds())).await;
             if timeout(timing.limits.leave, Box::pin(self.round(None)))
                 .await
                 .is_err()
@@ -99,7 +109,8 @@ impl Shipping {
         done
     }
 
-    async fn rounds(&mut self, Timing { periods, .. }: Timing) -> Infallible {
+    async fn rounds(&mut self) -> Infallible {
+        let periods = self.timing.periods;
         let mut proof: Option<Fut<'static, Timestamp>> = None;
         loop {
             let (begun, asked, relay) = (Instant::now(), Timestamp::now(), Arc::clone(&self.relay));
@@ -152,6 +163,16 @@ impl Shipping {
             .flatten();
         let resumed = resumed(&self.local);
         let (judged, mut held) = (self.judge(resumed).await, None);
+
+        // An older dump may delete too little for the brake. It shows in the primary's record, which
+        // is read after the time `complete`. A source that has not confirmed that time may be lost.
+        let patience = complete.map_or(self.timing.periods.tick, |_| self.timing.limits.answer);
+        let primary = match &self.sites {
+            Some(sites) => observe_primary(sites, self.pipeline.direction.source, patience).await,
+            None => None,
+        };
+        let is_vouched_for = self.sites.is_none() || primary.is_some();
+
         let decide = |brake: &mut BrakeState| match &judged {
             Ok(Some((hold, is_settled))) => {
                 brake.hold = brake
@@ -159,8 +180,11 @@ impl Shipping {
                     .take()
                     .filter(|known| Some(known.since) > resumed)
                     .or(hold.clone());
+                if let Some(view) = &primary {
+                    note_set_back(view.set_back(), brake);
+                }
                 brake.accepted = complete
-                    .filter(|_| *is_settled && brake.hold.is_none())
+                    .filter(|_| *is_settled && is_vouched_for && brake.hold.is_none())
                     .or(brake.accepted)
                     .max(resumed);
                 held = brake.hold.as_ref().map(|hold| {
@@ -220,6 +244,33 @@ impl Shipping {
             })
         });
         !matches!(shipped, Ok(None))
+    }
+}
+
+/// Asks only `primary`. Returns `None` unless it answers within `limit`.
+async fn observe_primary(
+    sites: &ClusterSites,
+    primary: Site,
+    limit: Duration,
+) -> Option<ClusterView> {
+    let view = timeout(limit, Box::pin(sites.observe_only(&[primary])))
+        .await
+        .ok()?;
+    view.topology.reading(primary).is_answer().then_some(view)
+}
+
+/// Makes a restore stop at the last accepted moment, for as long as the primary is `set_back`. Pure.
+fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
+    match set_back {
+        Some(hold) => {
+            let before = brake.accepted;
+            brake.hold.get_or_insert(Hold { before, ..hold });
+        }
+        None => {
+            brake
+                .hold
+                .take_if(|hold| matches!(hold.damage, Damage::RolledBack(_)));
+        }
     }
 }
 

@@ -451,7 +451,14 @@ impl<'c> SiteRestore<'c> {
                 .fork()
                 .is_some_and(|fork| at.time().is_none_or(|at| at >= fork.began))
             {
-                return Err(self.refusal(format!("this machine has no journal of timeline {}; use the one that ran driftless since, {BACKUP}", timeline.number())));
+                let capturer = view.capturer().await;
+                let host = capturer
+                    .as_ref()
+                    .map_or("the one that ran driftless since", Owner::host);
+                let number = timeline.number();
+                return Err(self.refusal(format!(
+                    "this machine has no journal of timeline {number}; restore on {host}, {BACKUP}"
+                )));
             }
         } else if !has_later
             && let Some(capturer) = view.capturer().await

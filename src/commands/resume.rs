@@ -26,8 +26,8 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::source_health::{Source, harm};
 use crate::pipeline::view::View;
-use crate::pipeline::{pins, probe, work};
-use crate::recovery::observe::CommandFacts;
+use crate::pipeline::{owner, pins, probe, work};
+use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.
@@ -330,6 +330,51 @@ impl HoldPreview {
 pub struct Resumption {
     config: Config,
     holds: Vec<(Route, HoldPreview)>,
+    set_backs: Vec<SetBack>,
+}
+
+/// A primary without a replica that has got an older dump.
+struct SetBack {
+    view: ClusterView,
+    actions: Vec<Action>,
+    preview: HoldPreview,
+}
+
+impl SetBack {
+    async fn find(sites: &ClusterSites) -> Result<Option<Self>> {
+        let view = sites.observe().await;
+        let Some(hold) = view.set_back() else {
+            return Ok(None);
+        };
+
+        let name = sites.name().to_owned();
+        let actions = view
+            .decide(Command::Resume)
+            .await
+            .map_err(|error| error.during(format!("resume {name}")))?;
+        let held = Held {
+            hold,
+            writes: BTreeMap::new(),
+            deletes: BTreeMap::new(),
+            loss: None,
+        };
+        let preview = HoldPreview {
+            name,
+            held,
+            backlog: Backlog::default(),
+            unread: None,
+        };
+        Ok(Some(Self {
+            view,
+            actions,
+            preview,
+        }))
+    }
+
+    async fn accept(&self) -> Result<()> {
+        let owner = owner::identify(&self.view.sites.state_dir)?;
+        self.view.clone().execute(&self.actions, &owner).await
+    }
 }
 
 impl Resumption {
@@ -369,15 +414,27 @@ impl Resumption {
                 },
             ));
         }
+
+        let mut set_backs = Vec::new();
+        for sites in ClusterSites::all(config)? {
+            if holds
+                .iter()
+                .all(|(route, _)| route.pipeline.cluster_name() != sites.name())
+            {
+                set_backs.extend(Box::pin(SetBack::find(&sites)).await?);
+            }
+        }
         Ok(Self {
             config: oriented,
             holds,
+            set_backs,
         })
     }
 
     /// Returns what each held pipeline would apply.
     pub fn previews(&self) -> impl Iterator<Item = &HoldPreview> {
-        self.holds.iter().map(|(_, preview)| preview)
+        let of_replicas = self.holds.iter().map(|(_, preview)| preview);
+        of_replicas.chain(self.set_backs.iter().map(|one| &one.preview))
     }
 
     /// Checks that the changes may be accepted.
@@ -422,11 +479,18 @@ impl Resumption {
             accept(route, hold, &acceptance).await?;
             accepted.push((preview.name.clone(), Some(preview.held.clone())));
         }
-        accepted.extend(
-            backup::resume(&self.config)?
-                .into_iter()
-                .map(|name| (name, None)),
-        );
+
+        for set_back in &self.set_backs {
+            Box::pin(set_back.accept()).await?;
+            let HoldPreview { name, held, .. } = set_back.preview.clone();
+            accepted.push((name, Some(held)));
+        }
+
+        for name in backup::resume(&self.config)? {
+            if accepted.iter().all(|(known, _)| *known != name) {
+                accepted.push((name, None));
+            }
+        }
         Ok(accepted)
     }
 }

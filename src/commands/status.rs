@@ -173,7 +173,7 @@ async fn standstill(route: &Route) -> Option<View> {
     let WritePermit::Replica(sites, to) = &route.permit else {
         return None;
     };
-    let view = sites.observe_sites().await;
+    let view = sites.observe().await;
     view.try_to_remember();
     let refusal = view
         .verdict(Command::Follow(*to), CommandFacts::default())

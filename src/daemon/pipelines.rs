@@ -118,7 +118,7 @@ impl OpenJob {
             }
         }));
         let ended = match self.backup {
-            Some(backup) => backup.during(config.timing, work).await,
+            Some(backup) => backup.during(work).await,
             None => work.await,
         };
         report_end(
@@ -392,7 +392,10 @@ impl Pipelines {
                 stop_objects.cancel();
             }
             let Err(error) = result else { continue };
-            if !running.is_empty() && !stop_objects.is_cancelled() {
+            if matches!(error.fault(), Fault::Fenced | Fault::Live) {
+                // Each promotion ends pipelines so. The caller finds out whether this was one.
+                tracing::warn!(%error, "a pipeline has stopped");
+            } else if !running.is_empty() && !stop_objects.is_cancelled() {
                 tracing::error!(%error, "a pipeline has stopped; the others continue");
             } else if of_rows.is_err() || name.is_none() {
                 // The caller gets only one error.

@@ -163,7 +163,7 @@ impl PrimarySource {
             SiteReading::Absent | SiteReading::Unreadable => return Ok(()),
         }
 
-        let is_primary = view.decide(Command::Backup).await? == [Action::Protect(site)];
+        let is_primary = view.decide(Command::Capture).await? == [Action::Protect(site)];
         if is_primary && view.topology.timeline().id() == self.direction.timeline {
             return Ok(());
         }

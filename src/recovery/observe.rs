@@ -307,6 +307,14 @@ impl ClusterView {
         newest.brake.hold.filter(|_| is_current)
     }
 
+    /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
+    pub(crate) fn set_back(&self) -> Option<Hold> {
+        let sign = "it has lost the record of its promotion";
+        self.topology
+            .is_set_back(self.topology.primary()?)
+            .then(|| Hold::new(Damage::RolledBack(sign.to_owned()), Timestamp::now()))
+    }
+
     /// Returns who has last captured the current timeline, if a site says so.
     pub(crate) async fn capturer(&self) -> Option<Owner> {
         let primary = self.topology.primary()?;
@@ -464,7 +472,7 @@ impl ClusterView {
             Command::Promote { .. } | Command::Failback => {
                 is_primary && self.topology.is_promoted(site)
             }
-            Command::Run | Command::Copy(_) => {
+            Command::Run | Command::Copy(_) | Command::Backup | Command::Resume => {
                 is_primary && self.topology.is_promoted(site) && !self.has_primary_record(site)
             }
             _ => false,

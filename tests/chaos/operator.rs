@@ -284,6 +284,14 @@ impl World {
         }
         self.write();
         let result = self.type_command("backup");
+        let is_set_back =
+            self.damage.is_some() && self.needs_failback && !self.knows_timeline(self.primary);
+        if result.is_success() && is_set_back {
+            self.flag(
+                Oracle::WrongBackup,
+                "it has saved an older dump that no brake judges".into(),
+            );
+        }
         if !result.is_success() || self.damage.is_some() {
             return;
         }

@@ -367,6 +367,56 @@ fn failback_does_not_put_an_older_dump_over_the_newer_side() {
 }
 
 #[test]
+fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
+    let all = Installation::new("set-back-backup").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    let dump = pod.folder().join("dump");
+    replace_folder(&b.folder, &dump);
+    pod.done("promote", &[]);
+    put(b, "/locks/late");
+    let until_shipped = |pod: &Site| {
+        let now = jiff::Timestamp::now();
+        pod.wait("the backup is current", PATIENCE, || {
+            let complete = &pod.status()["backup"]["complete"];
+            complete.as_str().and_then(|time| time.parse().ok()) > Some(now)
+        });
+    };
+    let running = pod.start("run", &[]);
+    until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+
+    replace_folder(&dump, &b.folder);
+    put(b, "/after-dump");
+    let new_pod = all.new_pod();
+    let _running = new_pod.start("run", &[]);
+    until_shipped(&new_pod);
+    assert!(all.backup_has("/locks/late"), "{}", new_pod.log());
+
+    follow_advice(pod, &["backup"], "may be newer", 1);
+    pod.done("backup", &[]);
+    new_pod.wait("a restore goes on to the end", PATIENCE, || {
+        all.backup_has("/after-dump")
+    });
+}
+
+#[test]
+fn a_failback_that_another_machine_began_says_where_its_list_is() {
+    let all = Installation::new("two-lists");
+    let Installation { pod, a, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &[]);
+    a.put(&item(
+        "/locks/lost",
+        &json!({"kind": "lock", "metadata": {"name": "lost"}}),
+    ));
+    assert_eq!(pod.done("failback", &[])["partly_elsewhere"], false);
+
+    assert_says(&all.new_pod().run("failback", &[]), 0, &["NOT ALL LISTED"]);
+    assert_eq!(pod.done("failback", &[])["only_old"], json!(["lock/lost"]));
+}
+
+#[test]
 fn the_backup_alone_remembers_a_promotion() {
     let all = Installation::new("witness").with_backup();
     let Installation { pod, b, .. } = &all;
@@ -378,6 +428,7 @@ fn the_backup_alone_remembers_a_promotion() {
 
     replace_folder(&dump, &b.folder);
     put(b, "/locks/late");
+    assert_eq!(all.new_pod().status()["state"], "promoted");
     assert_says(
         &all.new_pod().run("clone", &["--replace-copy"]),
         2,

@@ -60,7 +60,7 @@ pub enum Advice {
     Failback,
     /// The same, although the primary has lost much of what that site has.
     FailbackWithDamage,
-    /// Accept the held changes.
+    /// Accept the held changes, or a primary that was set back.
     Resume,
     /// Restore this site in place, to this time or to the end of the history.
     Restore(Site, Option<Timestamp>),
@@ -89,10 +89,7 @@ impl Refusal {
                 Advice::PromoteSite(site.other()),
                 Advice::FailbackWithDamage,
             ],
-            Self::PrimarySetBack(site) => vec![
-                Advice::PromoteSite(site.other()),
-                Advice::FailbackWithDamage,
-            ],
+            Self::PrimarySetBack(site) => vec![Advice::PromoteSite(site.other()), Advice::Resume],
             Self::Restoring(site, to) => vec![
                 Advice::Restore(*site, *to),
                 Advice::PromoteSite(site.other()),
@@ -168,7 +165,7 @@ impl Refusal {
                 hold.cause()
             ),
             Self::PrimarySetBack(site) => format!(
-                "the primary, {}, has lost the record of its promotion, as with an older dump, so the other side may be newer",
+                "the primary, {}, has lost the record of its promotion, as with an older dump, so the other side and the backup may be newer",
                 named(*site)
             ),
             Self::Restoring(site, _) => format!("a restore into {} is not finished", named(*site)),
@@ -191,9 +188,10 @@ impl Advice {
             Self::Promote => "Fail over".to_owned(),
             Self::PromoteSite(site) => format!("Go on with what {site} has"),
             Self::PromoteBeforeDamage(_) => "Fail over to before that".to_owned(),
-            Self::PromoteWithDamage(_) | Self::Resume => "It was on purpose".to_owned(),
+            Self::PromoteWithDamage(_) | Self::FailbackWithDamage | Self::Resume => {
+                "It was on purpose".to_owned()
+            }
             Self::Failback => "Make the other side its replica".to_owned(),
-            Self::FailbackWithDamage => "It was on purpose".to_owned(),
             Self::Restore(site, _) => format!("Stop the auth servers, and restore {site}"),
         }
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
 use crate::site::{BySite, Site, SitePair};
-use crate::timeline::{Timeline, TimelineId};
+use crate::timeline::{ForkCause, Timeline, TimelineId};
 
 /// What a site has answered when it was asked for its record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -319,6 +319,28 @@ impl Topology {
             .fork()?
             .rewound_to
             .filter(|_| !self.is_replica(site))
+    }
+
+    /// Whether `site` is a primary that has got a dump from before its timeline. It has no replica
+    /// whose brake would notice, and nobody has accepted that.
+    pub fn is_set_back(&self, site: Site) -> bool {
+        let own = self.readings[site].record();
+
+        self.is_promoted(site)
+            && !matches!(self.role(site.other()), Some(Role::Replica(_)))
+            && (self.has_lost_record(site) || own.is_some_and(|own| own.set_back))
+    }
+
+    pub(crate) fn has_lost_record(&self, primary: Site) -> bool {
+        match self.readings[primary] {
+            SiteReading::Record(_) => !matches!(self.role(primary), Some(Role::Primary { .. })),
+            // A source that was never promoted gets no record (P8).
+            SiteReading::Absent => self
+                .timeline()
+                .fork()
+                .is_some_and(|fork| fork.cause != ForkCause::Overwrite),
+            SiteReading::Unreachable | SiteReading::Unreadable => false,
+        }
     }
 
     /// Whether `src` is itself the replica of a third site, and `dst` may follow it.

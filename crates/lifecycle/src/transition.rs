@@ -19,6 +19,8 @@ use crate::topology::{Certainty, SiteReading, Topology};
 pub enum Command {
     /// `run` asks what there is to do.
     Run,
+    /// A pipeline is about to open a change stream, and asks which site has the cluster's state.
+    Capture,
     /// A pipeline goes on writing to this site, from its checkpoint.
     Follow(Site),
     /// A pipeline is about to make this site equal to the other: a first copy, a resync or a repair.
@@ -167,6 +169,7 @@ pub fn decide(
 
     match command {
         Command::Run => decision.run(),
+        Command::Capture => Ok(vec![Action::Protect(decision.source()?)]),
         Command::Follow(to) => decision.follow(to),
         Command::Copy(to) => decision.copy(to),
         Command::Promote { to, at } => decision.promote(to, at),
@@ -175,7 +178,7 @@ pub fn decide(
         Command::Restore { to, at, from } => decision.restore(to, at, from),
         Command::Forget => decision.forget(),
         Command::Gate(site) => decision.gate(site),
-        Command::Backup => Ok(vec![Action::Protect(decision.source()?)]),
+        Command::Backup => decision.backup(),
     }
 }
 
@@ -391,6 +394,17 @@ impl Decision<'_> {
     }
 
     fn resume(&self) -> Decided {
+        if let Ok(primary) = self.primary()
+            && self.topology.is_set_back(primary)
+        {
+            self.refuse_lost(primary)?;
+            let role = Role::Primary { has_replica: false };
+            return Ok(vec![Action::Record(
+                primary,
+                record(self.topology.current(), role),
+            )]);
+        }
+
         let replica = self.destination();
         self.require_answer(replica)?;
 
@@ -441,6 +455,13 @@ impl Decision<'_> {
         }
     }
 
+    /// Its snapshot becomes the state that a restore gives.
+    fn backup(&self) -> Decided {
+        let source = self.source()?;
+        self.refuse_set_back(source)?;
+        Ok(vec![Action::Protect(source)])
+    }
+
     /// Opens without the other site: a lost region must never keep the primary from restarting.
     fn gate(&self, site: Site) -> Decided {
         self.require_answer(site)?;
@@ -467,7 +488,9 @@ impl Decision<'_> {
         };
         let mut actions = Vec::new();
 
-        if self.has_lost_record(primary) && self.evidence.content[primary] == SiteContent::Intact {
+        if topology.has_lost_record(primary)
+            && self.evidence.content[primary] == SiteContent::Intact
+        {
             let has_replica =
                 topology.role(primary.other()) == Some(Role::Replica(Enrollment::Failback));
             let mut repaired = record(topology.current(), Role::Primary { has_replica });
@@ -486,19 +509,6 @@ impl Decision<'_> {
             ));
         }
         actions
-    }
-
-    fn has_lost_record(&self, primary: Site) -> bool {
-        let topology = self.topology;
-        match topology.reading(primary) {
-            SiteReading::Record(_) => !matches!(topology.role(primary), Some(Role::Primary { .. })),
-            // A source that was never promoted gets no record (P8).
-            SiteReading::Absent => topology
-                .timeline()
-                .fork()
-                .is_some_and(|fork| fork.cause != ForkCause::Overwrite),
-            SiteReading::Unreachable | SiteReading::Unreadable => false,
-        }
     }
 
     fn begin_timeline(
@@ -629,8 +639,12 @@ impl Decision<'_> {
             return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
         }
 
-        let own = self.topology.reading(primary).record();
-        if self.has_lost_record(primary) || own.is_some_and(|own| own.set_back) {
+        self.refuse_set_back(primary)
+    }
+
+    fn refuse_set_back(&self, primary: Site) -> Result<(), Refusal> {
+        if self.topology.is_set_back(primary) {
+            self.refuse_lost(primary)?;
             return Err(Refusal::PrimarySetBack(primary));
         }
         Ok(())

@@ -160,7 +160,7 @@ fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
     let is_restoring = matches!(refusal, Refusal::Restoring(..));
     // Without `--to`, `promote` means the replica, which after a failback may be `src`.
     let replica = world
-        .ask(0, plain(Command::Backup))
+        .ask(0, plain(Command::Capture))
         .map_or(Site::Dst, |plan| plan.current.primary.site.other());
 
     commands > 0
