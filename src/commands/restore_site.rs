@@ -421,8 +421,11 @@ impl<'c> SiteRestore<'c> {
         let are_stopped = allowed.servers_stopped || route.overwrites;
         if !allowed.force || !(is_replica || are_stopped) {
             return Err(self.refusal(format!(
-"{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
-             stop all auth servers, and add `--force --servers-stopped`", route.sink.place, self.sites.name())));
+                "{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
+             stop all auth servers, and add `--force --servers-stopped`",
+                route.sink.place,
+                self.sites.name()
+            )));
         }
 
         match route.heartbeats().filter(|_| !are_stopped) {

@@ -73,7 +73,9 @@ impl CommandLock {
             let closed = poll(limits, || Ok(folder.lock_journals().ok())).await?;
             closed.ok_or_else(|| {
                 let folder = folder.dir().display();
-                Error::config(format!("a process still writes the journal in {folder}; stop the service, and try again"))
+                Error::config(format!(
+                    "a process still writes the journal in {folder}; stop the service, and try again"
+                ))
             })?;
         }
         Ok(Self { _files: files })

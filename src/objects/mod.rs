@@ -206,7 +206,11 @@ fn problem(tally: &Tally) -> Option<String> {
     difference(tally).or_else(|| {
         let denied = tally.left_out.get(&Obstacle::Denied)?;
         let advice = "allow it, also for their KMS keys; for AWS, `driftless check --print-iam` prints the policy";
-        Some(format!("driftless may not read {} objects: {}; {advice}", denied.objects, denied.examples()))
+        Some(format!(
+            "driftless may not read {} objects: {}; {advice}",
+            denied.objects,
+            denied.examples()
+        ))
     })
 }
 

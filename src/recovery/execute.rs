@@ -89,7 +89,9 @@ impl ClusterView {
                         tokio::time::timeout(limit, self.write(*site, record, receipts)).await;
                     if !matches!(written, Ok(Ok(()))) {
                         let address = &self.sites.pair.addresses[*site];
-                        warnings.push(format!("{address} has not recorded which site is primary; `driftless run` tries again"));
+                        warnings.push(format!(
+                            "{address} has not recorded which site is primary; `driftless run` tries again"
+                        ));
                     }
                 }
                 _ => {}

@@ -97,7 +97,9 @@ fn expiry_follows_the_retention_of_the_replica_without_an_alarm() {
     let site = Site::new("append-expiry", &yaml);
     source.emit(&events(0..10));
     for (kind, days) in [("user.login", 91), ("session.end", 31)] {
-        source.sql(&format!("update events set creation_time = now() - '{days} days'::interval where event_type = '{kind}'"));
+        source.sql(&format!(
+            "update events set creation_time = now() - '{days} days'::interval where event_type = '{kind}'"
+        ));
     }
     let running = start(&site);
     source.sql("delete from events where creation_time < now() - '30 days'::interval");

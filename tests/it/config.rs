@@ -409,85 +409,259 @@ fn unknown_keys_and_wrong_types_name_line_and_key() {
 fn endpoints_are_checked_key_by_key() {
     let pg = "{type: postgresql, conn_string: 'postgresql://u:planted-3@h/d'}";
     for (text, error) in [
-        (String::new(), "line 1: `src` is missing; it must be the backend that the changes come from"),
-        ("scr: {type: etcd}\n".into(), "line 1: unknown key `scr`; did you mean `src`?"),
-        ("- 1\n".into(), "line 1: expected keys such as `src:` and `dst:`, found a list"),
-        ("src: planted-3\n".into(), "line 1: `src` must be a map of keys, found text"),
-        ("src: {}\n".into(), "line 1: `type` is missing in `src`; it must be sqlite, postgresql, etcd, dynamodb, firestore, files or kafka"),
-        ("src:\n  type: mysql\n".into(), "line 2: `type` in `src` is not a type of backend that driftless knows"),
-        ("src: {type: sqlite}\n".into(), "line 1: `path` is missing in `src`; it must be the directory that holds sqlite.db"),
-        ("src: {type: sqlite, path: ''}\n".into(), "line 1: `path` in `src` is empty; it must be the directory that holds sqlite.db"),
-        ("src: {type: sqlite, pfad: /x, path: /y}\n".into(), "line 1: unknown key `pfad` in `src`; known keys are audit_events_uri, "),
-        ("src: {type: sqlite, path: /y, sync: SOME}\n".into(), "line 1: `sync` in `src` must be one of OFF, NORMAL, FULL, EXTRA"),
-        ("src: {type: sqlite, path: /y, busy_timeout: 5s}\n".into(), "line 1: `busy_timeout` in `src` must be a whole number from 0 to 3600000"),
-        ("src: {type: sqlite, path: /y, layout: raw}\n".into(), "line 1: `layout` in `src` must be teleport for a SQLite file"),
-        ("src: {type: postgresql}\n".into(), "line 1: `conn_string` is missing in `src`; it must be a PostgreSQL connection string"),
-        ("src: {type: postgresql, conn_string:postgresql://u:planted-3@h/d}\n".into(), "line 1: `conn_string` in `src` is not followed by a colon and a space"),
+        (
+            String::new(),
+            "line 1: `src` is missing; it must be the backend that the changes come from",
+        ),
+        (
+            "scr: {type: etcd}\n".into(),
+            "line 1: unknown key `scr`; did you mean `src`?",
+        ),
+        (
+            "- 1\n".into(),
+            "line 1: expected keys such as `src:` and `dst:`, found a list",
+        ),
+        (
+            "src: planted-3\n".into(),
+            "line 1: `src` must be a map of keys, found text",
+        ),
+        (
+            "src: {}\n".into(),
+            "line 1: `type` is missing in `src`; it must be sqlite, postgresql, etcd, dynamodb, firestore, files or kafka",
+        ),
+        (
+            "src:\n  type: mysql\n".into(),
+            "line 2: `type` in `src` is not a type of backend that driftless knows",
+        ),
+        (
+            "src: {type: sqlite}\n".into(),
+            "line 1: `path` is missing in `src`; it must be the directory that holds sqlite.db",
+        ),
+        (
+            "src: {type: sqlite, path: ''}\n".into(),
+            "line 1: `path` in `src` is empty; it must be the directory that holds sqlite.db",
+        ),
+        (
+            "src: {type: sqlite, pfad: /x, path: /y}\n".into(),
+            "line 1: unknown key `pfad` in `src`; known keys are audit_events_uri, ",
+        ),
+        (
+            "src: {type: sqlite, path: /y, sync: SOME}\n".into(),
+            "line 1: `sync` in `src` must be one of OFF, NORMAL, FULL, EXTRA",
+        ),
+        (
+            "src: {type: sqlite, path: /y, busy_timeout: 5s}\n".into(),
+            "line 1: `busy_timeout` in `src` must be a whole number from 0 to 3600000",
+        ),
+        (
+            "src: {type: sqlite, path: /y, layout: raw}\n".into(),
+            "line 1: `layout` in `src` must be teleport for a SQLite file",
+        ),
+        (
+            "src: {type: postgresql}\n".into(),
+            "line 1: `conn_string` is missing in `src`; it must be a PostgreSQL connection string",
+        ),
+        (
+            "src: {type: postgresql, conn_string:postgresql://u:planted-3@h/d}\n".into(),
+            "line 1: `conn_string` in `src` is not followed by a colon and a space",
+        ),
         (
             "src: {type: postgresql, conn_string: h, change_feed_conn_string:postgresql://u:planted-3@h/d}\n".into(),
             "line 1: `change_feed_conn_string` in `src` is not followed by a colon and a space",
         ),
-        ("src: {type: postgres, conn_string: h, auth_mode: kerberos}\n".into(), "line 1: `auth_mode` in `src` must be one of "),
-        ("src: {type: postgres, conn_string: h, tables: [public.a]}\n".into(), "line 1: `tables` in `src` works only with `layout: raw`"),
-        ("src: {type: postgres, conn_string: h, layout: raw}\n".into(), "line 1: `layout: raw` in `src` needs `tables`, such as [\"public.*\"]"),
-        ("src: {type: postgres, conn_string: h, layout: raw, tables: [a]}\n".into(), "line 1: `tables` in `src` must name tables with their schema"),
-        ("src: {type: etcd, peers: [a], prefix: /t, prefx: /u}\n".into(), "line 1: unknown key `prefx` in `src`; did you mean `prefix`?"),
-        ("src: {type: etcd, prefix: /t/}\n".into(), "line 1: `peers` is missing in `src`; it must be a list of addresses such as"),
-        ("src: {type: etcd, peers: []}\n".into(), "line 1: `peers` in `src` must be a list of addresses such as"),
-        ("src: {type: etcd, peers: [ftp://a]}\n".into(), "line 1: `peers` in `src` must be a list of addresses such as"),
-        ("src: {type: etcd, peers: ['https://u:planted-3@a:1']}\n".into(), "line 1: `peers` in `src` must be a list of addresses such as"),
-        ("src: {type: etcd, peers: ['http://a:1']}\n".into(), "line 1: `peers` in `src` names a peer on another machine with `http://`, which sends secrets unencrypted; use `https://`, or set `insecure: true`"),
-        ("src: {type: etcd, peers: [a]}\n".into(), "line 1: `prefix` is missing in `src`; it must be the beginning of every key, such as /teleport/"),
-        ("src: {type: etcd, peers: [a], prefix: ''}\n".into(), "line 1: `prefix` in `src` is empty; it must be the beginning of every key"),
-        ("src: {type: etcd, peers: [a], layout: raw}\n".into(), "line 1: `prefix` is missing in `src`; it must be the beginning of every key to copy"),
-        ("src: {type: etcd, peers: [a], prefix: driftless/x}\n".into(), "line 1: `prefix` in `src` is under /driftless/, where"),
-        ("src:\n  type: etcd\n  peers: [a]\n  prefix: /t\n  tls_cert_file: /c\n".into(), "line 5: `tls_cert_file` in `src` needs `tls_key_file` beside it"),
-        ("src: {type: etcd, peers: [a], prefix: /t, tls_key_file: /k}\n".into(), "line 1: `tls_key_file` in `src` needs `tls_cert_file` beside it"),
-        ("src: {type: etcd, peers: ['http://[::1]:1'], prefix: /t, tls_key_file: /k, tls_cert_file: /c}\n".into(), "line 1: `tls_cert_file` in `src` has no effect on an `http://` address in `peers`"),
-        ("src: {type: etcd, peers: [a], prefix: /t, username: planted-3}\n".into(), "line 1: `username` in `src` needs `password_file` beside it"),
-        ("src: {type: etcd, peers: [a], prefix: /t, password_file: /p}\n".into(), "line 1: `password_file` in `src` needs `username` beside it"),
-        ("src: {type: etcd, peers: [a], prefix: /t, password: planted-3}\n".into(), "line 1: unknown key `password` in `src`; known keys are"),
-        ("src: {type: etcd, peers: [a], prefix: /t, lease_budget: 0}\n".into(), "line 1: `lease_budget` in `src` must be a whole number from 1 to 100000"),
-        ("src: {type: etcd, peers: [a], prefix: /t, dial_timeout: 0s}\n".into(), "line 1: `dial_timeout` in `src` must be longer than 0s"),
-        ("src: {type: etcd, peers: [a, b], prefix: /t/}\ndst: {type: etcd, peers: [c, b], prefix: /t//u/}\n".into(), "line 2: `src` and `dst` are the same keys of one cluster; choose another destination"),
-        ("src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: etcd, peers: [a], layout: raw}\n".into(), "line 2: `src` and `dst` are the same keys"),
-        ("src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: postgres, conn_string: h, layout: raw}\n".into(), "line 1: `src` and `dst` are of different types (etcd and postgresql), but `layout: raw` copies only between two of the same type"),
-        ("src: {type: firestore, project_id: r, collection_name: t, endpoint: 'a:1'}\n".into(), "line 1: `endpoint` in `src` is not encrypted"),
-        ("src: {type: dynamodb, region: r}\n".into(), "line 1: `table_name` is missing in `src`; it must be the name of the table"),
-        ("src: {type: dynamodb, table: t/1}\n".into(), "line 1: `table_name` in `src` must have 3 to 255 letters"),
-        ("src: {type: dynamodb, table: tab, table_name: tab}\n".into(), "line 1: `table` in `src` means the same as `table_name`"),
-        ("src: {type: dynamodb, table_name: tab, endpoint: 'http://a:1'}\n".into(), "line 1: `endpoint` in `src` names another machine with `http://`, which sends secrets unencrypted"),
-        ("src: {type: dynamodb, table_name: tab, endpoint: 'https://u:planted-3@a'}\n".into(), "line 1: `endpoint` in `src` must be an address such as"),
-        ("src: {type: dynamodb, table_name: tab, access_key: planted-3}\n".into(), "line 1: `access_key` in `src` needs `secret_key` beside it"),
-        ("src: {type: dynamodb, table_name: tab, secret_key: planted-3}\n".into(), "line 1: `secret_key` in `src` needs `access_key` beside it"),
-        ("src: {type: dynamodb, table_name: tab, access_key: a, secret_key: planted-3, profile: p}\n".into(), "line 1: `profile` in `src` cannot be combined with `access_key`"),
-        ("src: {type: dynamodb, table_name: tab, checkpoint_table: tab}\n".into(), "line 1: `checkpoint_table` in `src` names the same table as `table_name`"),
-        ("src: {type: dynamodb, table_name: tab, read_limit: 0}\n".into(), "line 1: `read_limit` in `src` must be a whole number from 1 to"),
-        ("src: {type: dynamodb, table_name: tab, region: r}\ndst: {type: dynamodb, table_name: tab, region: r}\n".into(), "line 2: `src` and `dst` are the same table; choose another destination"),
-        ("src: {type: dynamodb, table_name: tab, layout: raw, changes: compare}\ndst: {type: dynamodb, table_name: two, layout: raw}\n".into(), "line 1: `changes` in `src` can be `compare` only for the state of a Teleport cluster; remove it"),
-        ("src: {type: dynamodb, table_name: tab, layout: raw}\ndst: {type: dynamodb, table_name: two, layout: raw, auto_scaling: true}\n".into(), "line 2: `auto_scaling` in `dst` works only for Teleport's tables"),
-        (format!("src: {pg}\ndst: {{type: dynamodb, table_name: tab}}\nlanes: 2\n"), "line 3: `lanes` must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once"),
-        (format!("src: {pg}\ndst:\n  type: sqlite\n  path: /x\n  layout: raw\n"), "line 5: `layout` in `dst` must be teleport for a SQLite file"),
-        (format!("src: {pg}\ndst: {pg}\n"), "line 2: `src` and `dst` are the same database; choose another destination"),
-        ("src: {type: sqlite, path: /tmp/../tmp/x}\ndst: {type: dir, path: /tmp/x/}\n".into(), "line 2: `src` and `dst` are the same SQLite file; choose another destination"),
-        ("src: {type: postgres, conn_string: h, layout: raw, tables: [a.*]}\ndst: {type: postgres, conn_string: i}\n".into(), "line 1: `layout` must be the same in `src` and `dst`"),
+        (
+            "src: {type: postgres, conn_string: h, auth_mode: kerberos}\n".into(),
+            "line 1: `auth_mode` in `src` must be one of ",
+        ),
+        (
+            "src: {type: postgres, conn_string: h, tables: [public.a]}\n".into(),
+            "line 1: `tables` in `src` works only with `layout: raw`",
+        ),
+        (
+            "src: {type: postgres, conn_string: h, layout: raw}\n".into(),
+            "line 1: `layout: raw` in `src` needs `tables`, such as [\"public.*\"]",
+        ),
+        (
+            "src: {type: postgres, conn_string: h, layout: raw, tables: [a]}\n".into(),
+            "line 1: `tables` in `src` must name tables with their schema",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, prefx: /u}\n".into(),
+            "line 1: unknown key `prefx` in `src`; did you mean `prefix`?",
+        ),
+        (
+            "src: {type: etcd, prefix: /t/}\n".into(),
+            "line 1: `peers` is missing in `src`; it must be a list of addresses such as",
+        ),
+        (
+            "src: {type: etcd, peers: []}\n".into(),
+            "line 1: `peers` in `src` must be a list of addresses such as",
+        ),
+        (
+            "src: {type: etcd, peers: [ftp://a]}\n".into(),
+            "line 1: `peers` in `src` must be a list of addresses such as",
+        ),
+        (
+            "src: {type: etcd, peers: ['https://u:planted-3@a:1']}\n".into(),
+            "line 1: `peers` in `src` must be a list of addresses such as",
+        ),
+        (
+            "src: {type: etcd, peers: ['http://a:1']}\n".into(),
+            "line 1: `peers` in `src` names a peer on another machine with `http://`, which sends secrets unencrypted; use `https://`, or set `insecure: true`",
+        ),
+        (
+            "src: {type: etcd, peers: [a]}\n".into(),
+            "line 1: `prefix` is missing in `src`; it must be the beginning of every key, such as /teleport/",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: ''}\n".into(),
+            "line 1: `prefix` in `src` is empty; it must be the beginning of every key",
+        ),
+        (
+            "src: {type: etcd, peers: [a], layout: raw}\n".into(),
+            "line 1: `prefix` is missing in `src`; it must be the beginning of every key to copy",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: driftless/x}\n".into(),
+            "line 1: `prefix` in `src` is under /driftless/, where",
+        ),
+        (
+            "src:\n  type: etcd\n  peers: [a]\n  prefix: /t\n  tls_cert_file: /c\n".into(),
+            "line 5: `tls_cert_file` in `src` needs `tls_key_file` beside it",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, tls_key_file: /k}\n".into(),
+            "line 1: `tls_key_file` in `src` needs `tls_cert_file` beside it",
+        ),
+        (
+            "src: {type: etcd, peers: ['http://[::1]:1'], prefix: /t, tls_key_file: /k, tls_cert_file: /c}\n".into(),
+            "line 1: `tls_cert_file` in `src` has no effect on an `http://` address in `peers`",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, username: planted-3}\n".into(),
+            "line 1: `username` in `src` needs `password_file` beside it",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, password_file: /p}\n".into(),
+            "line 1: `password_file` in `src` needs `username` beside it",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, password: planted-3}\n".into(),
+            "line 1: unknown key `password` in `src`; known keys are",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, lease_budget: 0}\n".into(),
+            "line 1: `lease_budget` in `src` must be a whole number from 1 to 100000",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t, dial_timeout: 0s}\n".into(),
+            "line 1: `dial_timeout` in `src` must be longer than 0s",
+        ),
+        (
+            "src: {type: etcd, peers: [a, b], prefix: /t/}\ndst: {type: etcd, peers: [c, b], prefix: /t//u/}\n".into(),
+            "line 2: `src` and `dst` are the same keys of one cluster; choose another destination",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: etcd, peers: [a], layout: raw}\n".into(),
+            "line 2: `src` and `dst` are the same keys",
+        ),
+        (
+            "src: {type: etcd, peers: [a], prefix: /t/, layout: raw}\ndst: {type: postgres, conn_string: h, layout: raw}\n".into(),
+            "line 1: `src` and `dst` are of different types (etcd and postgresql), but `layout: raw` copies only between two of the same type",
+        ),
+        (
+            "src: {type: firestore, project_id: r, collection_name: t, endpoint: 'a:1'}\n".into(),
+            "line 1: `endpoint` in `src` is not encrypted",
+        ),
+        (
+            "src: {type: dynamodb, region: r}\n".into(),
+            "line 1: `table_name` is missing in `src`; it must be the name of the table",
+        ),
+        (
+            "src: {type: dynamodb, table: t/1}\n".into(),
+            "line 1: `table_name` in `src` must have 3 to 255 letters",
+        ),
+        (
+            "src: {type: dynamodb, table: tab, table_name: tab}\n".into(),
+            "line 1: `table` in `src` means the same as `table_name`",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, endpoint: 'http://a:1'}\n".into(),
+            "line 1: `endpoint` in `src` names another machine with `http://`, which sends secrets unencrypted",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, endpoint: 'https://u:planted-3@a'}\n".into(),
+            "line 1: `endpoint` in `src` must be an address such as",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, access_key: planted-3}\n".into(),
+            "line 1: `access_key` in `src` needs `secret_key` beside it",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, secret_key: planted-3}\n".into(),
+            "line 1: `secret_key` in `src` needs `access_key` beside it",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, access_key: a, secret_key: planted-3, profile: p}\n".into(),
+            "line 1: `profile` in `src` cannot be combined with `access_key`",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, checkpoint_table: tab}\n".into(),
+            "line 1: `checkpoint_table` in `src` names the same table as `table_name`",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, read_limit: 0}\n".into(),
+            "line 1: `read_limit` in `src` must be a whole number from 1 to",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, region: r}\ndst: {type: dynamodb, table_name: tab, region: r}\n".into(),
+            "line 2: `src` and `dst` are the same table; choose another destination",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, layout: raw, changes: compare}\ndst: {type: dynamodb, table_name: two, layout: raw}\n".into(),
+            "line 1: `changes` in `src` can be `compare` only for the state of a Teleport cluster; remove it",
+        ),
+        (
+            "src: {type: dynamodb, table_name: tab, layout: raw}\ndst: {type: dynamodb, table_name: two, layout: raw, auto_scaling: true}\n".into(),
+            "line 2: `auto_scaling` in `dst` works only for Teleport's tables",
+        ),
+        (
+            format!("src: {pg}\ndst: {{type: dynamodb, table_name: tab}}\nlanes: 2\n"),
+            "line 3: `lanes` must be 1 for a PostgreSQL source, because TRUNCATE changes all rows at once",
+        ),
+        (
+            format!("src: {pg}\ndst:\n  type: sqlite\n  path: /x\n  layout: raw\n"),
+            "line 5: `layout` in `dst` must be teleport for a SQLite file",
+        ),
+        (
+            format!("src: {pg}\ndst: {pg}\n"),
+            "line 2: `src` and `dst` are the same database; choose another destination",
+        ),
+        (
+            "src: {type: sqlite, path: /tmp/../tmp/x}\ndst: {type: dir, path: /tmp/x/}\n".into(),
+            "line 2: `src` and `dst` are the same SQLite file; choose another destination",
+        ),
+        (
+            "src: {type: postgres, conn_string: h, layout: raw, tables: [a.*]}\ndst: {type: postgres, conn_string: i}\n".into(),
+            "line 1: `layout` must be the same in `src` and `dst`",
+        ),
     ] {
         let said = parse(&text).unwrap_err();
-        assert!(said.starts_with(&format!("cannot read clone.yaml {error}")), "{text}\n  said:     {said}\n  expected: {error}");
+        assert!(
+            said.starts_with(&format!("cannot read clone.yaml {error}")),
+            "{text}\n  said:     {said}\n  expected: {error}"
+        );
         assert!(!said.contains("planted"), "{said}");
     }
 }
 
 #[test]
 fn every_key_of_an_etcd_side_is_read() {
-    let config = parse(
-        "src:\n  type: etcd\n  peers: [etcd-1, \"https://[2001:db8::1]:99\", \"http://127.0.0.1:1\"]\n  prefix: teleport/\n  \
+    let config = parse("src:\n  type: etcd\n  peers: [etcd-1, \"https://[2001:db8::1]:99\", \"http://127.0.0.1:1\"]\n  prefix: teleport/\n  \
          tls_ca_file: /ca\n  insecure: false\n  username: replica\n  \
          password_file: /pw\n  dial_timeout: 2s\n  buffer_size: 1\n  etcd_max_client_msg_size_bytes: 4096\n  \
          client_pool_size: 3\n  lease_budget: 50\n  layout: teleport\n\
-         dst: {type: etcd, peers: 'a:1', prefix: /t, tls_cert_file: /c, tls_key_file: /k}\n",
-    )
-    .unwrap();
+         dst: {type: etcd, peers: 'a:1', prefix: /t, tls_cert_file: /c, tls_key_file: /k}\n").unwrap();
     let [src, dst] = etcd_sides(&config);
     assert_eq!(
         src.options.peers,

@@ -140,14 +140,32 @@ impl Remote {
                  repeat('x', 500)::bytea, null, gen_random_uuid() from generate_series(1, 10); commit; end loop; end $$"
             ))),
             (Side::Etcd(db, _), Some((_, runtime, client))) => {
-                let put = |n| TxnOp::put(db.stored(&key(n)), BASE64_STANDARD.encode([b'x'; 500]), None);
-                runtime.block_on(stream::iter((0..count).step_by(10)).for_each_concurrent(32, |first| async move {
-                    let puts: Vec<_> = (first..first + 10).map(put).collect();
-                    client.kv_client().txn(Txn::new().and_then(puts)).await.unwrap();
-                }));
+                let put = |n| {
+                    TxnOp::put(
+                        db.stored(&key(n)),
+                        BASE64_STANDARD.encode([b'x'; 500]),
+                        None,
+                    )
+                };
+                runtime.block_on(stream::iter((0..count).step_by(10)).for_each_concurrent(
+                    32,
+                    |first| async move {
+                        let puts: Vec<_> = (first..first + 10).map(put).collect();
+                        client
+                            .kv_client()
+                            .txn(Txn::new().and_then(puts))
+                            .await
+                            .unwrap();
+                    },
+                ));
             }
             (Side::Dynamo(db, _), _) => {
-                let item = |n| Item { key: key(n), value: Some(vec![b'x'; 500]), expires: None, revision: uuid(n) };
+                let item = |n| Item {
+                    key: key(n),
+                    value: Some(vec![b'x'; 500]),
+                    expires: None,
+                    revision: uuid(n),
+                };
                 db.fill(&(0..count).map(item).collect::<Vec<_>>());
             }
             _ => unreachable!(),
@@ -396,7 +414,9 @@ fn postgresql_peers(
     let until = |start: &str, done: &str| {
         measure(&source.link, || {
             native.run(start);
-            native.run(&format!("do $$ begin while not exists ({done}) loop perform pg_sleep(0.01); end loop; end $$"));
+            native.run(&format!(
+                "do $$ begin while not exists ({done}) loop perform pg_sleep(0.01); end loop; end $$"
+            ));
         })
     };
     let snapshot = until(

@@ -242,8 +242,9 @@ fn only_known_files_start_tasks_or_threads() {
     for (path, source) in sources().iter().filter(|(path, _)| !known(path)) {
         for (number, line) in source.product() {
             if let Some(word) = SPAWNING.iter().find(|word| line.code.contains(**word)) {
-                findings
-                    .push(format!("{path}:{number}: `{word}`, and the file is not in the list of who may start tasks"));
+                findings.push(format!(
+                    "{path}:{number}: `{word}`, and the file is not in the list of who may start tasks"
+                ));
             }
         }
     }
@@ -266,8 +267,9 @@ fn each_atomic_access_explains_its_ordering() {
                 .iter()
                 .any(|l| l.comment.contains("ORDERING:"));
             if ORDERINGS.iter().any(|word| line.code.contains(word)) && !explained {
-                findings
-                    .push(format!("{path}:{number}: an atomic access without `// ORDERING:` within three lines above"));
+                findings.push(format!(
+                    "{path}:{number}: an atomic access without `// ORDERING:` within three lines above"
+                ));
             }
         }
     }

@@ -332,8 +332,11 @@ impl Replica {
             .rewound_from(to)
             .filter(|_| at.is_none() && !self.is_follower())
         {
-            receipt.replica_errors.push(format!("the cluster left this side for its state of {good}, so it may have the damage from after that; \
-                 `{}` gives it the newest good state", Advice::Restore(to, None)));
+            receipt.replica_errors.push(format!(
+                "the cluster left this side for its state of {good}, so it may have the damage from after that; \
+                 `{}` gives it the newest good state",
+                Advice::Restore(to, None)
+            ));
         }
         for follower in config.unselected.iter().filter(|one| {
             one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
@@ -620,21 +623,21 @@ impl Observed {
                     receipt.warn(STALE);
                 }
             }
-            Some(record) if is_lost && probe::is_rejoining(route, record) => match plan::generation(&record.checkpoints()) {
-0 => receipt.warn(STALE),
-_ => receipt.replica_errors.push(HALF_FAILED_BACK.to_owned()),
-},
-Some(record) if is_lost && probe::resyncs_after_restart(record) => {
+            Some(record) if is_lost && probe::is_rejoining(route, record) => {
+                match plan::generation(&record.checkpoints()) {
+                    0 => receipt.warn(STALE),
+                    _ => receipt.replica_errors.push(HALF_FAILED_BACK.to_owned()),
+                }
+            }
+            Some(record) if is_lost && probe::resyncs_after_restart(record) => {
                 receipt.replica_errors.push(MIXED.to_owned())
             }
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
-
             }
-            None if route.pipeline.is_reversed() => {
-                refusals.push("nothing was copied back yet; run `driftless failback` first".to_owned())
-            }
+            None if route.pipeline.is_reversed() => refusals
+                .push("nothing was copied back yet; run `driftless failback` first".to_owned()),
             _ => refusals.push(self.why_incomplete()),
         }
         let found = route.local.state().found;

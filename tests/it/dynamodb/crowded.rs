@@ -188,7 +188,8 @@ fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
     let src = source.yaml(", changes: compare");
     site.configure(&format!(
         "pipelines:\n- {{name: early, reader: early, src: {src}, dst: {}}}\n- {{name: late, reader: early, src: {src}, dst: {}}}\n",
-        sink.yaml(), late.yaml_by(way.port)
+        sink.yaml(),
+        late.yaml_by(way.port)
     ));
     site.timing("rescan=4s");
     let running = site.start("run", &[]);

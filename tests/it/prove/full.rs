@@ -312,7 +312,9 @@ impl Case {
                  commit;"
             )),
             Side::Pg(db) => {
-                let value: Vec<String> = (0..16).map(|piece| format!("sha512(('{piece}-' || n)::bytea)")).collect();
+                let value: Vec<String> = (0..16)
+                    .map(|piece| format!("sha512(('{piece}-' || n)::bytea)"))
+                    .collect();
                 db.run(&format!(
                     "insert into kv (key, value, expires, revision)
                      select ('/bulk/' || lpad(n::text, 7, '0'))::bytea, {}, null, gen_random_uuid()

@@ -87,8 +87,7 @@ pub(crate) fn choose<'c>(
                 primary.flaw(shape).unwrap_or("is not usable")
             ),
             None => "it has no primary key and no usable unique index (not deferrable, not partial, without nullable \
-                     columns)"
-                .to_owned(),
+                     columns)".to_owned(),
         });
     };
     if let Some(flaw) = key.flaw(shape) {

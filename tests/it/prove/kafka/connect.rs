@@ -62,10 +62,10 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
     captures
         .iter()
         .for_each(|capture| drop(capture.until_caught_up(PATIENCE)));
-    cluster.run(
-        "update kv set value = 'new' where key > '/tokens'; delete from kv where key between '/apps/p' and '/apps/q'",
-    );
-    tables.run(&format!("update t set flag = null, id = -id where id % 5 = 0; delete from t where id % 3 = 0; insert into t {rows}(6001, 7000) n"));
+    cluster.run("update kv set value = 'new' where key > '/tokens'; delete from kv where key between '/apps/p' and '/apps/q'");
+    tables.run(&format!(
+        "update t set flag = null, id = -id where id % 5 = 0; delete from t where id % 3 = 0; insert into t {rows}(6001, 7000) n"
+    ));
 
     let json = "org.apache.kafka.connect.json.JsonConverter";
     let worker = format!(

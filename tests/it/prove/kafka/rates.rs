@@ -343,7 +343,9 @@ fn three_processes_apply_faster_than_one() {
         let (sink, group) = (PgDb::empty(pg::secondary(), "scale"), name("group"));
         // Each process reaches the destination at another address, so their default groups would differ.
         let side = kafka::shared().yaml(&topic, &format!(", partitions: 6, group: {group}"));
-        let sites: Vec<_> = (0..count).map(|_| site(&group, &side, &sink.yaml_by(narrow_link(port)), "")).collect();
+        let sites: Vec<_> = (0..count)
+            .map(|_| site(&group, &side, &sink.yaml_by(narrow_link(port)), ""))
+            .collect();
         let _running: Vec<_> = sites.iter().map(|site| site.start("run", &[])).collect();
         for site in &sites {
             site.wait("each process has its share", PATIENCE, || {
@@ -359,7 +361,8 @@ fn three_processes_apply_faster_than_one() {
         sites[0].wait("the burst has arrived", PATIENCE, || {
             // Do not take the processor from the appliers.
             std::thread::sleep(Duration::from_millis(200));
-            sink.run("select count(*) from kv where key between '/burst/' and '/burst0'") == rows.to_string()
+            sink.run("select count(*) from kv where key between '/burst/' and '/burst0'")
+                == rows.to_string()
         });
         let rate = f64::from(rows) / begun.elapsed().as_secs_f64();
         source.run("delete from kv where key between '/burst/' and '/burst0'");
