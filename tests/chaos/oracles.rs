@@ -364,6 +364,14 @@ impl World {
         let line = &result.line;
         let receipt = self.judge_promoted_site(result, self.standby())?;
         let found = self.sites[self.standby()].backend.read();
+        let at = time_of(&receipt["at"]);
+        // A moment before this damage may lack what an operator has given up earlier.
+        if let (Some(at), Some(damage)) = (at, &mut self.damage)
+            && at < damage.since
+        {
+            let then = self.history.between(at, at)[0];
+            damage.guarded.retain(|class| class.survives_in(then));
+        }
         self.judge_brake(&found)?;
         if !Class::Identity.is_whole_in(&found) {
             return self.abort(
@@ -372,7 +380,6 @@ impl World {
             );
         }
 
-        let at = time_of(&receipt["at"]);
         if self.damage.is_none()
             && receipt["source_used"] == true
             && at.is_none()
