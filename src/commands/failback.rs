@@ -459,16 +459,19 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
 
     // The capture's lag rises and falls, and it resyncs after a failback has written to its source.
     let deadline = tokio::time::Instant::now() + route.timing.limits.progress;
+    let is_current =
+        || topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget;
     loop {
-        probe::head(route).await?;
-        if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
-            return Ok(());
-        }
-        if tokio::time::Instant::now() >= deadline {
+        let error = match probe::head(route).await {
+            Ok(_) if is_current() => return Ok(()),
+            Ok(_) => {
+                Error::transient("its topic is behind; start the capture, and let it catch up")
+            }
+            Err(error) => error,
+        };
+        if !error.fault().is_transient() || tokio::time::Instant::now() >= deadline {
             let name = Slice::pipeline(&route.pipeline.name);
-            return Err(Error::transient(format!(
-                "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
-            )));
+            return Err(error.during(format!("fail back {name}")));
         }
         tokio::time::sleep(route.timing.periods.tick).await;
     }
