@@ -253,11 +253,25 @@ impl<'c> SiteRestore<'c> {
             .and_then(|download| download.last.origin.timeline.as_ref());
         let in_backup = backed_up
             .and_then(|claim| Some((&claim.primary.pair, claim.primary.pair.site_at(&address)?)));
-        let of_file = written
-            .replica_of(reader)
-            .map(|replica| ClusterSites::open(written, replica))
-            .transpose()?;
-        let in_file = of_file.and_then(|sites| Some((sites.pair.site_at(&address)?, sites)));
+        let mut is_ambiguous =
+            backed_up.is_some_and(|claim| claim.primary.pair.is_ambiguous(&address));
+
+        let mut in_file = None;
+        if let Some(replica) = written.replica_of(reader) {
+            let sites = ClusterSites::open(written, replica)?;
+            let origin = written.origin_of(replica).unwrap_or(replica);
+            let by_settings = [(Site::Src, &origin.src), (Site::Dst, &replica.dst)]
+                .into_iter()
+                .find_map(|(site, settings)| settings.same_store(&**dst).map(|_| site));
+
+            let to = if sites.pair.is_ambiguous(&address) {
+                is_ambiguous = true;
+                by_settings
+            } else {
+                sites.pair.site_at(&address)
+            };
+            in_file = to.map(|to| (to, sites));
+        }
 
         let (to, mut sites) = match (in_file, in_backup) {
             (Some((to, sites)), _)
@@ -269,6 +283,12 @@ impl<'c> SiteRestore<'c> {
                 to,
                 ClusterSites::open_one(written, &pipeline, pair.clone(), to)?,
             ),
+            _ if is_ambiguous => {
+                return Err(Error::config(format!(
+                    "cannot restore into {address}: both sites have that address; \
+                     use their file, with `--to src` or `--to dst`"
+                )));
+            }
             _ => return Ok(None),
         };
         sites.backup = source.backup.clone().or(sites.backup);
@@ -534,7 +554,7 @@ async fn is_recorded(sites: &ClusterSites, site: Site) -> bool {
     let mut forks = forks.iter().filter_map(|claim| claim.timeline.fork());
 
     sites.state_dir.sides().lines().any(|side| side == address)
-        || forks.any(|fork| fork.location.pair.site_at(address).is_some())
+        || forks.any(|fork| fork.location.pair.contains(address))
         || sites
             .observe_only(&[site])
             .await

@@ -201,7 +201,7 @@ impl Log {
             || StateDir::new(&config.state_dir, pipeline.cluster_name())
                 .state()
                 .topology
-                .is_some_and(|cache| cache.pair.site_at(&source).is_some())
+                .is_some_and(|cache| cache.pair.contains(&source))
         {
             return Ok(log);
         }

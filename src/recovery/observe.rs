@@ -202,7 +202,7 @@ impl ClusterSites {
         let is_ours = |cache: &TopologyCache| {
             Site::BOTH
                 .iter()
-                .any(|site| self.pair.site_at(&cache.pair.addresses[*site]).is_some())
+                .any(|site| self.pair.contains(&cache.pair.addresses[*site]))
         };
         self.state_dir.state().topology.filter(is_ours)
     }

@@ -150,14 +150,29 @@ impl Options {
         }
     }
 
-    /// Returns the table's name in messages.
+    /// Returns the table's name for messages and site records. Another account, or another endpoint,
+    /// may have a table of the same name.
     pub(crate) fn place(&self) -> String {
-        let region = self
-            .region
-            .as_deref()
-            .map(|region| format!(" in {region}"))
-            .unwrap_or_default();
-        format!("dynamodb {}{region}", self.table)
+        let mut place = format!("dynamodb {}", self.table);
+        if let Some(region) = &self.region {
+            place += &format!(" in {region}");
+        }
+
+        let account = self.role_arn.as_ref().and_then(|arn| arn.split(':').nth(4));
+        match (account, &self.profile) {
+            (Some(account), _) => place += &format!(" of account {account}"),
+            (None, Some(profile)) => place += &format!(" of profile {profile}"),
+            (None, None) => {}
+        }
+
+        let host = self
+            .endpoint
+            .as_ref()
+            .and_then(|url| url.split('/').nth(2)?.rsplit('@').next());
+        if let Some(host) = host {
+            place += &format!(" at {host}");
+        }
+        place
     }
 
     /// Returns the shortest pause between two pages of a shard. If that `is_crowded`, driftless reads no more often than

@@ -114,11 +114,22 @@ impl SitePair {
         }
     }
 
-    /// Returns the site that has this address.
+    /// Whether one of the sites has this address.
+    pub fn contains(&self, address: &str) -> bool {
+        self.addresses.src == address || self.addresses.dst == address
+    }
+
+    /// Whether both have it. Only their secrets then lead to different accounts.
+    pub fn is_ambiguous(&self, address: &str) -> bool {
+        self.addresses.src == address && self.addresses.dst == address
+    }
+
+    /// Returns the only site that has this address.
     pub fn site_at(&self, address: &str) -> Option<Site> {
         Site::BOTH
             .into_iter()
             .find(|site| self.addresses[*site] == address)
+            .filter(|_| !self.is_ambiguous(address))
     }
 
     /// Returns which of these sites `location` means; `None` for a third one.
@@ -140,7 +151,7 @@ impl SitePair {
 
     /// Whether `other` is this pair, perhaps under another name or with other addresses.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let is_ours = |site: &Site| self.site_at(&other.addresses[*site]).is_some();
+        let is_ours = |site: &Site| self.contains(&other.addresses[*site]);
         self.pipeline == other.pipeline || Site::BOTH.iter().all(is_ours)
     }
 }

@@ -199,7 +199,7 @@ fn locate(
     let named = |claim: &PrimaryClaim| {
         let site = pair.find(&claim.primary)?;
         let denies = matches!(role(site), Some(Role::Replica(_) | Role::Demoted));
-        (!denies || pair.addresses[site] == claim.primary.address()).then_some(site)
+        (!denies || pair.site_at(claim.primary.address()) == Some(site)).then_some(site)
     };
 
     let by_itself = Site::BOTH
@@ -379,5 +379,48 @@ impl Topology {
             timeline: self.timeline().id(),
             is_seeded,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::timeline::Fork;
+
+    /// The reader's file may have the sites swapped, and their addresses do not show that.
+    #[test]
+    fn a_replica_is_not_taken_for_a_primary_of_the_same_address() {
+        let pair = SitePair {
+            pipeline: "state".into(),
+            addresses: BySite::from_fn(|_| "dynamodb teleport".into()),
+        };
+        let fork = Fork {
+            parent: TimelineId::INITIAL,
+            rewound_to: None,
+            began: Timestamp::UNIX_EPOCH,
+            cause: ForkCause::Promotion,
+            location: pair.location(Site::Dst),
+            cluster: None,
+        };
+        let claim = PrimaryClaim {
+            timeline: Timeline::after([Timeline::INITIAL].iter(), TimelineId(7), fork),
+            primary: pair.location(Site::Dst),
+        };
+        let replica = SiteRecord {
+            role: Role::Replica(Enrollment::Failback),
+            set_back: false,
+            claim,
+        };
+
+        let readings = BySite {
+            src: SiteReading::Unreachable,
+            dst: Some(replica).into(),
+        };
+        let topology = resolve(Observation {
+            pair,
+            readings,
+            witnesses: Vec::new(),
+        });
+        assert_eq!(topology.primary(), None);
     }
 }

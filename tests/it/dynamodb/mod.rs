@@ -6,6 +6,7 @@ mod crowded;
 mod faults;
 mod iam;
 mod lanes;
+mod namesakes;
 mod quiet;
 mod raw;
 mod replaced;
