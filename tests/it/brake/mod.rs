@@ -375,13 +375,23 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
         case.delete_slowly();
         let at = format!("--at {}", held(&case.site)["before"].as_str().unwrap());
         case.lock_while_held();
-        for options in [&[source, "--dry-run"][..], &[source]] {
+        for options in [
+            &["--servers-stopped", "--dry-run"][..],
+            &["--servers-stopped"],
+        ] {
             assert_says(
                 &case.site.run("promote", options),
                 2,
                 &["1 locks", &at, "--accept-held"],
             );
         }
+        // To give up the source is a choice.
+        assert_says(
+            &case.site.run("promote", &["--source-lost", "--dry-run"]),
+            0,
+            &[&at.replace("--at", "rewind dst to"), "lock/held"],
+        );
+
         case.site.done("promote", &[source, "--accept-held"]);
         case.source.assert_in(&case.sink);
     }
@@ -425,7 +435,7 @@ fn a_resync_is_held_before_its_first_write() {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
-    let (case, running) = Case::sqlite("rewind", "");
+    let (case, _running) = Case::sqlite("rewind", "");
     let Case {
         site, source, sink, ..
     } = &case;
@@ -441,19 +451,14 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     assert_says(&site.run("promote", &["--at", "1h"]), 2, &["out of range"]);
     site.spawn_until(site.command("promote", &["--at", &at]), "resync-page", 2)
         .kill();
-    outlives_promotion(&case.site, running);
     assert_says(&site.run("gate", &[]), 1, &["closed"]);
-    assert_says(
-        &site.run("promote", &["--source-lost"]),
-        2,
-        &[&format!("promote --at {at}")],
-    );
-    let _restarted = site.start("run", &[]);
-    site.wait("the restarted process holds", PATIENCE, || {
+    site.wait("the process holds", PATIENCE, || {
         site.log().contains("the brake holds")
     });
+
+    // It goes on with the time that it has recorded.
     assert_says(
-        &site.run("promote", &["--at", &at]),
+        &site.run("promote", &[]),
         0,
         &["user/u3, token/#", "bot/ci"],
     );
