@@ -44,6 +44,8 @@ pub(crate) struct CachedState {
     pub topology: Option<TopologyCache>,
     /// The source and the destination, once driftless has connected to both.
     sides: String,
+    /// The same, once the destination has been a consistent replica.
+    pub replicated: String,
     /// The error that ended the pipeline's last process.
     ended: String,
     /// How two sides differed at the last `verify`. Another file may compare others under this name.
@@ -83,6 +85,8 @@ pub(crate) struct TopologyCache {
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
     complete: Option<Micros>,
+    /// The time up to which the journal is complete. Only a pipeline with a backup finds that out.
+    pub captured: Option<Timestamp>,
     /// The last object that a listing has processed.
     cursor: String,
     /// What the clock has last shown.

@@ -156,6 +156,11 @@ impl Shipping {
 
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
+        if complete.is_some() {
+            self.local
+                .note_progress(|progress| progress.captured = complete);
+        }
+
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
         // A pipeline that is held before a gap opens no stream, and the backup must learn of the hold.
         let unopened = (status.get().phase == Phase::Held)

@@ -12,7 +12,7 @@ use driftless_core::model::Level;
 use driftless_core::source::Evidence;
 use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{BackupStatus, ObjectStatus};
+use driftless_engine::status::ObjectStatus;
 use serde::Serialize;
 use serde_json::json;
 
@@ -328,7 +328,7 @@ pub(super) fn table(views: &[View]) -> String {
                 .as_ref()
                 .map(|why| format!("no failover is possible: {why}")),
             view.feed.map(|feed| feed.to_string()),
-            view.backup.as_ref().map(backup_sentence),
+            backup_sentence(view),
             (view.left_out > 0 && view.objects.is_none())
                 .then(|| format!("{} {LEFT_OUT}", number(view.left_out))),
             view.host.as_ref().map(|host| format!("runs on {host}")),
@@ -375,21 +375,17 @@ fn wrapped(text: &str) -> String {
 "
 }
 
-/// Says how current the backup of a running pipeline is.
-fn backup_sentence(
-    BackupStatus {
-        complete,
-        error,
-        has_replica,
-    }: &BackupStatus,
-) -> String {
-    // Without a replica, the error is among the reasons.
-    let error = error
-        .iter()
-        .filter(|_| *has_replica)
-        .flat_map(|error| ["; ", error])
-        .collect::<String>();
-    format!("the backup {}{error}", reach(*complete))
+fn backup_sentence(view: &View) -> Option<String> {
+    let backup = view.backup.as_ref()?;
+    let mut sentence = format!("the backup {}", reach(backup.complete));
+
+    // A pipeline without a destination has the error among its reasons.
+    if let Some(error) = &backup.error
+        && (backup.has_replica || view.state == State::Promoted)
+    {
+        sentence += &format!("; {error}");
+    }
+    Some(sentence)
 }
 
 /// Says up to when a backup has every change, and how long ago that is.

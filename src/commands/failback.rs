@@ -8,6 +8,7 @@
 //! Invariant: every step may be repeated, and a second call does not turn the pipelines again.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
@@ -95,12 +96,17 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     let mut routes = Vec::new();
     for pipeline in &after.pipelines {
         let route = Route::open(&after, pipeline)?;
-        waiting("the capture to catch up", refuse_stale_topic(&route)).await?;
-        if let Some(turn) = turns.iter().find(|turn| turn.enrolls(pipeline)) {
-            Box::pin(turn.check(&before, &after, &route))
-                .await
-                .map_err(with_rights)?;
-        }
+        let turn = turns.iter().find(|turn| turn.enrolls(pipeline));
+        let check = || async {
+            refuse_stale_topic(&route).await?;
+            match turn {
+                Some(turn) => Box::pin(turn.check(&before, &after, &route)).await,
+                None => Ok(()),
+            }
+        };
+        Box::pin(once_captured(&route, check))
+            .await
+            .map_err(with_rights)?;
         routes.push(route);
     }
 
@@ -234,8 +240,7 @@ impl Turn {
         Ok(())
     }
 
-    /// Returns the damage that the primary has had while no replica's brake watched it: what the
-    /// brake of its backup has found, or what the copy would delete from the old side.
+    /// Returns what the copy would delete from the old side, if that would trip the brake.
     async fn damage(&self, config: &Config, route: &Route) -> Result<Option<Hold>> {
         // `--replace-copy` accepts any damage, so it is not worth a scan.
         let Some(threshold) = route
@@ -245,12 +250,6 @@ impl Turn {
         else {
             return Ok(None);
         };
-        // The sites know of an older dump themselves, and sooner whether it was accepted.
-        if let Some(hold) = self.view.hold_of_backup().await
-            && !matches!(hold.damage, Damage::RolledBack(_))
-        {
-            return Ok(Some(hold));
-        }
 
         let observer = work::observer(route, config);
         let mut found = removals(&observer, &census(&observer, threshold).await?).await?;
@@ -323,7 +322,7 @@ async fn decide(view: &ClusterView, config: &Config, damage: Option<Hold>) -> Re
     };
     let facts = CommandFacts {
         overrides,
-        hold: damage,
+        primary_damage: damage,
         ..CommandFacts::default()
     };
     view.decide_with(Command::Failback, facts).await
@@ -451,30 +450,44 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
     Err(Error::config(why).during(format!("fail back to {}", route.sink.place)))
 }
 
+/// Makes a `check` of `route`, and repeats it for a while if that applies a topic. The lag of a
+/// capture rises and falls, and it resyncs after a failback has written to its source.
+async fn once_captured<F>(route: &Route, check: impl Fn() -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    if route.source.topic.is_none() {
+        return check().await;
+    }
+
+    let deadline = Instant::now() + route.timing.limits.progress;
+    let repeated = async {
+        loop {
+            match check().await {
+                Err(error) if error.fault().is_transient() && Instant::now() < deadline => {
+                    tokio::time::sleep(route.timing.periods.tick).await;
+                }
+                checked => return checked,
+            }
+        }
+    };
+    waiting("the capture to catch up", repeated).await
+}
+
 /// Fails if `route` applies a topic that is far behind the live backend.
 async fn refuse_stale_topic(route: &Route) -> Result<()> {
     let Some(topic) = &route.source.topic else {
         return Ok(());
     };
 
-    // The capture's lag rises and falls, and it resyncs after a failback has written to its source.
-    let deadline = tokio::time::Instant::now() + route.timing.limits.progress;
-    let is_current =
-        || topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget;
-    loop {
-        let error = match probe::head(route).await {
-            Ok(_) if is_current() => return Ok(()),
-            Ok(_) => {
-                Error::transient("its topic is behind; start the capture, and let it catch up")
-            }
-            Err(error) => error,
-        };
-        if !error.fault().is_transient() || tokio::time::Instant::now() >= deadline {
-            let name = Slice::pipeline(&route.pipeline.name);
-            return Err(error.during(format!("fail back {name}")));
-        }
-        tokio::time::sleep(route.timing.periods.tick).await;
+    probe::head(route).await?;
+    if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
+        return Ok(());
     }
+    let name = Slice::pipeline(&route.pipeline.name);
+    Err(Error::transient(format!(
+        "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
+    )))
 }
 
 /// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.

@@ -16,7 +16,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::admit::Permissions;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Window;
-use driftless_lifecycle::{Action, Command, Role, Site, TimelineId};
+use driftless_lifecycle::{Action, Command, Fork, Refusal, Role, Site, TimelineId};
 use driftless_teleport::cluster::read_authorities;
 use driftless_teleport::rewind::Consequences;
 use jiff::Timestamp;
@@ -334,7 +334,7 @@ impl<'c> SiteRestore<'c> {
         let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
         self.admit(&view, &route, allowed).await?;
 
-        let Some(restored) = Box::pin(restore(
+        let reading = restore(
             config,
             &fill,
             &source.log,
@@ -342,10 +342,12 @@ impl<'c> SiteRestore<'c> {
             false,
             status.clone(),
             stop.clone(),
-        ))
-        .await?
-        else {
-            return Ok(None);
+        );
+        let restored = match Box::pin(reading).await {
+            Ok(Some(restored)) => restored,
+            Ok(None) => return Ok(None),
+            Err(error) if source.backup.is_none() => return Err(self.offer_backup(error)),
+            Err(error) => return Err(error),
         };
         if source.backup.is_none() {
             self.refuse_stale_journal(&view, source, at, restored.later)
@@ -442,7 +444,7 @@ impl<'c> SiteRestore<'c> {
         if !allowed.force || !(is_replica || are_stopped) {
             return Err(self.refusal(format!(
                 "{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
-             stop all auth servers, and add `--force --servers-stopped`",
+                 stop all auth servers, and add `--force --servers-stopped`",
                 route.sink.place,
                 self.sites.name()
             )));
@@ -458,7 +460,7 @@ impl<'c> SiteRestore<'c> {
         }
     }
 
-    /// Fails if another machine has captured what came after the end of this one's journal.
+    /// Fails if the end of this machine's journal is not the cluster's last good state.
     async fn refuse_stale_journal(
         &self,
         view: &ClusterView,
@@ -466,33 +468,66 @@ impl<'c> SiteRestore<'c> {
         at: &Bound,
         has_later: bool,
     ) -> Result<()> {
-        const BACKUP: &str = "or read the backup with `--identity FILE`";
-
+        let refusal = |why: String| Err(self.offer_backup(self.refusal(why)));
+        let local = &self.sites.state_dir;
         let timeline = view.topology.timeline();
+
         if source.timeline() != timeline.id() {
-            if timeline
-                .fork()
-                .is_some_and(|fork| at.time().is_none_or(|at| at >= fork.began))
-            {
-                let capturer = view.capturer().await;
-                let host = capturer
-                    .as_ref()
-                    .map_or("the one that ran driftless since", Owner::host);
-                let number = timeline.number();
-                return Err(self.refusal(format!(
-                    "this machine has no journal of timeline {number}; restore on {host}, {BACKUP}"
-                )));
+            let is_wanted = |fork: &Fork| at.time().is_none_or(|at| at >= fork.began);
+            if !timeline.fork().is_some_and(is_wanted) {
+                return Ok(());
             }
-        } else if !has_later
-            && let Some(capturer) = view.capturer().await
-            && !owner::is_this_folder(&self.sites.state_dir, &capturer)
+
+            let capturer = view.capturer().await;
+            return refusal(format!(
+                "this machine has no journal of timeline {}; restore on {}",
+                timeline.number(),
+                capturer
+                    .as_ref()
+                    .map_or("the one that ran driftless since", Owner::host)
+            ));
+        }
+        if has_later {
+            return Ok(());
+        }
+
+        if let Some(capturer) = view.capturer().await
+            && !owner::is_this_folder(local, &capturer)
         {
-            return Err(self.refusal(format!(
-                "this journal has ended, and another machine has gone on; restore on {}, {BACKUP}",
+            return refusal(format!(
+                "this journal has ended, and another machine has gone on; restore on {}",
                 capturer.host()
-            )));
+            ));
+        }
+
+        // A lost site names no capturer.
+        if let Some(complete) = view.current_backup().and_then(|entry| entry.complete)
+            && Some(complete) > local.progress().captured
+        {
+            return refusal(format!(
+                "this journal has ended, and the backup goes on until {complete:.0}; \
+                 restore on the machine that wrote it"
+            ));
+        }
+
+        let backup = view
+            .verdict(Command::Backup, CommandFacts::default())
+            .await?;
+        if matches!((at, backup), (Bound::End, Err(Refusal::PrimarySetBack(_)))) {
+            let why = "the journal may end with the primary's older dump; \
+                       choose an `--at` from `driftless history`";
+            return refusal(why.to_owned());
         }
         Ok(())
+    }
+
+    /// Adds to an `error` about the journal that there is a backup, if there is one.
+    fn offer_backup(&self, error: Error) -> Error {
+        if self.sites.backup.is_some() {
+            error.with("or read the backup with `--identity FILE`")
+        } else {
+            error
+        }
     }
 
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.
@@ -553,7 +588,12 @@ async fn is_recorded(sites: &ClusterSites, site: Site) -> bool {
     let forks = sites.cached_timelines();
     let mut forks = forks.iter().filter_map(|claim| claim.timeline.fork());
 
-    sites.state_dir.sides().lines().any(|side| side == address)
+    sites
+        .state_dir
+        .state()
+        .replicated
+        .lines()
+        .any(|side| side == address)
         || forks.any(|fork| fork.location.pair.contains(address))
         || sites
             .observe_only(&[site])

@@ -330,24 +330,36 @@ impl HoldPreview {
 pub struct Resumption {
     config: Config,
     holds: Vec<(Route, HoldPreview)>,
-    set_backs: Vec<SetBack>,
+    primaries: Vec<DamagedPrimary>,
 }
 
-/// A primary without a replica that has got an older dump.
-struct SetBack {
+/// A primary that has come to harm while it had no replica.
+struct DamagedPrimary {
     view: ClusterView,
     actions: Vec<Action>,
     preview: HoldPreview,
 }
 
-impl SetBack {
+impl DamagedPrimary {
     async fn find(sites: &ClusterSites) -> Result<Option<Self>> {
         let view = sites.observe().await;
-        let Some(hold) = view.set_back() else {
+        let in_backup = view.damage_in_backup();
+        let Some(hold) = in_backup.clone().or(view.set_back()) else {
             return Ok(None);
         };
 
         let name = sites.name().to_owned();
+        // The brake of a backup keeps its acceptance on the machine that ships it.
+        if in_backup.is_some()
+            && let Some(capturer) = view.capturer().await
+            && !owner::is_this_folder(&sites.state_dir, &capturer)
+        {
+            return Err(Error::config(format!(
+                "cannot resume {name}: another machine ships its backup; run `resume` on {}",
+                capturer.host()
+            )));
+        }
+
         let actions = view
             .decide(Command::Resume)
             .await
@@ -415,26 +427,26 @@ impl Resumption {
             ));
         }
 
-        let mut set_backs = Vec::new();
+        let mut primaries = Vec::new();
         for sites in ClusterSites::all(config)? {
             if holds
                 .iter()
                 .all(|(route, _)| route.pipeline.cluster_name() != sites.name())
             {
-                set_backs.extend(Box::pin(SetBack::find(&sites)).await?);
+                primaries.extend(Box::pin(DamagedPrimary::find(&sites)).await?);
             }
         }
         Ok(Self {
             config: oriented,
             holds,
-            set_backs,
+            primaries,
         })
     }
 
     /// Returns what each held pipeline would apply.
     pub fn previews(&self) -> impl Iterator<Item = &HoldPreview> {
         let of_replicas = self.holds.iter().map(|(_, preview)| preview);
-        of_replicas.chain(self.set_backs.iter().map(|one| &one.preview))
+        of_replicas.chain(self.primaries.iter().map(|one| &one.preview))
     }
 
     /// Checks that the changes may be accepted.
@@ -480,9 +492,9 @@ impl Resumption {
             accepted.push((preview.name.clone(), Some(preview.held.clone())));
         }
 
-        for set_back in &self.set_backs {
-            Box::pin(set_back.accept()).await?;
-            let HoldPreview { name, held, .. } = set_back.preview.clone();
+        for primary in &self.primaries {
+            Box::pin(primary.accept()).await?;
+            let HoldPreview { name, held, .. } = primary.preview.clone();
             accepted.push((name, Some(held)));
         }
 

@@ -188,16 +188,19 @@ async fn standstill(route: &Route) -> Option<View> {
             (State::Promoted, vec![Reason::Promoted(since)])
         }
         Refusal::ForeignPrimary(since) => (State::Promoted, vec![Reason::Promoted(since)]),
-        Refusal::Primary(_, since) => match view.decide(Command::Gate(*to)).await {
-            Ok(_) => (
-                State::Promoted,
-                vec![
-                    Reason::Promoted(since),
-                    problem(&Refusal::NoReplica(to.other())),
-                ],
-            ),
-            Err(error) => (State::Promoted, vec![Reason::Problem(error.to_string())]),
-        },
+        // A second `promote` would name whatever has struck the primary since.
+        Refusal::Primary(_, since) => {
+            match view.decide(Command::Promote { to: *to, at: None }).await {
+                Ok(_) => (
+                    State::Promoted,
+                    vec![
+                        Reason::Promoted(since),
+                        problem(&Refusal::NoReplica(to.other())),
+                    ],
+                ),
+                Err(error) => (State::Promoted, vec![Reason::Problem(error.to_string())]),
+            }
+        }
         refusal => (State::Stopped, vec![problem(&refusal)]),
     };
     Some(View::new(&route.pipeline.name, state, reasons))

@@ -608,6 +608,7 @@ async fn saving_progress<T>(
 ) -> T {
     let (applied, filled) = (&route.source.topic, &route.sink.topic);
     let note = async {
+        let mut is_noted = false;
         loop {
             applied
                 .iter()
@@ -616,6 +617,9 @@ async fn saving_progress<T>(
             let status = status.get();
             if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
                 route.local.save_complete(complete);
+                if !std::mem::replace(&mut is_noted, true) {
+                    route.local.note(|state| state.replicated = route.sides());
+                }
                 filled
                     .iter()
                     .for_each(|topic| topic.publish(status.lag.unwrap_or_default(), complete));

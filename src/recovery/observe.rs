@@ -31,6 +31,8 @@ pub(crate) struct ClusterView {
     answers: BySite<SiteAnswer>,
     /// The timelines of the cache from which the topology was resolved.
     recalled: Vec<TimelineId>,
+    /// The backup's newest entry, if it was asked and has answered.
+    backup: Option<Box<Entry>>,
 }
 
 #[derive(Clone)]
@@ -50,6 +52,8 @@ pub(crate) struct CommandFacts {
     pub overrides: Overrides,
     /// See [`Evidence::hold`].
     pub hold: Option<Hold>,
+    /// See [`Evidence::primary_damage`].
+    pub primary_damage: Option<Hold>,
     /// See [`Evidence::can_rewind`].
     pub can_rewind: bool,
     /// See [`Evidence::cluster`].
@@ -116,10 +120,7 @@ impl ClusterSites {
             self.ask_within(Site::Dst, limit),
             self.ask_backup()
         );
-        self.view(
-            BySite { src, dst },
-            backup.and_then(|entry| Some(*entry.origin.timeline?)),
-        )
+        self.view(BySite { src, dst }, backup)
     }
 
     /// The same without the backup, for a caller that asks again and again.
@@ -233,10 +234,14 @@ impl ClusterSites {
         self.view(answers, None)
     }
 
-    fn view(&self, answers: BySite<SiteAnswer>, backup: Option<PrimaryClaim>) -> ClusterView {
+    fn view(&self, answers: BySite<SiteAnswer>, backup: Option<Entry>) -> ClusterView {
         let mut witnesses = self.cached_timelines();
         let recalled = witnesses.iter().map(|claim| claim.timeline.id()).collect();
-        witnesses.extend(backup);
+        witnesses.extend(
+            backup
+                .as_ref()
+                .and_then(|entry| entry.origin.timeline.as_deref().cloned()),
+        );
 
         let readings = BySite::from_fn(|site| answers[site].reading.clone());
         let topology = resolve(Observation {
@@ -249,6 +254,7 @@ impl ClusterSites {
             topology,
             answers,
             recalled,
+            backup: backup.map(Box::new),
         }
     }
 }
@@ -300,11 +306,21 @@ impl ClusterView {
         }
     }
 
-    /// Returns the damage on the current timeline at which a restore of the backup would stop.
-    pub(crate) async fn hold_of_backup(&self) -> Option<Hold> {
-        let newest = self.sites.ask_backup().await?;
-        let is_current = newest.origin.timeline?.timeline == *self.topology.timeline();
-        newest.brake.hold.filter(|_| is_current)
+    /// Returns the backup's newest entry, if that is of the current timeline.
+    pub(crate) fn current_backup(&self) -> Option<&Entry> {
+        let newest = self.backup.as_deref()?;
+        (newest.origin.timeline.as_ref()?.timeline == *self.topology.timeline()).then_some(newest)
+    }
+
+    /// Returns the damage that the brake of the backup has found in a primary without a replica.
+    pub(crate) fn damage_in_backup(&self) -> Option<Hold> {
+        if self.topology.is_replica(self.topology.primary()?.other()) {
+            return None;
+        }
+
+        // The sites know of an older dump themselves, and sooner whether it was accepted.
+        let hold = self.current_backup()?.brake.hold.clone();
+        hold.filter(|hold| !matches!(hold.damage, Damage::RolledBack(_)))
     }
 
     /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
@@ -388,6 +404,7 @@ impl ClusterView {
             content,
             cluster: facts.cluster.map(|id| id.to_string()),
             hold: facts.hold,
+            primary_damage: facts.primary_damage.or_else(|| self.damage_in_backup()),
             can_rewind: facts.can_rewind,
             // LIMIT: 53 bits, which every reader of JSON keeps exact.
             fresh_id: TimelineId((Uuid::new_v4().as_u64_pair().1 % (1 << 53)).max(1)),

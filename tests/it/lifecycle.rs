@@ -18,6 +18,8 @@ use crate::promote::{assert_says, cluster_items, heartbeat, item};
 
 const ROLES: usize = 12;
 
+const IN_PLACE: [&str; 4] = ["--to", "dst", "--force", "--servers-stopped"];
+
 /// A cluster on `a` with its replica on `b`, and the machine that has set them up.
 struct Installation {
     pod: Site,
@@ -187,6 +189,15 @@ pub fn outlives_promotion(pod: &Site, running: Running) {
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
 
+/// Waits until the backup has all that the primary has now.
+fn until_shipped(pod: &Site) {
+    let now = jiff::Timestamp::now();
+    pod.wait("the backup is current", PATIENCE, || {
+        let complete = &pod.status()["backup"]["complete"];
+        complete.as_str().and_then(|time| time.parse().ok()) > Some(now)
+    });
+}
+
 fn gate(pod: &Site) -> Option<i32> {
     pod.run("gate", &[]).code
 }
@@ -343,7 +354,7 @@ fn a_primary_that_lost_its_record_stays_primary() {
 
 #[test]
 fn failback_does_not_put_an_older_dump_over_the_newer_side() {
-    for (remedy, keeps_lock) in [(0, true), (1, false)] {
+    for (remedy, keeps_lock) in [(1, true), (2, false)] {
         let all = Installation::new("set-back");
         let Installation { pod, a, b, .. } = &all;
         pod.done("clone", &[]);
@@ -375,13 +386,6 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
     replace_folder(&b.folder, &dump);
     pod.done("promote", &[]);
     put(b, "/locks/late");
-    let until_shipped = |pod: &Site| {
-        let now = jiff::Timestamp::now();
-        pod.wait("the backup is current", PATIENCE, || {
-            let complete = &pod.status()["backup"]["complete"];
-            complete.as_str().and_then(|time| time.parse().ok()) > Some(now)
-        });
-    };
     let running = pod.start("run", &[]);
     until_shipped(pod);
     assert!(running.stop(PATIENCE).success());
@@ -392,8 +396,15 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
     let _running = new_pod.start("run", &[]);
     until_shipped(&new_pod);
     assert!(all.backup_has("/locks/late"), "{}", new_pod.log());
+    assert_says(&new_pod.run("status", &["--json"]), 0, &["may be newer"]);
+    assert_says(&new_pod.run("promote", &[]), 2, &["may be newer"]);
+    assert_says(
+        &new_pod.run("restore", &IN_PLACE),
+        2,
+        &["older dump", "--identity"],
+    );
 
-    follow_advice(pod, &["backup"], "may be newer", 1);
+    follow_advice(pod, &["backup"], "may be newer", 2);
     pod.done("backup", &[]);
     new_pod.wait("a restore goes on to the end", PATIENCE, || {
         all.backup_has("/after-dump")
@@ -723,6 +734,53 @@ fn a_journal_that_another_machine_has_outrun_is_not_restored_in_place() {
     second.done("promote", &[]);
     assert_says(&restore(), 2, &["no journal of timeline 2"]);
     assert!(has(a, "/later"));
+}
+
+#[test]
+fn a_journal_that_the_backup_has_outrun_is_not_restored_in_place() {
+    let all = Installation::new("outrun").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &[]);
+    for (machine, key) in [(pod, "/earlier"), (&all.new_pod(), "/later")] {
+        put(b, key);
+        let running = machine.start("run", &[]);
+        until_shipped(machine);
+        assert!(running.stop(PATIENCE).success());
+    }
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    assert_says(
+        &pod.run("restore", &IN_PLACE),
+        2,
+        &["the backup goes on", "--identity"],
+    );
+    pod.done(
+        "restore",
+        &[&IN_PLACE[..], &["--identity", "identity"]].concat(),
+    );
+    assert!(has(b, "/later"));
+}
+
+#[test]
+fn every_machine_names_the_damage_of_a_primary_without_a_replica() {
+    let all = Installation::new("lone-damage").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &[]);
+    let _running = pod.start("run", &[]);
+    until_shipped(pod);
+    (0..ROLES).for_each(|n| b.delete(&role(n)));
+    until_shipped(pod);
+
+    let other = all.new_pod();
+    assert_says(&other.run("status", &["--json"]), 0, &["looks damaged"]);
+    assert_says(&other.run("promote", &[]), 2, &["looks damaged"]);
+    assert_says(&other.run("resume", &[]), 2, &["another machine ships"]);
+
+    assert_says(&pod.run("resume", &[]), 0, &["HELD", "in roles"]);
+    until_shipped(pod);
+    other.done("promote", &[]);
 }
 
 #[test]

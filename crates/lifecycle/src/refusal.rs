@@ -89,7 +89,11 @@ impl Refusal {
                 Advice::PromoteSite(site.other()),
                 Advice::FailbackWithDamage,
             ],
-            Self::PrimarySetBack(site) => vec![Advice::PromoteSite(site.other()), Advice::Resume],
+            Self::PrimarySetBack(site) => vec![
+                Advice::Restore(*site, None),
+                Advice::PromoteSite(site.other()),
+                Advice::Resume,
+            ],
             Self::Restoring(site, to) => vec![
                 Advice::Restore(*site, *to),
                 Advice::PromoteSite(site.other()),

@@ -72,9 +72,10 @@ pub struct Evidence {
     pub content: BySite<SiteContent>,
     /// The id of the Teleport cluster that would become the primary.
     pub cluster: Option<String>,
-    /// The replica's hold, whether or not it is accepted. For `failback`, the one that the brake would
-    /// record for the first copy.
+    /// The replica's hold, whether or not it is accepted.
     pub hold: Option<Hold>,
+    /// What has struck a primary that has no replica, unless it is accepted.
+    pub primary_damage: Option<Hold>,
     /// Whether a promotion can give the replica an earlier state: only that of a cluster, without a topic.
     pub can_rewind: bool,
     /// A random id for a timeline that may begin.
@@ -351,6 +352,7 @@ impl Decision<'_> {
             return Err(Refusal::TooLateToRewind(to, at));
         }
         self.refuse_lost(to)?;
+        self.refuse_damaged(to)?;
 
         let mut actions = self.repairs();
         actions.push(Action::Release(to));
@@ -635,7 +637,7 @@ impl Decision<'_> {
 
     /// Fails if the primary has come to harm while no replica's brake watched it.
     fn refuse_damaged(&self, primary: Site) -> Result<(), Refusal> {
-        if let Some(hold) = self.hold() {
+        if let Some(hold) = &self.evidence.primary_damage {
             return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
         }
 

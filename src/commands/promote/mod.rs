@@ -222,6 +222,7 @@ impl Replica {
             hold: self.hold.clone(),
             can_rewind: self.can_rewind(),
             cluster: self.receipt.contents.id,
+            ..CommandFacts::default()
         };
         // The audit log must keep what happened afterwards.
         let at = self.options.at.filter(|_| !pipeline.is_audit());

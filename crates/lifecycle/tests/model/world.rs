@@ -204,9 +204,9 @@ impl Question {
             }),
             cluster: None,
             can_rewind: true,
+            primary_damage: None,
             hold: self.sites[replica]
                 .and_then(|backend| backend.hold)
-                .filter(|_| command != Command::Failback)
                 .as_deref()
                 .cloned(),
             fresh_id: TimelineId(self.fresh_id.into()),
