@@ -71,6 +71,12 @@ impl Goal {
             }
         }
         lines.retain(|line| self.is_served_by(line));
+
+        // Many messages mention `run`, and only this one asks for anything.
+        let asks_for_restart = |text: &&str| text.contains("restart `driftless run`");
+        if texts(said).iter().any(asks_for_restart) {
+            lines.push("run".to_owned());
+        }
         lines
     }
 }

@@ -554,6 +554,7 @@ impl World {
                     .iter_mut()
                     .for_each(|machine| machine.last_exit = None);
                 if line.starts_with("run") {
+                    world.go_to_owner();
                     world.machine().start_as(&line);
                 } else {
                     last_answer = world.keep_primary(&line)?.summary();
