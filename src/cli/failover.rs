@@ -10,10 +10,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Consent;
 use serde_json::json;
 
-use crate::cli::args::{Drill, Gate, Promote};
+use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, line};
 use crate::cli::receipt;
+use crate::commands::gate;
 use crate::commands::promote::Receipt;
 use crate::commands::resume::Held;
 use crate::config::{Config, Keyring};
@@ -22,15 +23,9 @@ use crate::recovery::direction;
 use crate::{Failover, FailoverOptions, Permissions, Replicator};
 
 #[cfg(feature = "sqlite")]
-use crate::cli::signals;
+use crate::cli::{args::Drill, signals};
 #[cfg(feature = "sqlite")]
-use crate::commands::drill;
-#[cfg(feature = "sqlite")]
-use crate::commands::drill::Program;
-#[cfg(feature = "sqlite")]
-use crate::commands::drill::Rehearsal;
-#[cfg(feature = "sqlite")]
-use crate::commands::gate;
+use crate::commands::drill::{self, Program, Rehearsal};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
 pub(super) async fn promote(
