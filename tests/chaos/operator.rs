@@ -182,7 +182,13 @@ impl World {
         if self.sites[target].backend.read() != *self.history.current() {
             self.bookmark = None;
         }
+
+        // An old primary that answers, and has a record, learns of the promotion.
+        let is_told = self.timeline > 0 && self.is_connected() && self.knows_timeline(self.primary);
         self.move_cluster(target, begun);
+        if is_told {
+            self.recorded[self.standby()] = self.timeline;
+        }
         Ok(result)
     }
 
@@ -369,7 +375,7 @@ impl World {
     }
 
     /// An operator who has not noticed damage to the new primary fails back, as `status` advises.
-    fn fail_back_unaware(&mut self) -> Judged {
+    pub fn fail_back_unaware(&mut self) -> Judged {
         let old = self.sites[self.standby()].backend.read();
         let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
         let has_only_copy = disasters.all(|one| match one {

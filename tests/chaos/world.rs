@@ -464,6 +464,11 @@ impl World {
             self.recover()?;
         } else if must_hold {
             self.await_hold()?;
+        } else if self.needs_failback && self.is_connected() {
+            if disaster == Disaster::RollBack {
+                self.backup();
+            }
+            self.fail_back_unaware()?;
         }
         Ok(())
     }
