@@ -101,6 +101,11 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
     })
 }
 
+/// Returns the damage of a primary that was set back. A replica's brake finds other rollbacks.
+pub(crate) fn older_dump() -> Damage {
+    Damage::RolledBack("it has lost the record of its promotion".to_owned())
+}
+
 /// Returns what `control` says about its site.
 pub(super) fn reading_in(control: &ControlRecord) -> Result<SiteReading> {
     SiteRecord::of(control).map(SiteReading::from)
@@ -320,15 +325,14 @@ impl ClusterView {
 
         // The sites know of an older dump themselves, and sooner whether it was accepted.
         let hold = self.current_backup()?.brake.hold.clone();
-        hold.filter(|hold| !matches!(hold.damage, Damage::RolledBack(_)))
+        hold.filter(|hold| hold.damage != older_dump())
     }
 
     /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
     pub(crate) fn set_back(&self) -> Option<Hold> {
-        let sign = "it has lost the record of its promotion";
         self.topology
             .is_set_back(self.topology.primary()?)
-            .then(|| Hold::new(Damage::RolledBack(sign.to_owned()), Timestamp::now()))
+            .then(|| Hold::new(older_dump(), Timestamp::now()))
     }
 
     /// Returns who has last captured the current timeline, if a site says so.

@@ -82,7 +82,7 @@ pub struct FailoverOptions {
     pub at: Option<Timestamp>,
     /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
     pub identity: Option<Keyring>,
-    /// The auth servers still run, and [`Failover::promote_planned`] will have them stopped.
+    /// The auth servers still run, and [`crate::Failover::promote_planned`] will have them stopped.
     pub planned: bool,
     /// Apply the changes that the brake holds, up to `at`. Without it, `source_lost` chooses the
     /// moment before the damage.
