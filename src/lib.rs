@@ -19,6 +19,7 @@ mod commands;
 pub mod config;
 mod daemon;
 mod objects;
+mod owner;
 mod pipeline;
 mod pitr;
 mod recovery;

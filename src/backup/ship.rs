@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Hold, commit_time};
+use driftless_core::model::{Damage, Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
@@ -24,7 +24,7 @@ use super::judge::Judge;
 use super::{files, own_brake, resumed, uploader};
 use crate::config::{AnyPipeline, Backup, Config};
 use crate::recovery::direction::timeline_read;
-use crate::recovery::observe::{ClusterView, older_dump};
+use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
@@ -272,7 +272,9 @@ fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
             brake.hold.get_or_insert(Hold { before, ..hold });
         }
         None => {
-            brake.hold.take_if(|hold| hold.damage == older_dump());
+            brake
+                .hold
+                .take_if(|hold| hold.damage == Damage::LostPromotion);
         }
     }
 }
@@ -322,14 +324,12 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::Damage;
-
     use super::*;
 
     #[test]
     fn a_sound_record_ends_no_hold_of_a_replica() {
         let of_replica = Damage::RolledBack("its log is older".to_owned());
-        for (damage, stays) in [(of_replica, true), (older_dump(), false)] {
+        for (damage, stays) in [(of_replica, true), (Damage::LostPromotion, false)] {
             let mut brake = BrakeState {
                 accepted: None,
                 hold: Some(Hold::new(damage, Timestamp::UNIX_EPOCH)),

@@ -15,11 +15,12 @@ use crate::commands::cost::{cost, monthly};
 use crate::commands::standby;
 use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
 use crate::objects::{self, ObjectRoute};
+use crate::owner;
 use crate::pipeline::outcome::{CheckResult, Policy};
 use crate::pipeline::probe::{inspect, is_copied_once};
 use crate::pipeline::route::Route;
 use crate::pipeline::view::was_consistent;
-use crate::pipeline::{hold, owner, pair, shared, work};
+use crate::pipeline::{hold, pair, shared, work};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {

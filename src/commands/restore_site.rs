@@ -27,11 +27,12 @@ use crate::backup::{judge, read};
 use crate::commands::promote::rewind;
 use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
 use crate::daemon::command_lock::CommandLock;
+use crate::owner;
 use crate::pipeline::outcome::Restored;
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::Log;
-use crate::pipeline::{copy, owner, pins, probe, work};
+use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
 use crate::pitr::restore::restore;
 use crate::recovery::direction;
@@ -491,9 +492,7 @@ impl<'c> SiteRestore<'c> {
             return Ok(());
         }
 
-        if let Some(capturer) = view.capturer().await
-            && !owner::is_this_folder(local, &capturer)
-        {
+        if let Some(capturer) = view.other_capturer().await {
             return refusal(format!(
                 "this journal has ended, and another machine has gone on; restore on {}",
                 capturer.host()

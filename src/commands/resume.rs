@@ -21,12 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup;
 use crate::config::{Config, Pipeline};
+use crate::owner;
 use crate::pipeline::hold::{edit, pending};
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::source_health::{Source, harm};
 use crate::pipeline::view::View;
-use crate::pipeline::{owner, pins, probe, work};
+use crate::pipeline::{pins, probe, work};
 use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
 
@@ -204,7 +205,7 @@ pub(crate) async fn review(
     let loss = match &hold.damage {
         Damage::Source(loss) => Some(loss.clone()),
         Damage::RolledBack(sign) => Some(format!("was rolled back: {sign}")),
-        Damage::Deletions { .. } | Damage::Rewind => None,
+        Damage::Deletions { .. } | Damage::LostPromotion | Damage::Rewind => None,
     };
     let mut held = Held {
         hold,
@@ -351,8 +352,7 @@ impl DamagedPrimary {
         let name = sites.name().to_owned();
         // The brake of a backup keeps its acceptance on the machine that ships it.
         if in_backup.is_some()
-            && let Some(capturer) = view.capturer().await
-            && !owner::is_this_folder(&sites.state_dir, &capturer)
+            && let Some(capturer) = view.other_capturer().await
         {
             return Err(Error::config(format!(
                 "cannot resume {name}: another machine ships its backup; run `resume` on {}",

@@ -15,13 +15,14 @@ use driftless_engine::status::Phase;
 use driftless_lifecycle::{Command, Refusal};
 
 use crate::config::{Config, Pipeline};
+use crate::owner;
 use crate::pipeline::control::{self, Process};
 use crate::pipeline::overview::Overview;
 use crate::pipeline::probe::{Seen, head, in_time, is_copied_once, next_step};
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::route::Route;
 use crate::pipeline::view::{State, View, positions, was_consistent};
-use crate::pipeline::{hold, owner, tamper_alarm, work};
+use crate::pipeline::{hold, tamper_alarm, work};
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::CommandFacts;
 

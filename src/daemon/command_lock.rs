@@ -16,7 +16,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::Limits;
 
 use crate::config::Config;
-use crate::pipeline::owner::{self, Ownership};
+use crate::owner::{self, Ownership};
 use crate::pipeline::shared;
 use crate::state_dir::{StateDir, unusable};
 

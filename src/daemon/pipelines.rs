@@ -30,13 +30,14 @@ use crate::daemon::{clock, opposite, watch};
 use crate::objects::announcements::Announcements;
 use crate::objects::run::Announcer;
 use crate::objects::{self, ObjectRoute};
+use crate::owner;
 use crate::pipeline::control::{self, REPAIR_STOPPED, Request, Server};
 use crate::pipeline::probe::inspect;
 use crate::pipeline::route::{Followed, Route};
 use crate::pipeline::shared::{self, reader};
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::work::{self, Stops, halt_on};
-use crate::pipeline::{hold, owner, pair, pins, remote_head};
+use crate::pipeline::{hold, pair, pins, remote_head};
 use crate::state_dir::StateDir;
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{AnyPipeline, Config};
 use crate::daemon::pipelines::Pipelines;
-use crate::pipeline::owner;
+use crate::owner;
 use crate::pipeline::work::{Stops, halt_on};
 use crate::recovery::direction;
 use crate::recovery::sites::ClusterSites;

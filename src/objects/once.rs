@@ -13,9 +13,9 @@ use jiff::Timestamp;
 
 use crate::objects::run::frontier;
 use crate::objects::{ObjectRoute, check, problem, warnings};
+use crate::owner;
 use crate::pipeline::control::{self, Process, Request};
 use crate::pipeline::outcome::{Copied, Verified};
-use crate::pipeline::owner;
 use crate::pipeline::view::{State, View, positions};
 
 /// Copies all missing objects. The caller must own the pipeline.

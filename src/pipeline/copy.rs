@@ -12,9 +12,10 @@ use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
+use crate::owner;
 use crate::pipeline::outcome::Copied;
 use crate::pipeline::route::Route;
-use crate::pipeline::{hold, owner, pair, pins, schema, work};
+use crate::pipeline::{hold, pair, pins, schema, work};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///

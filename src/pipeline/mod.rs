@@ -6,7 +6,6 @@ pub(crate) mod hold;
 mod mismatch;
 pub(crate) mod outcome;
 pub(crate) mod overview;
-pub(crate) mod owner;
 pub(crate) mod pair;
 pub(crate) mod pins;
 pub(crate) mod probe;

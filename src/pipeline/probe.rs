@@ -6,8 +6,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
 use driftless_engine::plan::{self, Plan};
 
+use crate::owner;
 use crate::pipeline::control::{self, Process};
-use crate::pipeline::owner;
 use crate::pipeline::route::Route;
 use crate::pipeline::view::State;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 
-use crate::pipeline::owner::{self, Ownership};
+use crate::owner::{self, Ownership};
 use crate::state_dir::StateDir;
 
 /// The folder. Removed when this value is dropped.

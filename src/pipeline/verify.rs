@@ -18,11 +18,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
+use crate::owner;
 use crate::pipeline::control::{self, Process, REPAIR_STOPPED, Request};
 use crate::pipeline::outcome::Verified;
 use crate::pipeline::route::Route;
 use crate::pipeline::view::positions;
-use crate::pipeline::{copy, hold, owner, probe, remote_head, work};
+use crate::pipeline::{copy, hold, probe, remote_head, work};
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);

@@ -261,7 +261,7 @@ impl From<&Status> for View {
             host: match (&status.reason, status.phase) {
                 (Some(Reason::OwnedBy(host)), _) => Some(host.clone()),
                 (_, Phase::Passive | Phase::Stopped) => None,
-                _ => Some(crate::pipeline::owner::host()),
+                _ => Some(crate::owner::host()),
             },
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),

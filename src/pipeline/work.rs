@@ -14,7 +14,7 @@ use driftless_engine::status::{Phase, StatusHandle};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Snapshot};
-use crate::pipeline::owner::{self, Ownership};
+use crate::owner::{self, Ownership};
 use crate::pipeline::replaced::Replaced;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::memory_share;

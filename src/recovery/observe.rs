@@ -20,6 +20,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::owner;
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::TopologyCache;
 
@@ -99,11 +100,6 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
             .any(|hold| hold.damage == Damage::Rewind),
         failure: None,
     })
-}
-
-/// Returns the damage of a primary that was set back. A replica's brake finds other rollbacks.
-pub(crate) fn older_dump() -> Damage {
-    Damage::RolledBack("it has lost the record of its promotion".to_owned())
 }
 
 /// Returns what `control` says about its site.
@@ -325,14 +321,14 @@ impl ClusterView {
 
         // The sites know of an older dump themselves, and sooner whether it was accepted.
         let hold = self.current_backup()?.brake.hold.clone();
-        hold.filter(|hold| hold.damage != older_dump())
+        hold.filter(|hold| hold.damage != Damage::LostPromotion)
     }
 
     /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
     pub(crate) fn set_back(&self) -> Option<Hold> {
         self.topology
             .is_set_back(self.topology.primary()?)
-            .then(|| Hold::new(older_dump(), Timestamp::now()))
+            .then(|| Hold::new(Damage::LostPromotion, Timestamp::now()))
     }
 
     /// Returns who has last captured the current timeline, if a site says so.
@@ -344,6 +340,13 @@ impl ClusterView {
             return self.sites.pipeline_owner(primary.other()).await.ok()?;
         }
         self.answers[primary].lease_holder.clone()
+    }
+
+    /// Returns the [capturer](Self::capturer), if that is another machine.
+    pub(crate) async fn other_capturer(&self) -> Option<Owner> {
+        self.capturer()
+            .await
+            .filter(|capturer| !owner::is_this_folder(&self.sites.state_dir, capturer))
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.

@@ -16,8 +16,8 @@ use minijinja::{Environment, HtmlEscape, Value, context};
 use self::chart::chart;
 use self::history::{History, risk};
 use crate::cli::print::number;
+use crate::owner::host;
 use crate::pipeline::overview::Overview;
-use crate::pipeline::owner::host;
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::view::{State, has_been_consistent, is_source_silent, reasons, unready};
 

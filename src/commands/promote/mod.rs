@@ -34,12 +34,13 @@ use crate::commands::promote::seal::{drop_slot, seal};
 use crate::commands::{standby, status};
 use crate::config::{Config, Keyring, Pipeline, Snapshot};
 use crate::daemon::command_lock::CommandLock;
+use crate::owner;
 use crate::pipeline::probe::{self, Seen};
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::route::Route;
+use crate::pipeline::shared;
 use crate::pipeline::source_health::Source;
 use crate::pipeline::view::{LEFT_OUT, State, View, was_consistent};
-use crate::pipeline::{owner, shared};
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use crate::commands::promote::{self, Receipt};
 use crate::objects::once::copy_all;
 use crate::objects::{ObjectRoute, check};
-use crate::pipeline::owner;
+use crate::owner;
 use crate::pipeline::source_health::Source;
 
 /// Asks both sides whether `promote` can copy the last objects.

@@ -15,7 +15,7 @@ use super::Replica;
 use crate::commands::promote::{Receipt, contents};
 use crate::config::Config;
 use crate::daemon::command_lock::own;
-use crate::pipeline::owner::Ownership;
+use crate::owner::Ownership;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::unchosen_readers;
 use crate::pipeline::view::was_consistent;

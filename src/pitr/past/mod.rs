@@ -23,7 +23,7 @@ use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured};
-use crate::pipeline::owner;
+use crate::owner;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::work::{self, halt_on};

@@ -50,6 +50,8 @@ pub enum Damage {
     Source(String),
     /// The source has gone back in time. The text has the sign.
     RolledBack(String),
+    /// A primary without a replica has lost the record of its promotion, as with an older dump.
+    LostPromotion,
     /// A promotion has begun to set the replica back to [`Hold::before`].
     Rewind,
 }
@@ -317,6 +319,9 @@ impl fmt::Display for Damage {
             }
             Self::Source(what) => write!(f, "the source {what}"),
             Self::RolledBack(sign) => write!(f, "the source was rolled back: {sign}"),
+            Self::LostPromotion => {
+                f.write_str("the source was rolled back: it has lost the record of its promotion")
+            }
             Self::Rewind => f.write_str("`promote --at` has not finished setting the replica back"),
         }
     }
