@@ -262,6 +262,7 @@ impl World {
         self.replica = ReplicaCondition::Accepting;
         let damage = self.damage.as_mut().unwrap();
         damage.disasters.remove(0);
+        self.accepted_losses.push((class, damage.since));
         damage.guarded.retain(|guarded| *guarded != class);
         damage.is_held = false;
         self.damage.take_if(|damage| damage.disasters.is_empty());

@@ -370,7 +370,11 @@ impl World {
             && at < damage.since
         {
             let then = self.history.between(at, at)[0];
-            damage.guarded.retain(|class| class.survives_in(then));
+            for (class, since) in &self.accepted_losses {
+                if *since <= at && !class.survives_in(then) {
+                    damage.guarded.retain(|guarded| guarded != class);
+                }
+            }
         }
         self.judge_brake(&found)?;
         if !Class::Identity.is_whole_in(&found) {

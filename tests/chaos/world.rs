@@ -66,6 +66,8 @@ pub struct World {
     /// A moment in the ancestry of this timeline at which the cluster was protected.
     pub bookmark: Option<Timestamp>,
     pub damage: Option<Damage>,
+    /// The classes whose loss an operator has accepted, each with the time at which that damage began.
+    pub accepted_losses: Vec<(Class, Timestamp)>,
     pub replica: ReplicaCondition,
     pub needs_failback: bool,
     /// For each key, the lowest serial that the replica may show from now on.
@@ -109,6 +111,7 @@ impl World {
             history: History::default(),
             bookmark: None,
             damage: None,
+            accepted_losses: Vec::new(),
             replica: ReplicaCondition::Harmed,
             needs_failback: false,
             floors: BTreeMap::new(),
