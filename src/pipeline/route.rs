@@ -537,6 +537,10 @@ fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
         source: events(source)?,
         sink: events(sink)?,
         retention,
+        source_retention: source
+            .audit_retention()
+            .unwrap_or(Retention::USUAL)
+            .period(),
     })))
 }
 

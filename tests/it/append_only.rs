@@ -216,3 +216,85 @@ fn the_journal_of_a_lost_source_adds_its_events_and_harms_none() {
     way.set(Weather::Fair);
     drop_slot(&site);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn events_that_are_deleted_in_a_gap_raise_the_alarm() {
+    for to in [Postgresql, Dynamodb, Files] {
+        let source = Log::create(Postgresql);
+        let sink = Log::absent(to);
+        let site = Site::new("append-gap", &source.pipeline(&sink));
+        let run_until_gap = || {
+            let running = start(&site);
+            running.stop(PATIENCE);
+            drop_slot(&site);
+        };
+        source.emit(&events(0..20));
+        run_until_gap();
+
+        source.emit(&events(20..25));
+        run_until_gap();
+        assert_eq!(alarm(&site.status()), None);
+
+        source.delete(APP.0);
+        source.emit(&events(25..40));
+        run_until_gap();
+        assert_eq!(site.done("resume", &[])["alarm"]["missing"], 5);
+        assert_eq!(site.done("verify", &[])["kept_removed"], 5);
+        sink.assert_holds(&events(0..40));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn between_two_types_a_delete_raises_the_alarm_and_an_expiry_does_not() {
+    for (from, to) in [
+        (Postgresql, Dynamodb),
+        (Postgresql, Files),
+        (Dynamodb, Postgresql),
+    ] {
+        let source = Log::create(from);
+        let sink = Log::absent(to);
+        let site = Site::new("append-types", &source.pipeline(&sink));
+        source.emit(&events(0..20));
+        let running = start(&site);
+
+        let long_ago = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(400 * 24);
+        let mut expired = event(20);
+        expired["time"] = long_ago.to_string().into();
+        if from == Postgresql {
+            source.emit(&[expired]);
+            source.sql("delete from events where event_time < now() - '365 days'::interval");
+        } else {
+            let mut expired = item(&expired);
+            expired["Expires"] = json!({"N": long_ago.as_second().to_string()});
+            source.call("put_item", json!({"Item": expired}));
+        }
+        site.wait("the event has expired", PATIENCE, || {
+            source.dump().len() == 20
+        });
+        assert_eq!(alarm(&site.until_caught_up(PATIENCE)), None);
+
+        let before = sink.dump();
+        source.delete(APP.0);
+        assert_eq!(alarm(&site.until_caught_up(PATIENCE)), Some([4, 0, 0]));
+        assert!(sink.dump() == before);
+        running.stop(PATIENCE);
+        site.run("drop-slot", &[]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_repair_raises_the_alarm_for_a_removed_log_file() {
+    let source = Log::create(Files);
+    let sink = Log::absent(Files);
+    let site = Site::new("append-file", &source.pipeline(&sink));
+    let earlier = source.append("auth", 3, &format!("{}\n", event(0)));
+    source.append("auth", 0, &format!("{}\n", event(1)));
+    let _running = start(&site);
+
+    std::fs::remove_file(earlier).unwrap();
+    assert_eq!(site.done("verify", &["--repair"])["kept_removed"], 1);
+    assert_eq!(site.done("resume", &[])["alarm"]["missing"], 1);
+}

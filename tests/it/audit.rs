@@ -174,7 +174,8 @@ fn there_and_back(from: Kind, to: Kind) {
     assert_checked(&site);
     let running = site.start("run", &[]);
     new.emit(&events(65..70));
-    site.until_caught_up(PATIENCE);
+    let status = site.until_caught_up(PATIENCE);
+    assert!(!status.to_string().contains("tampered"), "{status}");
     old.assert_holds(&events(0..70));
     let after = old.dump();
     assert!(

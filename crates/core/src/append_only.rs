@@ -20,6 +20,16 @@ pub trait AppendOnly: Send + Sync {
         self.covers(table) && self.age(row, now) != EventAge::Expired
     }
 
+    /// Whether the source must have the event in `row` throughout a comparison that begins at `now`. The row has the
+    /// [sink's own key](AppendOnly::sink_key).
+    fn is_owed(&self, row: Row<'_>, now: Micros) -> bool;
+
+    /// Returns the key under which the sink stores the source's row with this `key`.
+    fn sink_key<'k>(&self, key: &'k [u8]) -> &'k [u8];
+
+    /// Whether `change` deletes an event before its time, as far as that shows without the sink's row.
+    fn is_early_delete(&self, change: Row<'_>) -> bool;
+
     /// Whether an event has the same key on both sides, so that the source can be asked for the sink's events.
     fn has_same_keys(&self) -> bool;
 
@@ -47,6 +57,8 @@ pub struct TamperAlarm {
     pub updates: u64,
     /// Refused deletes of the whole log.
     pub truncates: u64,
+    /// Events that a comparison has found in the replica alone: the most that any has found.
+    pub missing: u64,
 }
 
 impl std::ops::Add for TamperAlarm {
@@ -57,6 +69,7 @@ impl std::ops::Add for TamperAlarm {
             deletes: self.deletes.saturating_add(more.deletes),
             updates: self.updates.saturating_add(more.updates),
             truncates: self.truncates.saturating_add(more.truncates),
+            missing: self.missing.max(more.missing),
         }
     }
 }
@@ -73,10 +86,14 @@ impl fmt::Display for TamperAlarm {
             .filter(|(count, _)| *count > 0)
             .map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" }))
             .collect();
-        write!(
-            f,
-            "the replica kept its audit events against {}",
-            refused.join(" and ")
-        )
+
+        f.write_str("the replica kept its audit events")?;
+        if !refused.is_empty() {
+            write!(f, " against {}", refused.join(" and "))?;
+        }
+        if self.missing > 0 {
+            write!(f, ", and the source lacks {} of them", self.missing)?;
+        }
+        Ok(())
     }
 }

@@ -188,6 +188,12 @@ pub trait Events: Send + Sync {
     /// Returns the event in `row`, or `None` if the row is not a valid event.
     fn decode(&self, row: Row<'_>) -> Option<Event>;
 
+    /// Whether a `delete` of the change stream is surely no expiry, in a log that keeps its events since `kept_since`.
+    /// Never, for a backend whose stream has no deletes.
+    fn is_early_delete(&self, _delete: Row<'_>, _kept_since: Micros) -> bool {
+        false
+    }
+
     /// Returns the key and the body of `event` in [`Events::table`], or why the backend cannot hold the event.
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut>;
 }

@@ -161,6 +161,20 @@ impl Events for AuditTable {
         })
     }
 
+    /// The key has the event's time.
+    fn is_early_delete(&self, delete: Row<'_>, kept_since: Micros) -> bool {
+        let time = || {
+            let shape = self.shapes.get(delete.table).ok()?;
+            let column = rowcodec::key_columns(&shape, delete.key).next()?.ok()?;
+            instant(if shape.binary {
+                Value::Binary(column)
+            } else {
+                Value::Text(column)
+            })
+        };
+        time().is_some_and(|time| time > kept_since)
+    }
+
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
         let stored = |at: Micros| {
             let is_valid = at >= EARLIEST && Timestamp::from_microsecond(at).is_ok();

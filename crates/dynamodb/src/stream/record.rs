@@ -1,7 +1,8 @@
 //! Converts a record of a stream into a change. The change has the same key and body as a scan returns for the item.
 //! Pure.
 //!
-//! A deletion by expiry is a deletion like any other. Old images, which show an item before its change, are ignored.
+//! A deletion by expiry, which has a `userIdentity`, is a deletion like any other, except in a table of audit events.
+//! Old images, which show an item before its change, are ignored.
 
 use aws_sdk_dynamodb::types::AttributeValue;
 use aws_sdk_dynamodbstreams::types::{AttributeValue as Streamed, OperationType, Record};
@@ -9,6 +10,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Micros, Op};
 
 use super::offset::Offset;
+use crate::audit;
 use crate::body::{
     Attributes, DEPTH, {self},
 };
@@ -52,9 +54,13 @@ pub(crate) fn push(
         }
         // DynamoDB Local has an event type of its own for an expiry. Every stream that we follow has new images, so a
         // record without one is a deletion.
-        (_, None) => {
+        (event, None) => {
             if let Some(key) = keys.key(&converted(key, 0)?)? {
-                batch.push(Op::Delete, false, table, &key, &[], at);
+                let body = match (event, record.user_identity) {
+                    (Some(OperationType::Remove), None) => audit::client_delete(keys)?,
+                    _ => Vec::new(),
+                };
+                batch.push(Op::Delete, false, table, &key, &body, at);
             }
         }
         (event, Some(image)) => {

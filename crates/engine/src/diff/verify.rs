@@ -31,6 +31,7 @@ use crate::clock::Clock;
 use crate::diff::compare::{self, Difference};
 use crate::diff::lookup::Lookup;
 use crate::diff::merge::{self, Finished, Page};
+use crate::diff::missing_events;
 use crate::mode::Mode;
 use crate::plan;
 
@@ -195,6 +196,19 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
                 show,
             );
         }
+    }
+    if let Some(log) = sides
+        .append_only
+        .as_deref()
+        .filter(|log| !log.has_same_keys())
+    {
+        let counting = missing_events::count(
+            log,
+            &*sides.source_store,
+            &*sides.sink_store,
+            sides.clock.wall(),
+        );
+        verdict.kept_removed += Box::pin(counting).await?;
     }
     let unseen = |(name, error): (&String, Error)| Unseen {
         is_requested: true,

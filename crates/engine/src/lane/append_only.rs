@@ -16,6 +16,7 @@ use driftless_core::model::{Batch, Changes, Micros, Op, PipelineId, Row};
 use driftless_core::store::Store;
 
 use crate::diff::lookup::Lookup;
+use crate::diff::missing_events;
 use crate::pipeline::Pipeline;
 use crate::report;
 use crate::status::StatusHandle;
@@ -61,6 +62,19 @@ impl AppendOnlyFilter {
             self.raise_alarm(attempts).await?;
         }
         Ok(allowed)
+    }
+
+    /// Raises the alarm if the `source` lacks events of the sink. Reads both from end to end.
+    pub(crate) async fn report_missing(&self, source: &dyn Store, now: Micros) -> Result<()> {
+        let missing = missing_events::count(&*self.log, source, &*self.sink_store, now).await?;
+        if missing == 0 {
+            return Ok(());
+        }
+        self.raise_alarm(TamperAlarm {
+            missing,
+            ..TamperAlarm::default()
+        })
+        .await
     }
 
     /// Reads the sink's events under the keys of `changes`.
@@ -119,6 +133,7 @@ impl AppendOnlyFilter {
                     events.remove(change.key);
                     last_allowed.insert(change.key, index);
                 }
+                (Op::Delete, None) if self.log.is_early_delete(change) => attempts.deletes += 1,
                 (Op::Delete, None | Some(EventAge::ExpiredAtSource)) => {}
                 (Op::Delete, Some(EventAge::Current)) => attempts.deletes += 1,
                 (Op::Put | Op::Patch, _) => attempts.updates += 1,

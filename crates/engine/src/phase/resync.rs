@@ -25,6 +25,7 @@ use crate::diff::lookup::Lookup;
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
 use crate::flow::window::Window;
+use crate::lane::append_only::AppendOnlyFilter;
 use crate::pipeline::Pipeline;
 use crate::preflight;
 use crate::status::Walk;
@@ -100,6 +101,10 @@ impl<'a> Comparer<'a> {
                 .await?;
         }
         self.walk_sink(Some(sweep), ranges).await?;
+        // A first copy may find events of another origin, as in a failback.
+        if generation > 1 || !self.keep_extra {
+            self.report_missing_events().await?;
+        }
         self.finish(sweep, &checkpoint).await?;
         Ok(self.tally)
     }
@@ -124,9 +129,18 @@ impl<'a> Comparer<'a> {
         let mut ranges = all_ranges(self.source.as_ref()).await?;
         ranges.retain(|(range, _)| is_chosen(&range.table));
         self.walk_source(None, ranges, &mut |_| Ok(())).await?;
+        self.report_missing_events().await?;
         // The operator will look at the sink next, so everything must be durable before the answer.
         self.handoff.edit_checkpoint(Vec::new(), Vec::new()).await?;
         Ok(self.tally)
+    }
+
+    /// Takes the place of the walk over the sink, if that is an append-only log.
+    pub(crate) async fn report_missing_events(&self) -> Result<()> {
+        let Some(filter) = AppendOnlyFilter::of(self.pipeline) else {
+            return Ok(());
+        };
+        Box::pin(filter.report_missing(&*self.source, self.pipeline.clock.wall())).await
     }
 
     /// Walks over the source and writes the rows that the sink lacks or has with other contents. If `id` is given, the

@@ -17,6 +17,10 @@ use driftless_core::model::{Batch, Changes, Draft, Edit, Micros, Op, Row, Table}
 const EXPIRED: u8 = b'x';
 const TOO_LARGE: u8 = b'l';
 const MALFORMED: u8 = b'm';
+const DELETED_EARLY: u8 = b'd';
+
+/// LIMIT: how far an event's own time may be after its creation, in microseconds. It comes from an agent's clock.
+const AGENT_CLOCK_SKEW: Micros = 86_400_000_000;
 
 /// Converts the events of one backend to another.
 pub struct Conversion {
@@ -26,6 +30,8 @@ pub struct Conversion {
     pub sink: Arc<dyn Events>,
     /// How long the destination keeps an event. Set only if the destination stores an expiry time with each event.
     pub retention: Option<Duration>,
+    /// How long the source keeps an event; `None` for ever.
+    pub source_retention: Option<Duration>,
 }
 
 /// Splits the key of a converted row into the destination's key and the source's key.
@@ -49,29 +55,44 @@ fn skipped(row: Row<'_>) -> Option<u8> {
         .filter(|_| split(row.key).0.is_empty())
 }
 
+/// Whether a converted row stands for the delete of an event that the source had to keep.
+pub(super) fn is_early_delete(row: Row<'_>) -> bool {
+    row.op == Op::Delete && skipped(row) == Some(DELETED_EARLY)
+}
+
 impl Conversion {
-    /// Converts a change of the source. Keeps puts and clears. Leaves out deletes, because each side expires events
-    /// by its own retention period. Teleport never changes an event.
+    /// Converts a change of the source. Keeps puts, and what must raise the alarm. Leaves out the deletes of expired
+    /// events, because each side has its own retention period.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.
     pub(crate) fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
-        if row.op == Op::Clear && row.table.name == self.source.table().name {
-            // The lane refuses it, and raises the alarm.
-            return Ok(Edit::Keep);
-        }
-        if row.op != Op::Put || row.table.name != self.source.table().name {
+        if row.table.name != self.source.table().name {
             return Ok(Edit::LeaveOut);
         }
-        let (key, body) = self
-            .convert(row, now)
-            .unwrap_or_else(|why| (Vec::new(), vec![why]));
+
+        let converted = match row.op {
+            Op::Put => self.convert(row, now),
+            Op::Clear => return Ok(Edit::Keep),
+            Op::Delete if self.source.is_early_delete(row, self.kept_since(now)) => {
+                Err(DELETED_EARLY)
+            }
+            Op::Delete | Op::Patch => return Ok(Edit::LeaveOut),
+        };
+        let (key, body) = converted.unwrap_or_else(|why| (Vec::new(), vec![why]));
         draft.key(&pair(&key, row.key));
         draft.body(|out| {
             out.extend_from_slice(&body);
             Ok(true)
         })?;
         Ok(Edit::Draft)
+    }
+
+    /// Returns the time after which no event of the source can have expired by `now`.
+    fn kept_since(&self, now: Micros) -> Micros {
+        self.source_retention
+            .and_then(|period| Micros::try_from(period.as_micros()).ok())
+            .map_or(Micros::MIN, |period| now - period + AGENT_CLOCK_SKEW)
     }
 
     /// Returns the key and the body of an event in the destination, or why the destination does not get it.

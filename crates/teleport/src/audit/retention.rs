@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use driftless_core::append_only::{AppendOnly, EventAge};
 use driftless_core::convert::Events;
-use driftless_core::model::{Micros, Retention, Row, Table};
+use driftless_core::model::{Event, Micros, Retention, Row, Table};
 
-use super::conversion::split;
+use super::conversion::{is_early_delete, split};
 
 /// LIMIT: how far the source's clock may be ahead of ours, in microseconds, before its expiry raises an alarm.
 const CLOCK_SKEW: Micros = 60_000_000;
+/// LIMIT: how long a comparison may take, in microseconds. Events that expire meanwhile are not missed.
+const LONGEST_COMPARISON: Micros = 86_400_000_000;
 
 /// One side of an audit pipeline.
 pub struct AuditSide {
@@ -31,21 +33,8 @@ pub struct AuditRetention {
     pub can_overwrite: bool,
 }
 
-impl AppendOnly for AuditRetention {
-    fn covers(&self, table: &Table) -> bool {
-        table.name == self.source.events.table().name
-    }
-
-    fn age(&self, row: Row<'_>, now: Micros) -> EventAge {
-        let key = if self.is_converted {
-            split(row.key).0
-        } else {
-            row.key
-        };
-        // Nothing proves that an unreadable event has expired.
-        let Some(event) = self.sink.events.decode(Row { key, ..row }) else {
-            return EventAge::Current;
-        };
+impl AuditRetention {
+    fn age_of(&self, event: &Event, now: Micros) -> EventAge {
         let expiry = |side: &AuditSide| {
             event
                 .expires
@@ -59,6 +48,36 @@ impl AppendOnly for AuditRetention {
         } else {
             EventAge::Current
         }
+    }
+}
+
+impl AppendOnly for AuditRetention {
+    fn covers(&self, table: &Table) -> bool {
+        table.name == self.source.events.table().name
+    }
+
+    fn age(&self, row: Row<'_>, now: Micros) -> EventAge {
+        let key = self.sink_key(row.key);
+        match self.sink.events.decode(Row { key, ..row }) {
+            Some(event) => self.age_of(&event, now),
+            // Nothing proves that an unreadable event has expired.
+            None => EventAge::Current,
+        }
+    }
+
+    fn is_owed(&self, row: Row<'_>, now: Micros) -> bool {
+        self.sink.events.decode(row).is_some_and(|event| {
+            event.created <= now
+                && self.age_of(&event, now + LONGEST_COMPARISON) == EventAge::Current
+        })
+    }
+
+    fn sink_key<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+        if self.is_converted { split(key).0 } else { key }
+    }
+
+    fn is_early_delete(&self, change: Row<'_>) -> bool {
+        self.is_converted && is_early_delete(change)
     }
 
     fn has_same_keys(&self) -> bool {
