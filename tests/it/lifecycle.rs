@@ -13,6 +13,7 @@ use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use serde_json::{Value, json};
 
+use crate::backup::until_shipped;
 use crate::brake::held;
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
 
@@ -187,15 +188,6 @@ pub fn outlives_promotion(pod: &Site, running: Running) {
         pod.log()[running.log_start..].contains("not replicating")
     });
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
-}
-
-/// Waits until the backup has all that the primary has now.
-fn until_shipped(pod: &Site) {
-    let now = jiff::Timestamp::now();
-    pod.wait("the backup is current", PATIENCE, || {
-        let complete = &pod.status()["backup"]["complete"];
-        complete.as_str().and_then(|time| time.parse().ok()) > Some(now)
-    });
 }
 
 fn gate(pod: &Site) -> Option<i32> {
@@ -378,6 +370,7 @@ fn failback_does_not_put_an_older_dump_over_the_newer_side() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
     let all = Installation::new("set-back-backup").with_backup();
     let Installation { pod, b, .. } = &all;
@@ -412,6 +405,36 @@ fn an_older_dump_becomes_the_backup_only_once_it_is_accepted() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn the_advised_restore_undoes_an_older_dump() {
+    let all = Installation::new("set-back-restore").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    let dump = pod.folder().join("dump");
+    replace_folder(&b.folder, &dump);
+    pod.done("promote", &[]);
+    put(b, "/late");
+    let running = pod.start("run", &[]);
+    until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+
+    replace_folder(&dump, &b.folder);
+    let _running = pod.start("run", &[]);
+    until_shipped(pod);
+    assert_says(&pod.run("failback", &[]), 2, &[&IN_PLACE.join(" ")]);
+    assert_says(&pod.run("restore", &IN_PLACE), 2, &["--identity"]);
+    pod.done(
+        "restore",
+        &[&IN_PLACE[..], &["--identity", "identity"]].concat(),
+    );
+
+    pod.done("failback", &[]);
+    assert!(has(a, "/late"));
+    all.assert_equal();
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn a_failback_that_another_machine_began_says_where_its_list_is() {
     let all = Installation::new("two-lists");
     let Installation { pod, a, .. } = &all;
@@ -737,6 +760,7 @@ fn a_journal_that_another_machine_has_outrun_is_not_restored_in_place() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn a_journal_that_the_backup_has_outrun_is_not_restored_in_place() {
     let all = Installation::new("outrun").with_backup();
     let Installation { pod, b, .. } = &all;
@@ -763,6 +787,7 @@ fn a_journal_that_the_backup_has_outrun_is_not_restored_in_place() {
 }
 
 #[test]
+#[ignore = "make test-long"]
 fn every_machine_names_the_damage_of_a_primary_without_a_replica() {
     let all = Installation::new("lone-damage").with_backup();
     let Installation { pod, b, .. } = &all;
@@ -853,6 +878,23 @@ fn missing_audit_events_are_named_and_copied_later() {
         pod.done("failback", &[]);
         logs.iter()
             .for_each(|log| assert_eq!(log.dump().len(), 7, "{}", pod.log()));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn events_that_only_the_old_primary_has_raise_no_alarm_in_any_failback() {
+    let logs = audit_logs();
+    let all = Installation::new("late-events").with_audit(&logs);
+    let _running = all.run();
+
+    for (round, old) in (1..4).zip(logs.iter().cycle()) {
+        all.pod.done("promote", &[]);
+        old.emit(&events(round * 5..round * 5 + 5));
+        all.pod.done("failback", &[]);
+
+        let status = all.pod.done("status", &[]).to_string();
+        assert!(!status.contains("tampered"), "{status}");
     }
 }
 

@@ -47,7 +47,7 @@ fn sh(site: &Site, script: &str) -> String {
 }
 
 /// Waits until the backup has all that the source has now. Returns that time, once it is over by any source's clock.
-fn until_shipped(site: &Site) -> String {
+pub fn until_shipped(site: &Site) -> String {
     let now = Timestamp::now();
     site.until("the backup is complete", PATIENCE, |status| {
         status["backup"]["complete"]

@@ -435,7 +435,7 @@ fn a_resync_is_held_before_its_first_write() {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
-    let (case, _running) = Case::sqlite("rewind", "");
+    let (case, running) = Case::sqlite("rewind", "");
     let Case {
         site, source, sink, ..
     } = &case;
@@ -454,6 +454,12 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     assert_says(&site.run("gate", &[]), 1, &["closed"]);
     site.wait("the process holds", PATIENCE, || {
         site.log().contains("the brake holds")
+    });
+
+    running.kill();
+    let restarted = site.start("run", &[]);
+    site.wait("so does the next one", PATIENCE, || {
+        site.log()[restarted.log_start..].contains("the brake holds")
     });
 
     // It goes on with the time that it has recorded.
