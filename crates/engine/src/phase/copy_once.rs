@@ -215,9 +215,6 @@ async fn compare(
         comparer
             .walk_sink(None, swept_ranges(pipeline).await?)
             .await?;
-        if compares_all && !keep_extra {
-            comparer.report_missing_events().await?;
-        }
         Ok((comparer.tally, comparer.common))
     };
     let mut work = std::pin::pin!(work);

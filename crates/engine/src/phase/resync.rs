@@ -102,7 +102,8 @@ impl<'a> Comparer<'a> {
         }
         self.walk_sink(Some(sweep), ranges).await?;
         // A first copy may find events of another origin, as in a failback.
-        if generation > 1 || !self.keep_extra {
+        let is_seeded = self.keep_extra || self.pipeline.settings.permissions.starts_with_diff;
+        if generation > 1 || !is_seeded {
             self.report_missing_events().await?;
         }
         self.finish(sweep, &checkpoint).await?;
@@ -136,7 +137,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Takes the place of the walk over the sink, if that is an append-only log.
-    pub(crate) async fn report_missing_events(&self) -> Result<()> {
+    async fn report_missing_events(&self) -> Result<()> {
         let Some(filter) = AppendOnlyFilter::of(self.pipeline) else {
             return Ok(());
         };
