@@ -151,6 +151,13 @@ impl World {
             (PromoteOption::SourceLost, _) => line += " --source-lost",
             (PromoteOption::Earlier, Some(at)) => line += &format!(" --at {at}"),
             (PromoteOption::Now, _) if is_held => line += &format!(" --at {begun}"),
+            (PromoteOption::Now, _) if self.damage.is_some() && self.is_connected() => {
+                let saved = self.machine().command("backup", Limits::Long, None);
+                if let Some(at) = time_of(&saved.event("done")["at"]) {
+                    self.report.count("disasters in a snapshot");
+                    line += &format!(" --at {at} --identity identity");
+                }
+            }
             _ => {}
         }
 

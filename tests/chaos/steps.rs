@@ -36,7 +36,7 @@ pub enum PromoteOption {
     SourceLost,
     /// `--at` a moment at which the cluster was protected.
     Earlier,
-    /// `--at` this moment, even after a disaster.
+    /// `--at` this moment, even after a disaster. If no brake holds that, from a snapshot on demand.
     Now,
 }
 

@@ -6,6 +6,8 @@ use driftless_core::control::ControlRecord;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Damage, Hold, Slice, commit_time};
 use driftless_engine::admit::{Fact, Permissions};
+use driftless_engine::phase::hold::{census, removals};
+use driftless_lifecycle::Refusal;
 use jiff::Timestamp;
 
 use super::rewind::EarlierState;
@@ -15,6 +17,7 @@ use crate::commands::promote::{Observed, complete_until};
 use crate::commands::resume::{self, Held};
 use crate::config::{Config, Keyring, Pipeline};
 use crate::pipeline::route::Route;
+use crate::pipeline::work;
 
 impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
@@ -80,6 +83,48 @@ impl Replica {
             })?;
         }
         Ok(())
+    }
+
+    /// Refuses a state from the backup that no brake has passed, if it lacks much of the replica. No change shows what
+    /// was lost before a snapshot.
+    pub(super) async fn judge_backed_up(
+        &self,
+        config: &Config,
+        observed: &[Observed],
+    ) -> Result<()> {
+        let pipeline = &self.slices[0];
+        let (Some(earlier), Some(threshold)) = (&self.earlier, pipeline.brake) else {
+            return Ok(());
+        };
+        let Some(download) = &earlier.log.download else {
+            return Ok(());
+        };
+
+        let applied = complete_until(observed).await?.0.and_then(commit_time);
+        let passed = applied.max(download.last.brake.accepted);
+        // The life cycle compares the time with that of a known disaster.
+        let is_dated = |hold: &Hold| hold.accepted.is_none() && hold.before.is_some();
+        if self.options.accept_held
+            || Some(earlier.at) <= passed
+            || self.hold.as_ref().is_some_and(is_dated)
+        {
+            return Ok(());
+        }
+
+        let route =
+            Route::reading(config, pipeline, Arc::clone(&earlier.scratch.pipeline.dst)).await?;
+        let rewind = work::observer(&route, config);
+        let damages = removals(&rewind, &census(&rewind, threshold).await?).await?;
+        match Hold::naming(damages, earlier.at) {
+            Some(hold) => {
+                let refusal = Refusal::AfterDamage(earlier.at, hold.into());
+                Err(self
+                    .cluster
+                    .error(&refusal)
+                    .during(format!("promote {}", route.id)))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns what the hold has against a promotion.

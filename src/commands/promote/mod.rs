@@ -355,6 +355,7 @@ impl Replica {
         self.earlier = earlier;
         self.review_hold(config).await?;
         self.judge_unapplied(&observed).await?;
+        Box::pin(self.judge_backed_up(config, &observed)).await?;
         objections::check_contents(&route, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
