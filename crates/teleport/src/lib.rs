@@ -8,6 +8,7 @@
 
 pub mod audit;
 pub mod authority;
+mod catalog;
 pub mod cluster;
 pub mod filter;
 pub mod freeze;

@@ -10,7 +10,7 @@ use driftless_core::convert::Bodies;
 use driftless_core::model::{Op, Row};
 use serde::{Deserialize, Serialize};
 
-use crate::filter::classes::{self, Class};
+use crate::catalog::{Access, resource_at};
 use crate::resource::name;
 use crate::vital::{self, Vitals};
 
@@ -43,12 +43,10 @@ impl Rewind {
     /// Notes a row of the earlier state.
     pub fn earlier(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
         self.vitals.apply(row, bodies);
-        if matches!(class(row.key), Some(Class::Users | Class::Tokens))
-            && !row.key.starts_with(b"/cluster_configuration/")
-        {
+        if access(row.key) == Some(Access::Grants) {
             self.credentials.insert(row.key.to_vec(), false);
         }
-        if class(row.key) == Some(Class::Locks) || bot(row.key).is_some() {
+        if access(row.key) == Some(Access::Revokes) || bot(row.key).is_some() {
             self.values.extend(
                 bodies
                     .value(row)
@@ -84,7 +82,7 @@ impl Rewind {
         );
         // Damage may have overwritten a lock, or renamed it.
         let keeps =
-            class(row.key) == Some(Class::Locks) && vital::resource(&value)["kind"] == "lock";
+            access(row.key) == Some(Access::Revokes) && vital::resource(&value)["kind"] == "lock";
         self.kept_locks.extend(keeps.then(|| row.key.to_vec()));
         keeps
     }
@@ -106,8 +104,8 @@ impl Rewind {
     }
 }
 
-fn class(key: &[u8]) -> Option<Class> {
-    classes::of(key).map(|known| known.class)
+fn access(key: &[u8]) -> Option<Access> {
+    resource_at(key)?.kind.access
 }
 
 /// Returns the bot whose counter is stored under `key`: in its instance, or up to Teleport 16 in its user.

@@ -1,6 +1,6 @@
-//! Maps each Teleport key to a *class*: the kind of item stored under it. Only this file has that mapping. Pure.
+//! Maps each Teleport key to a *class*: the kind of item stored under it. Pure.
 //!
-//! The longest matching prefix in the table decides. An entry `/a/` covers all keys below `/a/`. An entry `/a` also
+//! The longest matching prefix in the catalog decides. An entry `/a/` covers all keys below `/a/`. An entry `/a` also
 //! covers the key `/a` itself. In a key such as `/web/users/alice/pwd`, the component after the user's name decides. No
 //! other part of a key is parsed, because Teleport does not escape `/` within a component.
 //!
@@ -10,8 +10,9 @@
 use std::sync::LazyLock;
 
 use super::prefixes::Prefixes;
+use crate::catalog::{KINDS, OF_USERS, USERS};
 
-/// Version of the table. Raise it whenever you edit the table: an edit changes which keys the rules on classes select.
+/// Version of the catalog's classes. Raise it with each edit: that changes which keys the rules on classes select.
 pub const VERSION: u32 = 1;
 
 /// The kind of a Teleport item, such as a role or a token. The item's key determines it.
@@ -140,111 +141,17 @@ pub struct Classified {
     pub len: usize,
 }
 
-/// Where Teleport stores the items of each class.
-const TABLE: &[(&str, Class)] = &[
-    (".flags/", Class::Migrations),
-    ("/access_list/", Class::AccessLists),
-    ("/access_list_member/", Class::AccessLists),
-    ("/access_list_review/", Class::AccessLists),
-    ("/access_request_promotions/", Class::Requests),
-    ("/access_requests/", Class::Requests),
-    ("/appServers/", Class::Presence),
-    ("/applications/", Class::Resources),
-    ("/apps/servers/", Class::Presence),
-    ("/apps/sessions/", Class::Sessions),
-    ("/authentication/preference", Class::Settings),
-    ("/authorities/", Class::Authorities),
-    ("/authservers/", Class::Presence),
-    ("/auto_update_agent_plan", Class::Updates),
-    ("/auto_update_agent_rollout", Class::Updates),
-    ("/auto_update_config", Class::Updates),
-    ("/auto_update_version", Class::Updates),
-    ("/autoupdate_config", Class::Updates),
-    ("/autoupdate_version", Class::Updates),
-    ("/bot_instance/", Class::Bots),
-    ("/cluster_configuration/", Class::Cluster),
-    ("/cluster_configuration/maintenance", Class::Updates),
-    ("/cluster_configuration/networking", Class::Settings),
-    ("/cluster_configuration/session_recording", Class::Settings),
-    ("/cluster_configuration/static_tokens", Class::Tokens),
-    ("/cluster_configuration/ui", Class::Settings),
-    ("/connection_diagnostic/", Class::Logins),
-    ("/databaseServers/", Class::Presence),
-    ("/databaseService/", Class::Presence),
-    ("/databaseServices/", Class::Presence),
-    ("/db/", Class::Resources),
-    ("/devices/", Class::Devices),
-    ("/discovery_config/", Class::Integrations),
-    ("/dynamic_windows_desktop/", Class::Resources),
-    ("/headless_authentication/", Class::Logins),
-    ("/hostuser_interaction_time", Class::Presence),
-    ("/instances/", Class::Presence),
-    ("/integrations/", Class::Integrations),
-    ("/kubeServers/", Class::Presence),
-    ("/kubeServices/", Class::Presence),
-    ("/kubernetes/", Class::Resources),
-    ("/locks/", Class::Locks),
-    ("/migrations/", Class::Migrations),
-    ("/namespaces/", Class::Namespaces),
-    ("/nodes/", Class::Presence),
-    ("/plugin_data/", Class::Requests),
-    ("/plugin_static_credentials/", Class::Integrations),
-    ("/plugins/", Class::Integrations),
-    ("/proxies/", Class::Presence),
-    ("/relay_servers/", Class::Presence),
-    ("/remoteClusters/", Class::Clusters),
-    ("/reverseTunnels/", Class::Clusters),
-    ("/roles/", Class::Roles),
-    ("/saml_idp/", Class::Sessions),
-    ("/semaphores/", Class::Presence),
-    ("/serverInfos/", Class::Presence),
-    ("/session_tracker/", Class::Presence),
-    ("/snowflake/", Class::Sessions),
-    ("/static_host_user/", Class::Resources),
-    ("/tokens/", Class::Tokens),
-    ("/trustedclusters/", Class::Clusters),
-    ("/tunnelConnections/", Class::Presence),
-    ("/usertoken/", Class::Tokens),
-    // A user's items that [`OF_USERS`] does not list may be secrets, so they count as passwords.
-    (USERS, Class::Passwords),
-    ("/web/connectors/", Class::Connectors),
-    ("/web/sessions/", Class::Sessions),
-    ("/web/tokens/", Class::Sessions),
-    ("/webauthn/sessionData/", Class::Logins),
-    ("/webauthn/users/", Class::Mfa),
-    ("/windowsDesktop/", Class::Resources),
-    ("/windowsDesktopServices/", Class::Presence),
-    ("/windowsDesktops/", Class::Resources),
-    ("/workload_identity/", Class::Bots),
-];
-
-const USERS: &str = "/web/users/";
-
-/// The components that can follow a user's name in a key, with their classes.
-const OF_USERS: &[(&str, Class)] = &[
-    ("params", Class::Users),
-    ("pwd", Class::Passwords),
-    ("mfa", Class::Mfa),
-    ("hotp", Class::Mfa),
-    ("webauthnlocalauth", Class::Mfa),
-    ("recoverycodes", Class::Mfa),
-    ("webauthnsessiondata", Class::Logins),
-    ("u2fchallenge", Class::Logins),
-    ("attempts", Class::Logins),
-    ("recoveryattempts", Class::Logins),
-    ("used_totp", Class::Logins),
-    ("sessions", Class::Sessions),
-];
+fn table() -> impl Iterator<Item = (&'static str, Class)> {
+    KINDS
+        .iter()
+        .filter_map(|kind| Some((kind.prefix, kind.class?)))
+}
 
 static PREFIXES: LazyLock<Prefixes<(&str, Class)>> = LazyLock::new(|| {
-    Prefixes::new(
-        TABLE
-            .iter()
-            .map(|&(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class))),
-    )
+    Prefixes::new(table().map(|(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class))))
 });
 
-/// Returns the class of a key, or `None` if the key matches no entry of the table.
+/// Returns the class of a key, or `None` if the key matches no entry of the catalog.
 pub fn of(key: &[u8]) -> Option<Classified> {
     let covers = |prefix: &str, len: usize| {
         prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'))
@@ -261,10 +168,9 @@ pub fn of(key: &[u8]) -> Option<Classified> {
 
 /// Returns the prefixes of the keys of a class.
 pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
-    TABLE
-        .iter()
+    table()
         .filter(move |(_, of)| *of == class)
-        .map(|(prefix, _)| *prefix)
+        .map(|(prefix, _)| prefix)
 }
 
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
@@ -411,9 +317,8 @@ mod tests {
                 .lines()
                 .find(|line| line.starts_with(&row))
                 .unwrap_or_else(|| panic!("no row {row}"));
-            for (prefix, _) in TABLE
-                .iter()
-                .chain(OF_USERS)
+            for (prefix, _) in table()
+                .chain(OF_USERS.iter().copied())
                 .filter(|(_, known)| *known == class)
             {
                 assert!(
@@ -443,17 +348,10 @@ mod tests {
         let names: std::collections::BTreeSet<_> =
             Class::ALL.iter().map(|class| class.name()).collect();
         assert_eq!(names.len(), Class::ALL.len());
-        for (index, (prefix, _)) in TABLE.iter().enumerate() {
-            assert!(
-                TABLE[..index].iter().all(|(other, _)| other != prefix),
-                "{prefix} occurs twice"
-            );
-        }
         for class in Class::ALL {
-            let stands = TABLE
-                .iter()
-                .chain(OF_USERS)
-                .any(|(_, known)| *known == class);
+            let stands = table()
+                .chain(OF_USERS.iter().copied())
+                .any(|(_, known)| known == class);
             assert!(stands, "no prefix has the class {}", class.name());
         }
     }

@@ -12,20 +12,13 @@ use aws_lc_rs::hmac;
 use serde_json::Value;
 
 use super::Reason;
+use crate::catalog::{KINDS, PersonalNames};
 
 /// LIMIT: a shorter key could be guessed.
 const KEY_BYTES_MIN: usize = 32;
 /// LIMIT: a pseudonym must fit the 32 bytes of a login. Of a million names, two collide with a chance of 3 in 10^8.
 const HASH_BYTES: usize = 8;
 
-/// Prefixes of keys, how many names follow each, and whether more follows those. A last name may contain `/`.
-const KEYS: [(&str, usize, bool); 5] = [
-    ("/web/users/", 1, true),
-    ("/user_login_state/", 1, false),
-    ("/access_list/", 1, false),
-    ("/access_list_member/", 2, false),
-    ("/access_list_review/", 1, true),
-];
 /// Accounts that belong to no person.
 const SHARED: [&str; 8] = [
     "",
@@ -169,14 +162,18 @@ impl Pseudonyms {
 
     /// Returns `key` with pseudonyms, or `None` if such keys hold no name.
     pub(super) fn key(&self, key: &[u8]) -> Option<Vec<u8>> {
-        let (prefix, names, has_rest) = KEYS
-            .into_iter()
-            .find(|(prefix, ..)| key.starts_with(prefix.as_bytes()))?;
+        let (prefix, personal) = KINDS
+            .iter()
+            .filter_map(|kind| Some((kind.prefix, kind.personal?)))
+            .find(|(prefix, _)| key.starts_with(prefix.as_bytes()))?;
+        let (components, names) = match personal {
+            PersonalNames::Whole => (1, 1),
+            PersonalNames::First => (2, 1),
+            PersonalNames::FirstAndRest => (2, 2),
+        };
+
         let rest = String::from_utf8_lossy(&key[prefix.len()..]);
-        let mut parts: Vec<_> = rest
-            .splitn(names + usize::from(has_rest), '/')
-            .map(str::to_owned)
-            .collect();
+        let mut parts: Vec<_> = rest.splitn(components, '/').map(str::to_owned).collect();
         parts
             .iter_mut()
             .take(names)
