@@ -7,6 +7,7 @@
 //! The crate is pure. The program reads the sites and carries out the actions; `tests/model`
 //! does the same for every order of commands, crashes and faults.
 
+mod ancestry;
 mod record;
 mod refusal;
 mod site;
@@ -14,6 +15,7 @@ mod timeline;
 mod topology;
 mod transition;
 
+pub use self::ancestry::{TimelineName, TimelineSpan, TimelineTree};
 pub use self::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
 pub use self::refusal::{Advice, Refusal};
 pub use self::site::{BySite, Site, SiteLocation, SitePair};

@@ -5,11 +5,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::ancestry::ForkPoint;
 use crate::site::SiteLocation;
+
+/// LIMIT: earlier forks that a timeline remembers. Each takes 130 bytes in every manifest of a backup.
+const FORKS_KEPT: usize = 24;
 
 /// The random id of a timeline. Shown as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,13 +32,29 @@ impl fmt::Display for TimelineId {
 }
 
 /// One history of a cluster, with one primary. It never changes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     id: TimelineId,
     number: u64,
     fork: Option<Fork>,
     /// Transitive. Grows by about 20 bytes with each promotion.
     supersedes: BTreeSet<TimelineId>,
+    /// How the last of those began, as in a history file of PostgreSQL. No decision reads it, and it
+    /// is no part of the timeline's identity.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier_forks: Vec<ForkPoint>,
+}
+
+impl PartialEq for Timeline {
+    fn eq(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+}
+
+impl Hash for Timeline {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.identity().hash(state);
+    }
 }
 
 /// How a timeline began.
@@ -72,6 +93,7 @@ impl Timeline {
         number: 1,
         fork: None,
         supersedes: BTreeSet::new(),
+        earlier_forks: Vec::new(),
     };
 
     /// Begins a timeline that supersedes all that are `known`, and all that these supersede.
@@ -82,10 +104,12 @@ impl Timeline {
     ) -> Self {
         let mut number = Self::INITIAL.number;
         let mut supersedes = BTreeSet::from([TimelineId::INITIAL]);
+        let mut forks = BTreeSet::new();
         for earlier in known {
             number = number.max(earlier.number);
             supersedes.insert(earlier.id);
             supersedes.extend(&earlier.supersedes);
+            forks.extend(earlier.fork_points());
         }
         assert!(!supersedes.contains(&id), "a new timeline has a new id");
 
@@ -94,6 +118,7 @@ impl Timeline {
             number: number.saturating_add(1),
             fork: Some(fork),
             supersedes,
+            earlier_forks: forks.into_iter().rev().take(FORKS_KEPT).collect(),
         }
     }
 
@@ -115,5 +140,31 @@ impl Timeline {
     /// Whether this timeline was begun in the knowledge of `other`, and so replaces it.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.supersedes.contains(&other.id)
+    }
+
+    /// Whether this is the timeline `id`, or supersedes it.
+    pub fn knows(&self, id: TimelineId) -> bool {
+        self.id == id || self.supersedes.contains(&id)
+    }
+
+    /// Forgets how earlier timelines began, to save room.
+    pub fn drop_earlier_forks(&mut self) {
+        self.earlier_forks.clear();
+    }
+
+    /// Returns how this timeline and the last ones before it began.
+    pub(crate) fn fork_points(&self) -> impl Iterator<Item = ForkPoint> {
+        let own = self.fork.as_ref().map(|fork| ForkPoint {
+            number: self.number,
+            id: self.id,
+            parent: fork.parent,
+            began: fork.began,
+            rewound_to: fork.rewound_to,
+        });
+        own.into_iter().chain(self.earlier_forks.iter().copied())
+    }
+
+    fn identity(&self) -> impl Eq + Hash {
+        (self.id, self.number, &self.fork, &self.supersedes)
     }
 }
