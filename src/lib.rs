@@ -33,6 +33,7 @@ pub use driftless_core::model::{Consent, Level};
 pub use driftless_engine::admit::Permissions;
 pub use driftless_engine::reason::Reason;
 pub use driftless_engine::status::BackupStatus;
+pub use driftless_lifecycle::TimelineName;
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::BackedUp;

@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Micros, document};
+use driftless_core::timing::wall_clock;
 use driftless_engine::status::ObjectStatus;
+use driftless_journal::relay::{CapturePause, Observation};
 use driftless_lifecycle::{Direction, PrimaryClaim, SitePair, TimelineId};
 use driftless_teleport::cluster::Contents;
 use jiff::Timestamp;
@@ -62,6 +64,8 @@ pub(crate) struct CachedState {
     pub authorities: Option<Contents>,
     /// When `resume` last ran, for a backup that has its own brake.
     pub resumed: Option<Timestamp>,
+    /// When `backup verify` found damage, until the writer has shipped everything again.
+    pub backup_damaged: Option<Timestamp>,
     /// The timeline whose failback began here, unless another machine has gone on with its copy.
     pub failed_back: Option<TimelineId>,
     /// Whether the clock went back, and the replica is not repaired yet.
@@ -85,12 +89,43 @@ pub(crate) struct TopologyCache {
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
     complete: Option<Micros>,
-    /// The time up to which the journal is complete. Only a pipeline with a backup finds that out.
-    pub captured: Option<Timestamp>,
+    /// For the journal of each timeline.
+    observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
     cursor: String,
     /// What the clock has last shown.
     pub clock: Micros,
+}
+
+/// What the writer of a history has seen of its source.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ObservedPeriods {
+    /// The history has every change up to this time.
+    pub complete: Option<Micros>,
+    /// The oldest first.
+    pub pauses: Vec<CapturePause>,
+}
+
+impl ObservedPeriods {
+    /// LIMIT: pauses that are kept apart. Beyond that, the oldest two count as one.
+    const PAUSES: usize = 32;
+
+    /// Adds an observation that was made at `now`. Pure.
+    fn note(&mut self, observation: Observation, now: Micros) {
+        if let (true, Some(from)) = (observation.ends_pause, self.complete) {
+            self.pauses.push(CapturePause { from, until: now });
+        }
+
+        if self.pauses.len() > Self::PAUSES {
+            self.pauses[0].until = self.pauses.remove(1).until;
+        }
+
+        // A clock that was set back must not leave a time that is yet to come.
+        self.complete = Some(observation.complete).max(self.complete).min(Some(now));
+        for pause in &mut self.pauses {
+            pause.until = pause.until.min(now);
+        }
+    }
 }
 
 /// The directory of one pipeline.
@@ -333,6 +368,26 @@ impl StateDir {
     pub(crate) fn forget_complete(&self) {
         // If this fails, the next call of `save_complete` replaces the old time.
         self.note_progress(|progress| progress.complete = None);
+    }
+
+    /// Adds to what the journal of `timeline` has observed.
+    pub(crate) fn save_observed(&self, timeline: TimelineId, observation: Observation) {
+        self.note_progress(|progress| {
+            let mut all = BTreeMap::from_iter(std::mem::take(&mut progress.observed));
+            all.retain(|known, _| self.journal(*known).is_dir());
+
+            all.entry(timeline)
+                .or_default()
+                .note(observation, wall_clock());
+            progress.observed = Vec::from_iter(all);
+        });
+    }
+
+    /// Returns what [`StateDir::save_observed`] has saved.
+    pub(crate) fn observed(&self, timeline: TimelineId) -> ObservedPeriods {
+        BTreeMap::from_iter(self.progress().observed)
+            .remove(&timeline)
+            .unwrap_or_default()
     }
 
     /// Saves the name of the last object that a listing has processed. A finished listing saves an empty text.

@@ -181,6 +181,26 @@ pub(crate) async fn back_up(
     })
 }
 
+/// Returns the pipelines that write to `backup`.
+pub(crate) fn writers(config: &Config, backup: &Backup) -> Vec<AnyPipeline> {
+    let uri = backup.location.to_string();
+    let is_it = |own: &Backup| own.location.to_string() == uri;
+    config
+        .sources()
+        .filter(|one| one.backup.as_ref().is_some_and(is_it))
+        .collect()
+}
+
+/// Tells this machine's writer of `backup` to ship everything again.
+pub(crate) fn report_damage(config: &Config, backup: &Backup) {
+    for writer in writers(config, backup) {
+        let local = StateDir::new(&config.state_dir, &writer.name);
+        if local.dir().is_dir() {
+            local.note(|state| state.backup_damaged = Some(jiff::Timestamp::now()));
+        }
+    }
+}
+
 /// Checks a backup's bucket and files. Changes nothing.
 pub(crate) async fn findings(backup: &Backup) -> Vec<Finding> {
     let mut found: Vec<_> = files::read(&backup.files)

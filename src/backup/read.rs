@@ -9,7 +9,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::brake::Threshold;
-use driftless_journal::backup::{Download, Origin, Window};
+use driftless_journal::backup::{BrakeState, Download, Origin, Window};
+use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
 use super::judge::first_hold;
@@ -20,31 +21,32 @@ use crate::registry::Registry;
 /// Downloads a period of a backup; see [`driftless_journal::backup::Repository::download`].
 pub(crate) async fn download(
     backup: &Backup,
+    timeline: Option<TimelineId>,
     window: Window,
     may_begin_later: bool,
 ) -> Result<Arc<Download>> {
     let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
-    waiting(what, Box::pin(repository.download(window, may_begin_later)))
-        .await
-        .map(Arc::new)
+    waiting(
+        what,
+        Box::pin(repository.download(timeline, window, may_begin_later)),
+    )
+    .await
+    .map(Arc::new)
 }
 
-/// Downloads the end of a backup. If its last changes are a disaster that no operator has accepted, downloads the time
-/// before, and also returns the hold.
-pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Option<Hold>)> {
-    let repository = backup.open()?;
-    let newest = waiting(
-        format!("{} to answer", backup.location),
-        Box::pin(repository.newest()),
-    )
-    .await?;
-    let brake = newest.map(|entry| entry.brake).unwrap_or_default();
+/// Downloads the end of a `timeline`, whose last entry has this `brake`. If its last changes are a disaster that no
+/// operator has accepted, downloads the time before, and also returns the hold.
+pub(crate) async fn download_good(
+    backup: &Backup,
+    timeline: Option<TimelineId>,
+    brake: BrakeState,
+) -> Result<(Arc<Download>, Option<Hold>)> {
     let until = brake.hold.as_ref().and_then(|hold| hold.before);
     let since = brake
         .hold
         .as_ref()
         .map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
-    let download = download(backup, Window { since, until }, until.is_none()).await?;
+    let download = download(backup, timeline, Window { since, until }, until.is_none()).await?;
     let origin = &download.last.origin;
     let (None, Some((percent, min_items))) = (until, origin.threshold) else {
         return Ok((download, brake.hold));
@@ -58,7 +60,7 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
         .as_ref()
         .map(|snapshot| snapshot.time);
     let accepted = brake.accepted.filter(|accepted| Some(*accepted) < snapshot);
-    let earlier = earlier(backup, accepted)
+    let earlier = earlier(backup, timeline, accepted)
         .await
         .unwrap_or_else(|| Arc::clone(&download));
     let later = accepted
@@ -80,9 +82,14 @@ pub(crate) async fn download_good(backup: &Backup) -> Result<(Arc<Download>, Opt
 }
 
 /// Downloads the series that has the time `accepted`. Without it, the newest snapshot is still better than nothing.
-async fn earlier(backup: &Backup, accepted: Option<Timestamp>) -> Option<Arc<Download>> {
+async fn earlier(
+    backup: &Backup,
+    timeline: Option<TimelineId>,
+    accepted: Option<Timestamp>,
+) -> Option<Arc<Download>> {
     let found = download(
         backup,
+        timeline,
         Window {
             since: Some(accepted?),
             until: None,

@@ -36,9 +36,13 @@ pub(crate) struct Shipping {
     status: StatusHandle,
     pipeline: AnyPipeline,
     local: StateDir,
+    /// The folder that has the journal.
+    reader_dir: StateDir,
     judge: Arc<Mutex<Option<Judge>>>,
     /// Set if the pipeline reads a promoted primary that has no replica.
     sites: Option<ClusterSites>,
+    /// The last report of damage on which the shipper has begun anew.
+    healed: Option<Timestamp>,
     timing: Timing,
 }
 
@@ -70,7 +74,9 @@ impl Shipping {
             status: status.clone(),
             pipeline: pipeline.clone(),
             local: StateDir::new(&config.state_dir, &pipeline.name),
+            reader_dir: StateDir::new(&config.state_dir, &pipeline.reader),
             judge: Arc::default(),
+            healed: None,
             sites,
             timing: config.timing,
         })))
@@ -156,9 +162,10 @@ impl Shipping {
 
     /// Ships once, and publishes the result. Returns false while there is no snapshot to begin with.
     async fn round(&mut self, complete: Option<Timestamp>) -> bool {
-        if complete.is_some() {
-            self.local
-                .note_progress(|progress| progress.captured = complete);
+        let damaged = self.local.state().backup_damaged;
+        if damaged > self.healed {
+            self.shipper.begin_anew();
+            self.healed = damaged;
         }
 
         let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
@@ -203,7 +210,19 @@ impl Shipping {
             // Also if the brake is off, so that an earlier hold ends.
             _ => note_brake(&status.get(), brake),
         };
-        let shipped = self.shipper.ship(complete, &files, decide).await;
+        let pauses = self
+            .reader_dir
+            .observed(self.pipeline.direction.timeline)
+            .pauses;
+        let shipped = self.shipper.ship(complete, &pauses, &files, decide).await;
+        if damaged.is_some() && matches!(shipped, Ok(Some(_))) {
+            self.local.note(|state| {
+                state
+                    .backup_damaged
+                    .take_if(|found| Some(*found) == damaged);
+            });
+        }
+
         let errors = [
             unopened.as_ref(),
             shipped.as_ref().err(),

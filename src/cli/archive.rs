@@ -11,10 +11,11 @@ use jiff::Timestamp;
 use tempfile::TempDir;
 
 use crate::backup::{configured, read};
-use crate::cli::args::{ArchiveArgs, Target};
+use crate::cli::args::{ArchiveArgs, Target, TimelineArg};
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
+use crate::pitr::resolver::BackupHistory;
 
 /// What the options of such a command name.
 pub(super) struct Archive {
@@ -101,6 +102,19 @@ impl Archive {
             .pop()
             .and_then(|pipeline| pipeline.backup)
             .map(|backup| self.unlocked(backup)))
+    }
+
+    /// Opens that backup as a history.
+    pub(super) async fn backup_history(
+        &self,
+        timeline: TimelineArg,
+    ) -> Result<Option<BackupHistory>> {
+        let Some(backup) = self.backup()? else {
+            return Ok(None);
+        };
+        BackupHistory::open(&self.config, backup, timeline.chosen)
+            .await
+            .map(Some)
     }
 
     fn unlocked(&self, backup: Backup) -> Backup {

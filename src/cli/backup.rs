@@ -5,33 +5,40 @@ use std::time::Instant;
 use driftless_core::error::Result;
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{Report, Repository, SnapshotInfo};
+use jiff::Timestamp;
 use serde_json::json;
 
 use crate::Replicator;
 use crate::backup::{self, BackedUp};
-use crate::cli::archive::Archive;
+use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Backup, BackupCommand};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach, size};
 use crate::cli::{block_on, load};
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
-    let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify(args))) = &options.command
+    let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify { archive: args, .. })) =
+        &options.command
     else {
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
             printer,
         )));
     };
-    let backups = Archive::load(args, load)?.backups()?;
+    let archive = Archive::load(args, load)?;
     block_on(async {
         let mut is_sound = true;
-        for backup in backups {
+        for backup in archive.backups()? {
             let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
             match command {
                 BackupCommand::Ls(_) => waiting(what, Box::pin(list(&repository, printer))).await?,
-                BackupCommand::Verify(_) => {
-                    is_sound &= waiting(what, Box::pin(verify(&repository, printer))).await?
+                BackupCommand::Verify { since, .. } => {
+                    let since = since.as_deref().map(str::parse).transpose()?;
+                    let since = window(since.as_ref(), None)?.since;
+                    if !waiting(what, Box::pin(verify(&repository, since, printer))).await? {
+                        backup::report_damage(&archive.config, &backup);
+                        is_sound = false;
+                    }
                 }
             }
         }
@@ -103,8 +110,12 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
     printer.either(&value, &text)
 }
 
-async fn verify(repository: &Repository, printer: Printer) -> Result<bool> {
-    let report = repository.verify().await?;
+async fn verify(
+    repository: &Repository,
+    since: Option<Timestamp>,
+    printer: Printer,
+) -> Result<bool> {
+    let report = repository.verify(since).await?;
     let Report {
         entries,
         snapshots,
@@ -119,7 +130,9 @@ async fn verify(repository: &Repository, printer: Printer) -> Result<bool> {
         .collect();
     text.extend(damage.iter().map(|what| line(format!("error: {what}"))));
     let verdict = match (damage.is_empty(), decrypted) {
-        (false, _) => "DAMAGED (`driftless backup` adds a whole snapshot)",
+        (false, _) => {
+            "DAMAGED (`driftless backup` adds a whole snapshot, and `--since` skips older damage)"
+        }
         (true, true) => "sound",
         (true, false) => "complete (`--identity` also checks the contents)",
     };

@@ -10,13 +10,14 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Hold, Layout, commit_time};
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Download;
+use driftless_lifecycle::{TimelineName, TimelineTree};
 use driftless_teleport::cluster::read_authorities;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::Permissions;
-use crate::backup::{files, read};
+use crate::backup::files;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Replay, Restore};
 use crate::cli::exit::Exit;
@@ -28,6 +29,7 @@ use crate::pipeline::outcome::{PlannedChanges, Replayed, Restored};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
+use crate::pitr::resolver::{DefaultPoint, JournalHistory, prove_in_journal};
 use crate::pitr::restore;
 use crate::registry::codec;
 
@@ -39,15 +41,16 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
         force: options.force,
         test_cluster: options.test_cluster,
     };
-    let download = match archive.backup()? {
-        Some(backup) => Some(
-            read::download(
-                &backup,
-                window(Some(&wanted.since), wanted.until.as_ref())?,
-                false,
+    let chosen = options.timeline.chosen;
+    let download = match archive.backup_history(options.timeline).await? {
+        Some(history) => {
+            stay_on_timeline(&history.timelines, &wanted)?;
+            Some(
+                history
+                    .download(window(Some(&wanted.since), wanted.until.as_ref())?)
+                    .await?,
             )
-            .await?,
-        ),
+        }
         None => None,
     };
     if let Some(next) = download.as_ref().and_then(|download| download.continues) {
@@ -59,9 +62,28 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
         &archive,
         download,
         options.to.as_deref(),
+        chosen,
         wanted.since.time(),
         options.test_cluster,
-    )?;
+    )
+    .await?;
+    for (source, _) in histories
+        .iter()
+        .filter(|(source, _)| source.backup.is_none())
+    {
+        let history = JournalHistory::open(&archive.config, &source.reader, chosen)?;
+        stay_on_timeline(&history.timelines, &wanted)?;
+        if let Some(until) = wanted.until.as_ref().and_then(Bound::time) {
+            Box::pin(prove_in_journal(
+                &archive.config,
+                &source.reader,
+                &source.log,
+                until,
+            ))
+            .await?;
+        }
+    }
+
     let (config, logs) = aim(&archive, histories)?;
     let config = if options.test_cluster {
         test_cluster::configure(config, options.pseudonyms.as_deref())?
@@ -100,22 +122,37 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
     .await
 }
 
+/// Fails if a replay would have to cross a fork. No change leads from one timeline to the next.
+fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<()> {
+    let span = timelines.span_at(wanted.since.time())?;
+    let Some((timeline, end)) = span.timeline.zip(span.until) else {
+        return Ok(());
+    };
+    match wanted.until {
+        Some(Bound::Position(..)) => Ok(()),
+        Some(Bound::Time(until)) if until <= end.as_microsecond() => Ok(()),
+        _ => Err(Error::config(format!(
+            "cannot replay past {end}, where the cluster has left that timeline; give an earlier `--until`, \
+             or replay all of it with `--timeline {}`",
+            timelines.name(timeline)
+        ))),
+    }
+}
+
 pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
     let (mut at, download) = match (
         options.at.as_deref().map(str::parse).transpose()?,
-        archive.backup()?,
+        archive.backup_history(options.timeline).await?,
     ) {
         (at, None) => (at.unwrap_or(Bound::End), None),
-        (Some(at), Some(backup)) => {
-            let download = read::download(&backup, window(Some(&at), Some(&at))?, false).await?;
+        (Some(at), Some(history)) => {
+            let download = history.download(window(Some(&at), Some(&at))?).await?;
             (at, Some(download))
         }
-        (None, Some(backup)) => {
-            let (download, hold) = read::download_good(&backup).await?;
-            (
-                before_damage(hold, download.last.complete, printer)?,
-                Some(download),
-            )
+        (None, Some(history)) => {
+            let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
+            report_hold(hold.as_ref(), download.last.complete, printer)?;
+            (Bound::from(at), Some(download))
         }
     };
     if let Some(download) = &download {
@@ -134,13 +171,20 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
     }
     let stop = signals::listen()?;
     let mut copies = Vec::new();
-    for (source, dst) in histories(&archive, download, options.to.as_deref(), at.time(), false)? {
+    for (source, dst) in histories(
+        &archive,
+        download,
+        options.to.as_deref(),
+        options.timeline.chosen,
+        at.time(),
+        false,
+    )
+    .await?
+    {
         if options.at.is_none() && source.backup.is_none() {
-            at = before_damage(
-                source.unaccepted_damage(&archive.config).await?,
-                None,
-                printer,
-            )?;
+            let hold = source.unaccepted_damage(&archive.config).await?;
+            report_hold(hold.as_ref(), None, printer)?;
+            at = Bound::from(hold.and_then(|hold| hold.before));
         }
 
         let is_named = matches!(options.to.as_deref(), Some("src" | "dst"));
@@ -210,14 +254,10 @@ pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printe
     .await
 }
 
-/// Returns the moment that a restore chooses by itself, and says so if that is before the `hold`'s damage.
-fn before_damage(
-    hold: Option<Hold>,
-    complete: Option<Timestamp>,
-    printer: Printer,
-) -> Result<Bound> {
+/// Says that a restore stops before the damage of `hold`, if there is one.
+fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printer) -> Result<()> {
     let Some(hold) = hold else {
-        return Ok(Bound::End);
+        return Ok(());
     };
     let text = format!(
         "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
@@ -225,10 +265,7 @@ fn before_damage(
         hold.damage,
         hold.before.or(complete).unwrap_or(hold.since)
     );
-    printer.event("held", &hold, &line(text))?;
-    Ok(hold
-        .before
-        .map_or(Bound::End, |at| Bound::Time(at.as_microsecond())))
+    printer.event("held", hold, &line(text))
 }
 
 fn restore_files(download: &Download, folder: Option<&Path>, printer: Printer) -> Result<()> {
@@ -281,10 +318,11 @@ type Logs = BTreeMap<String, Log>;
 type Histories = Vec<(RestoreSource, Arc<dyn Settings>)>;
 
 /// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
-fn histories(
+async fn histories(
     archive: &Archive,
     download: Option<Arc<Download>>,
     to: Option<&str>,
+    chosen: Option<TimelineName>,
     time: Option<Timestamp>,
     test_cluster: bool,
 ) -> Result<Histories> {
@@ -303,6 +341,7 @@ fn histories(
                 reader,
                 log,
                 backup: archive.backup()?,
+                chosen,
             },
             dst,
         )]);
@@ -313,11 +352,15 @@ fn histories(
     } else {
         config.sources().collect()
     };
-    let open = |written: AnyPipeline| {
+    let mut histories = Vec::new();
+    for written in sources.into_iter().filter(is_wanted) {
         let dst = destination(&written, to, config.timing)?;
-        Ok((RestoreSource::journal(config, &written, time)?, dst))
-    };
-    sources.into_iter().filter(is_wanted).map(open).collect()
+        histories.push((
+            RestoreSource::journal(config, &written, chosen, time).await?,
+            dst,
+        ));
+    }
+    Ok(histories)
 }
 
 /// Returns the pipelines that write `histories` to their destinations.

@@ -4,6 +4,7 @@
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_journal::backup::Window;
+use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
@@ -18,25 +19,12 @@ use crate::commands::history::show::{Deletion, Shown};
 use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
-use crate::pitr::journal::{Bound, journaled_readers};
-use crate::recovery::direction;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::time_range;
+use crate::pitr::resolver::{BackupHistory, JournalHistory};
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {
     Archive::load(args, |target| require_rows(super::load(target)?))
-}
-
-/// Opens the journals of one source, for the readers that `choose` names: one, or one for each partition of a topic.
-fn journals(
-    archive: &Archive,
-    choose: impl Fn(&AnyPipeline) -> Vec<AnyPipeline>,
-) -> Result<Vec<(AnyPipeline, Log)>> {
-    let open = |reader| Log::history_of(&archive.config, &reader).map(|log| (reader, log));
-    archive
-        .one_source()?
-        .iter()
-        .flat_map(choose)
-        .map(open)
-        .collect()
 }
 
 fn with_day_before(window: Window) -> Window {
@@ -60,61 +48,168 @@ fn when(time: Option<Timestamp>) -> String {
 
 pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
     let archive = load(&options.archive)?;
-    let query = Query {
+    let mut query = Query {
         what: options.what.as_deref(),
         since: bound(options.since.as_ref())?,
         until: bound(options.until.as_ref())?,
         diff: options.diff,
         with_secrets: options.with_secrets,
     };
-    let mut print = |entry: Entry<'_>| {
-        write(&if printer.json {
-            json_line(&entry)
-        } else {
-            entry_text(&entry)
-        })
-    };
-    let mut list = |(pipeline, log): (AnyPipeline, Log)| {
-        let summary = history::history(&log, &*pipeline.src, &query, &mut print)?;
-        printer.event(
-            "done",
-            &summary,
-            &summary_text(&summary, log.download.is_some()),
-        )
-    };
-    let Some(backup) = archive.backup()? else {
-        let [since, until] =
-            [&query.since, &query.until].map(|bound| bound.as_ref().and_then(Bound::time));
-        return journals(&archive, |written| {
-            journaled_readers(&archive.config, written, since, until)
-        })?
-        .into_iter()
-        .try_for_each(list)
-        .map(|()| Exit::Done);
-    };
-    let mut window = window(query.since.as_ref(), query.until.as_ref())?;
-    if window.since.is_none() {
-        tracing::info!("reading the last day of the backup; `--since` goes further back");
-        window = with_day_before(window);
-    }
+
     block_on(async {
-        loop {
-            let download = read::download(&backup, window, true).await.map_err(|error| match error.fault() {
-                Fault::Corrupt => {
-                    error.with("for `history`, give that time as `--until`, or a later snapshot's as `--since`")
-                }
-                _ => error,
-            })?;
-            let next = download.continues.filter(|next| Some(*next) > window.since);
-            list(archive.reader_of(download)?)?;
-            let Some(next) = next else {
-                return Ok(Exit::Done);
-            };
-            tracing::warn!(
-                "the backup goes on with a snapshot of {next}; changes before that may be missing"
-            );
-            window.since = Some(next);
+        let Some(history) = archive.backup_history(options.timeline).await? else {
+            for written in archive.one_source()? {
+                let history =
+                    JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
+                let of_journal = async |span: &TimelineSpan, mut query: Query<'_>| {
+                    let (reader, log) = history.of_span(span)?;
+                    // The capture of a topic has one journal for all timelines.
+                    if Some(reader.direction.timeline) != span.timeline
+                        && query.overlaps(None, span.from)
+                    {
+                        query.since = Some(Bound::from(span.from));
+                    }
+                    report_late_start(span.from, &log, &query, printer)?;
+                    list(&reader, &log, &query, printer)
+                };
+                list_ancestry(&history.timelines, &query, printer, of_journal).await?;
+            }
+            return Ok(Exit::Done);
+        };
+
+        let wanted = window(query.since.as_ref(), query.until.as_ref())?;
+        if wanted.since.is_none() {
+            tracing::info!("reading the last day of the backup; `--since` goes further back");
+            query.since = Some(Bound::from(with_day_before(wanted).since));
         }
+        let of_backup = async |span: &TimelineSpan, query: Query<'_>| {
+            list_backup(&archive, &history, span, &query, printer).await
+        };
+        list_ancestry(&history.timelines, &query, printer, of_backup).await?;
+        Ok(Exit::Done)
+    })
+}
+
+/// Lists each span of the ancestry that reaches into the period of `query`, and the branches between them. A span
+/// that this history lacks is a gap, unless it lacks them all.
+async fn list_ancestry(
+    timelines: &TimelineTree,
+    query: &Query<'_>,
+    printer: Printer,
+    list_span: impl AsyncFn(&TimelineSpan, Query<'_>) -> Result<()>,
+) -> Result<()> {
+    let spans = timelines.ancestry()?;
+    let mut has_listed = false;
+    let mut lack = None;
+
+    for span in &spans {
+        if query.overlaps(span.from, span.until) {
+            match list_span(span, query.ending_with(span)).await {
+                Ok(()) => has_listed = true,
+                Err(error) if error.fault() == Fault::Config && spans.len() > 1 => {
+                    let why = &error.to_string();
+                    print_entry(
+                        &Entry::Gap {
+                            from: span.from,
+                            time: span.until,
+                            why,
+                        },
+                        printer,
+                    )?;
+                    lack = Some(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+
+        if let (Some(from), Some(time)) = (span.until, span.abandoned_until)
+            && query.overlaps(Some(from), Some(time))
+        {
+            let timeline = timelines
+                .newest_at(time - jiff::SignedDuration::from_nanos(1))
+                .to_string();
+            print_entry(
+                &Entry::Branch {
+                    from,
+                    time,
+                    timeline,
+                },
+                printer,
+            )?;
+        }
+    }
+    lack.filter(|_| !has_listed).map_or(Ok(()), Err)
+}
+
+/// Lists each series that a backup has of `span`.
+async fn list_backup(
+    archive: &Archive,
+    history: &BackupHistory,
+    span: &TimelineSpan,
+    query: &Query<'_>,
+    printer: Printer,
+) -> Result<()> {
+    const REMEDY: &str =
+        "for `history`, give that time as `--until`, or a later snapshot's as `--since`";
+
+    let mut window = window(query.since.as_ref(), query.until.as_ref())?;
+    window.since = window.since.max(span.from);
+    let mut began = span.from;
+    loop {
+        let download = match read::download(&history.backup, span.timeline, window, true).await {
+            Err(error) if error.fault() == Fault::Corrupt => return Err(error.with(REMEDY)),
+            download => download?,
+        };
+        let next = download.continues.filter(|next| Some(*next) > window.since);
+        let (reader, log) = archive.reader_of(download)?;
+        report_late_start(began.take(), &log, query, printer)?;
+        list(&reader, &log, query, printer)?;
+
+        let Some(next) = next else {
+            return Ok(());
+        };
+        tracing::warn!(
+            "the backup goes on with a snapshot of {next}; changes before that may be missing"
+        );
+        window.since = Some(next);
+    }
+}
+
+/// Prints the gap between the moment at which a timeline `began` and the beginning of its history.
+fn report_late_start(
+    began: Option<Timestamp>,
+    log: &Log,
+    query: &Query<'_>,
+    printer: Printer,
+) -> Result<()> {
+    let (earliest, _) = time_range(&log.disk)?.unzip();
+    if began.is_some() && began < earliest && query.overlaps(began, earliest) {
+        let gap = Entry::Gap {
+            from: began,
+            time: earliest,
+            why: "the history of this timeline begins here",
+        };
+        print_entry(&gap, printer)?;
+    }
+    Ok(())
+}
+
+fn list(reader: &AnyPipeline, log: &Log, query: &Query<'_>, printer: Printer) -> Result<()> {
+    let mut print = |entry: Entry<'_>| print_entry(&entry, printer);
+    let summary = history::history(log, &*reader.src, query, &mut print)?;
+    printer.event(
+        "done",
+        &summary,
+        &summary_text(&summary, log.download.is_some()),
+    )
+}
+
+/// Returns false once nobody reads the output.
+fn print_entry(entry: &Entry<'_>, printer: Printer) -> Result<bool> {
+    write(&if printer.json {
+        json_line(entry)
+    } else {
+        entry_text(entry)
     })
 }
 
@@ -136,6 +231,13 @@ fn entry_text(entry: &Entry<'_>) -> String {
             };
             line(format!("{}  {action}  {name}", when(*time))) + &diff
         }
+        Entry::Branch {
+            from,
+            time,
+            timeline,
+        } => line(format!(
+            "{time:.0}  REWOUND  to {from}; `--timeline {timeline}` reads the abandoned changes"
+        )),
         Entry::Gap { from, time, why } => line(format!(
             "{}  GAP      changes since {} are missing: {why}",
             when(*time),
@@ -179,18 +281,23 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     let (archive, at) = (load(&options.archive)?, bound(options.at.as_ref())?);
     block_on(async {
         let find = |logs: &[_]| find(logs, at.as_ref(), options);
-        let Some(backup) = archive.backup()? else {
-            let time = at.as_ref().and_then(Bound::time);
-            let logs = journals(&archive, |written| {
-                vec![direction::reader_at(&archive.config, written, time)]
-            })?;
+        let time = at.as_ref().and_then(Bound::time);
+        let Some(history) = archive.backup_history(options.timeline).await? else {
+            let mut logs = Vec::new();
+            for written in archive.one_source()? {
+                let history =
+                    JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
+                logs.push(history.at(time).await?);
+            }
             return print_items(&find(&logs)?, options, printer);
         };
         let window = window(at.as_ref(), at.as_ref())?;
-        let mut found = find(&[archive.reader_of(read::download(&backup, window, false).await?)?])?;
+        let mut found = find(&[archive.reader_of(history.download(window).await?)?])?;
+        let timeline = history.timelines.span_at(time)?.timeline;
         if found.items.is_empty()
             && found.deleted.is_none()
-            && let Ok(day) = read::download(&backup, with_day_before(window), true).await
+            && let Ok(day) =
+                read::download(&history.backup, timeline, with_day_before(window), true).await
         {
             found.deleted = find(&[archive.reader_of(day)?])?.deleted;
         }
@@ -203,6 +310,7 @@ fn find(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show) -> Resu
     for (pipeline, log) in logs {
         let shown =
             history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
+        all.is_single |= shown.is_single;
         all.items.extend(shown.items);
         all.deleted = all
             .deleted
@@ -216,10 +324,12 @@ fn find(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show) -> Resu
 
 fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
     if all.items.is_empty() {
-        return Err(Error::config(absence(all, &options.archive)));
+        return Err(Error::config(absence(all, options)));
     }
-    if all.is_partial {
-        tracing::warn!("{NO_SNAPSHOT}, so only items that have changed are known");
+    if all.is_partial && !all.is_single {
+        return Err(Error::config(format!(
+            "cannot show all of them: {NO_SNAPSHOT}; name one that `driftless history` lists"
+        )));
     }
     for (name, value) in &all.items {
         match options.what.starts_with('/') && !printer.json {
@@ -236,14 +346,13 @@ fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(
-    shown: &Shown,
-    ArchiveArgs {
+fn absence(shown: &Shown, options: &Show) -> String {
+    let ArchiveArgs {
         target,
         from,
         identity,
-    }: &ArchiveArgs,
-) -> String {
+    } = &options.archive;
+    let timeline = options.timeline.chosen.map(|name| name.to_string());
     let Some(Deletion {
         name,
         time,
@@ -274,6 +383,7 @@ fn absence(
                 ("-c", config),
                 ("--from", from.as_deref()),
                 ("--identity", identity),
+                ("--timeline", timeline.as_deref()),
             ];
             let mut words = match is_unnamed {
                 true => vec!["driftless", "history", name, "--diff", "--since", &last],

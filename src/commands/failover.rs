@@ -220,14 +220,24 @@ impl Failover {
             &mut done,
         ))
         .await?;
-        self.promote_objects(false)
-            .await
-            .iter()
-            .try_for_each(done)?;
+
+        let (receipts, ()) = tokio::join!(self.promote_objects(false), self.announce());
+        receipts.iter().try_for_each(done)?;
         Ok(Promoted {
             config: self.config,
             replicas: self.replicas,
         })
+    }
+
+    async fn announce(&self) {
+        for Replica {
+            cluster, slices, ..
+        } in &self.replicas
+        {
+            if let (Some(backup), None) = (&cluster.sites.backup, &slices[0].leader) {
+                cluster.announce_to(backup).await;
+            }
+        }
     }
 
     async fn promote_objects(&self, dry_run: bool) -> Vec<Receipt> {

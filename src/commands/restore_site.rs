@@ -16,7 +16,9 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::admit::Permissions;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Window;
-use driftless_lifecycle::{Action, Command, Fork, Refusal, Role, Site, TimelineId};
+use driftless_lifecycle::{
+    Action, Command, Fork, Refusal, Role, Site, TimelineId, TimelineName, TimelineTree,
+};
 use driftless_teleport::cluster::read_authorities;
 use driftless_teleport::rewind::Consequences;
 use jiff::Timestamp;
@@ -31,9 +33,10 @@ use crate::owner;
 use crate::pipeline::outcome::Restored;
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
-use crate::pipeline::shared::Log;
+use crate::pipeline::shared::{self, Log};
 use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
+use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup};
 use crate::pitr::restore::restore;
 use crate::recovery::direction;
 use crate::recovery::execute::release;
@@ -49,6 +52,8 @@ pub struct RestoreOptions {
     pub to: Side,
     /// The time of the state. By default the newest one before a disaster that nobody has accepted.
     pub at: Option<Timestamp>,
+    /// The timeline to read, such as an abandoned one. By default the current one.
+    pub timeline: Option<TimelineName>,
     /// Take it from the backup, which these keys decrypt, and not from the journal.
     pub identity: Option<Keyring>,
     /// A site that is not empty needs [`Permissions::force`], and a primary also [`Permissions::servers_stopped`].
@@ -76,20 +81,26 @@ pub(crate) struct RestoreSource {
     pub log: Log,
     /// Set if it was downloaded.
     pub backup: Option<Backup>,
+    /// The timeline that the operator has named.
+    pub chosen: Option<TimelineName>,
 }
 
 impl RestoreSource {
-    /// Opens the journal of the `written` pipeline for the timeline that was current at `time`.
-    pub(crate) fn journal(
+    /// Opens the journal of the `written` pipeline that proves `time`.
+    pub(crate) async fn journal(
         config: &Config,
         written: &AnyPipeline,
+        chosen: Option<TimelineName>,
         time: Option<Timestamp>,
     ) -> Result<Self> {
-        let reader = direction::reader_at(config, written, time);
+        let (reader, log) = JournalHistory::open(config, written, chosen)?
+            .at(time)
+            .await?;
         Ok(Self {
-            log: Log::history_of(config, &reader)?,
             reader,
+            log,
             backup: None,
+            chosen,
         })
     }
 
@@ -145,15 +156,16 @@ pub(crate) async fn restore_cluster(
     };
     let origin = written.origin_of(pipeline).unwrap_or(pipeline).to_any();
 
-    let (source, hold) = match options.identity {
+    let (source, default) = match options.identity {
         None => {
-            let source = RestoreSource::journal(written, &origin, options.at)?;
+            let source =
+                RestoreSource::journal(written, &origin, options.timeline, options.at).await?;
             let hold = if options.at.is_none() {
                 source.unaccepted_damage(written).await?
             } else {
                 None
             };
-            (source, hold)
+            (source, hold.and_then(|hold| hold.before))
         }
         Some(keys) => {
             let backup = Backup {
@@ -163,20 +175,13 @@ pub(crate) async fn restore_cluster(
                     .clone()
                     .ok_or_else(|| Error::config("cannot restore: the pipeline has no `backup`"))?
             };
-            let (download, hold) = match options.at {
-                None => read::download_good(&backup).await?,
-                at => (
-                    read::download(
-                        &backup,
-                        Window {
-                            since: at,
-                            until: at,
-                        },
-                        false,
-                    )
-                    .await?,
-                    None,
-                ),
+            let history = BackupHistory::open(written, backup, options.timeline).await?;
+            let (download, default) = match options.at {
+                Some(at) => (history.download(Window::at(at)).await?, None),
+                None => {
+                    let point = Box::pin(history.default_point()).await?;
+                    (point.download, point.at)
+                }
             };
             let reader = Pipeline {
                 src: read::source(&download.last.origin, None)?,
@@ -186,16 +191,14 @@ pub(crate) async fn restore_cluster(
                 RestoreSource {
                     reader,
                     log: download.into(),
-                    backup: Some(backup),
+                    backup: Some(history.backup),
+                    chosen: options.timeline,
                 },
-                hold,
+                default,
             )
         }
     };
-    let at = options
-        .at
-        .or(hold.and_then(|hold| hold.before))
-        .map_or(Bound::End, |at| Bound::Time(at.as_microsecond()));
+    let at = Bound::from(options.at.or(default));
 
     let dst = if options.to == Side::Source {
         &origin.src
@@ -324,6 +327,11 @@ impl<'c> SiteRestore<'c> {
         let mut view = sites.observe().await;
         view.insist_on(*to).await;
         view.require_answer(*to)?;
+        // The sites may know of a rewind that this machine and the backup have missed.
+        if let (Some(time), None) = (at.time(), source.chosen) {
+            TimelineTree::new(std::slice::from_ref(view.topology.timeline()), None)?
+                .span_at(Some(time))?;
+        }
 
         let busy =
             || Error::transient("another restore of this cluster is running on this machine");
@@ -347,7 +355,9 @@ impl<'c> SiteRestore<'c> {
         let restored = match Box::pin(reading).await {
             Ok(Some(restored)) => restored,
             Ok(None) => return Ok(None),
-            Err(error) if source.backup.is_none() => return Err(self.offer_backup(error)),
+            Err(error) if source.backup.is_none() => {
+                return Err(offer_backup(error, &source.reader));
+            }
             Err(error) => return Err(error),
         };
         if source.backup.is_none() {
@@ -418,6 +428,11 @@ impl<'c> SiteRestore<'c> {
             }
         }
 
+        // Only the file has all recipients.
+        if let Some(backup) = &source.reader.backup {
+            view.announce_to(backup).await;
+        }
+
         Ok(Some(RestoredSite {
             restored,
             primary: route.sink.place,
@@ -469,13 +484,13 @@ impl<'c> SiteRestore<'c> {
         at: &Bound,
         has_later: bool,
     ) -> Result<()> {
-        let refusal = |why: String| Err(self.offer_backup(self.refusal(why)));
-        let local = &self.sites.state_dir;
+        let refusal = |why: String| Err(offer_backup(self.refusal(why), &source.reader));
+
         let timeline = view.topology.timeline();
 
         if source.timeline() != timeline.id() {
             let is_wanted = |fork: &Fork| at.time().is_none_or(|at| at >= fork.began);
-            if !timeline.fork().is_some_and(is_wanted) {
+            if source.chosen.is_some() || !timeline.fork().is_some_and(is_wanted) {
                 return Ok(());
             }
 
@@ -488,7 +503,8 @@ impl<'c> SiteRestore<'c> {
                     .map_or("the one that ran driftless since", Owner::host)
             ));
         }
-        if has_later {
+        // The resolver has proven a time.
+        if has_later || at.time().is_some() {
             return Ok(());
         }
 
@@ -501,7 +517,8 @@ impl<'c> SiteRestore<'c> {
 
         // A lost site names no capturer.
         if let Some(complete) = view.current_backup().and_then(|entry| entry.complete)
-            && Some(complete) > local.progress().captured
+            && Some(complete.as_microsecond())
+                > shared::observed(self.config, &source.reader).complete
         {
             return refusal(format!(
                 "this journal has ended, and the backup goes on until {complete:.0}; \
@@ -518,15 +535,6 @@ impl<'c> SiteRestore<'c> {
             return refusal(why.to_owned());
         }
         Ok(())
-    }
-
-    /// Adds to an `error` about the journal that there is a backup, if there is one.
-    fn offer_backup(&self, error: Error) -> Error {
-        if self.sites.backup.is_some() {
-            error.with("or read the backup with `--identity FILE`")
-        } else {
-            error
-        }
     }
 
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.

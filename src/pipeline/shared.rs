@@ -13,7 +13,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
 use driftless_journal::backup::Download;
-use driftless_journal::relay::{Ack, Relay, RelaySettings, Snapshots, blocking};
+use driftless_journal::relay::{
+    Ack, Observation, OnObserved, Relay, RelaySettings, Snapshots, blocking,
+};
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
 };
@@ -22,11 +24,28 @@ use driftless_teleport::filter::classes;
 use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Destination, Pipeline};
 use crate::pipeline::route::Followed;
-use crate::state_dir::StateDir;
+use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Returns the folder of a pipeline's journal.
 pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> PathBuf {
     StateDir::new(&config.state_dir, &pipeline.reader).journal(pipeline.direction.timeline)
+}
+
+/// Returns what the writer of a pipeline's journal has seen of the source.
+pub(crate) fn observed(config: &Config, pipeline: &Pipeline<impl Destination>) -> ObservedPeriods {
+    StateDir::new(&config.state_dir, &pipeline.reader).observed(pipeline.direction.timeline)
+}
+
+/// Returns the function that records it.
+fn on_observed(config: &Config, pipeline: &Pipeline<impl Destination>) -> OnObserved {
+    let local = StateDir::new(&config.state_dir, &pipeline.reader);
+    let timeline = pipeline.direction.timeline;
+    let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
+
+    Arc::new(move |mut observation: Observation| {
+        observation.ends_pause &= lacks_commit_times;
+        local.save_observed(timeline, observation);
+    })
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
@@ -110,6 +129,7 @@ pub(crate) fn reader(
             is_vital,
         }),
         isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
+        on_observed: Some(on_observed(config, pipeline)),
         now: wall_clock,
         periods: config.timing.periods,
     };
@@ -212,7 +232,7 @@ impl Log {
         )))
     }
 
-    /// Returns the time up to which a backup has every change. A journal records no such time.
+    /// Returns the time up to which a backup has every change. For a journal, see [`observed`].
     pub(crate) fn complete(&self) -> Option<Micros> {
         Some(self.download.as_ref()?.last.complete?.as_microsecond())
     }

@@ -111,6 +111,13 @@ impl Bound {
     }
 }
 
+/// A time, or else the end.
+impl From<Option<jiff::Timestamp>> for Bound {
+    fn from(time: Option<jiff::Timestamp>) -> Self {
+        time.map_or(Self::End, |time| Self::Time(time.as_microsecond()))
+    }
+}
+
 /// Writes the bound in the form that `from_str` reads.
 impl std::fmt::Display for Bound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -162,36 +169,17 @@ impl Bound {
     }
 }
 
-/// Returns the readers whose journals this machine has of a `written` pipeline, one for each
-/// timeline that reaches into a period, the oldest first. Without any, that of the newest timeline.
-pub(crate) fn journaled_readers(
-    config: &Config,
-    written: &AnyPipeline,
-    since: Option<jiff::Timestamp>,
-    until: Option<jiff::Timestamp>,
-) -> Vec<AnyPipeline> {
-    let all = direction::readers_by_timeline(config, written);
-    let first = all
-        .iter()
-        .rposition(|(began, _)| Some(*began) <= since)
-        .unwrap_or(0);
-
-    let mut folders = BTreeSet::new();
-    let within = all
-        .into_iter()
-        .skip(first)
-        .filter(|(began, _)| until.is_none_or(|until| *began <= until));
-    let mut readers: Vec<_> = within
+/// Returns the readers whose journals this machine has of a `written` pipeline, the oldest timeline
+/// first. Without any, that of the newest timeline.
+fn journaled_readers(config: &Config, written: &AnyPipeline) -> Vec<AnyPipeline> {
+    let all = direction::readers_by_timeline(config, written).into_iter();
+    let (mut present, mut absent): (Vec<_>, Vec<_>) = all
         .map(|(_, reader)| reader)
-        .filter(|reader| {
-            let folder = shared::folder(config, reader);
-            folder.is_dir() && folders.insert(folder)
-        })
-        .collect();
-    if readers.is_empty() {
-        readers.push(direction::reader_at(config, written, until));
+        .partition(|reader| shared::folder(config, reader).is_dir());
+    if present.is_empty() {
+        present.extend(absent.pop());
     }
-    readers
+    present
 }
 
 /// Returns the journals of the configured pipelines, each once. Skips pipelines without a journal, unless the user
@@ -207,7 +195,7 @@ pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
         .sources()
         .filter(|pipeline| named || !any || pipeline.is_journaled())
     {
-        for reader in journaled_readers(config, &pipeline, None, None) {
+        for reader in journaled_readers(config, &pipeline) {
             let log = Log::of(config, &reader)?;
             if seen.insert(log.folder.clone()) {
                 found.push(log);

@@ -3,5 +3,6 @@
 pub(crate) mod journal;
 pub(crate) mod past;
 pub(crate) mod replay;
+pub(crate) mod resolver;
 pub(crate) mod restore;
 mod test_cluster;

@@ -47,16 +47,6 @@ pub(crate) async fn restore(
         Some(covers) => (covers, false),
         None => (find(&work, at, request).await?, true),
     };
-    let is_proven = match at {
-        Bound::Time(time) => Some(*time) <= log.complete(),
-        at => matches!(at, Bound::End),
-    };
-    if !covers.later && !is_proven {
-        tracing::warn!(
-            %at,
-            "the journal may end before the requested time, so the restored state may lack the last changes"
-        );
-    }
     let Opened {
         found,
         snapshot,

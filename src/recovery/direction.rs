@@ -8,7 +8,6 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Slice;
 use driftless_lifecycle::{Direction, PrimaryClaim, Site, Timeline};
 use driftless_teleport::filter::classes::Class;
-use jiff::Timestamp;
 
 use crate::config::{AnyPipeline, Config, Lanes, ObjectPipeline, Pipeline, Rules, Snapshot};
 use crate::recovery::sites::ClusterSites;
@@ -180,12 +179,12 @@ pub(crate) fn timeline_read(
 }
 
 /// Returns the reader of each timeline that this machine has seen of a `written` pipeline, the
-/// oldest first, with the time at which that began.
+/// oldest first.
 pub(crate) fn readers_by_timeline(
     written: &Config,
     pipeline: &AnyPipeline,
-) -> Vec<(Timestamp, AnyPipeline)> {
-    let mut all = vec![(Timestamp::MIN, pipeline.clone())];
+) -> Vec<(Timeline, AnyPipeline)> {
+    let mut all = vec![(Timeline::INITIAL, pipeline.clone())];
     let Some(replica) = written.replica_of(pipeline) else {
         return all;
     };
@@ -194,9 +193,9 @@ pub(crate) fn readers_by_timeline(
     };
 
     for PrimaryClaim { timeline, primary } in sites.cached_timelines() {
-        let Some(fork) = timeline.fork() else {
+        if timeline.fork().is_none() {
             continue;
-        };
+        }
         // A replica of a replica reads `src`, wherever the primary is.
         let source = sites.pair.find(&primary).unwrap_or(Site::Src);
         let direction = Direction {
@@ -213,20 +212,9 @@ pub(crate) fn readers_by_timeline(
             },
             Site::Dst => reader_of(written, replica, direction),
         };
-        all.push((fork.began, reader));
+        all.push((timeline, reader));
     }
     all
-}
-
-/// Returns the reader of the timeline that was current at `time`; by default, of the newest one.
-pub(crate) fn reader_at(
-    written: &Config,
-    pipeline: &AnyPipeline,
-    time: Option<Timestamp>,
-) -> AnyPipeline {
-    let mut all = readers_by_timeline(written, pipeline).into_iter();
-    let current = all.rfind(|(began, _)| time.is_none_or(|time| *began <= time));
-    current.map_or_else(|| pipeline.clone(), |(_, reader)| reader)
 }
 
 /// Fails if a pipeline of `cluster` in the `written` file must not run from `dst` to `src`.

@@ -225,7 +225,7 @@ impl ClusterSites {
     /// Returns the backup's newest entry. No command fails for a bucket.
     async fn ask_backup(&self) -> Option<Entry> {
         let repository = self.backup.as_ref()?.open().ok()?;
-        let newest = tokio::time::timeout(self.timing.limits.answer, Box::pin(repository.newest()));
+        let newest = tokio::time::timeout(self.timing.limits.answer, Box::pin(repository.head()));
         newest.await.ok()?.ok()?
     }
 
@@ -238,11 +238,7 @@ impl ClusterSites {
     fn view(&self, answers: BySite<SiteAnswer>, backup: Option<Entry>) -> ClusterView {
         let mut witnesses = self.cached_timelines();
         let recalled = witnesses.iter().map(|claim| claim.timeline.id()).collect();
-        witnesses.extend(
-            backup
-                .as_ref()
-                .and_then(|entry| entry.origin.timeline.as_deref().cloned()),
-        );
+        witnesses.extend(backup.iter().flat_map(Entry::claims).cloned());
 
         let readings = BySite::from_fn(|site| answers[site].reading.clone());
         let topology = resolve(Observation {

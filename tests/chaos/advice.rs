@@ -37,9 +37,14 @@ impl Goal {
                 "--identity",
                 "--force",
             ],
-            (Self::Restore, "restore") if line.contains("--to ") => {
-                &["--to", "--at", "--identity", "--force", "--servers-stopped"]
-            }
+            (Self::Restore, "restore") if line.contains("--to ") => &[
+                "--to",
+                "--at",
+                "--timeline",
+                "--identity",
+                "--force",
+                "--servers-stopped",
+            ],
             _ => return false,
         };
         let is_placeholder = |word: &str| word.chars().all(|letter| letter.is_ascii_uppercase());

@@ -6,6 +6,7 @@ use driftless_testkit::program::{Running, Site};
 use driftless_testkit::teleport::{Item, SqliteDb, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
+use crate::history::proven_now;
 use crate::promote::assert_says;
 use crate::restore::{rfc3339, snapshots};
 
@@ -106,6 +107,7 @@ fn moments_during_and_after_short_steps_are_restored_exactly() {
         site.until_caught_up(PATIENCE);
         (offset, rfc3339(now_us()), source.dump())
     });
+    proven_now(&site);
     assert!(program.stop(PATIENCE).success());
     for (name, at, expected) in moments {
         let restored = route(&site, &source.yaml(), name);
@@ -127,8 +129,9 @@ fn snapshots_and_restores_go_on_after_a_start_a_year_ahead() {
         let program = start(&site, snapshot);
         source.put("/apps/offset", offset.as_bytes());
         site.until_caught_up(PATIENCE);
+        let at = proven_now(&site);
         assert!(program.stop(PATIENCE).success());
-        (rfc3339(now_us()), source.dump())
+        (at, source.dump())
     });
     assert_eq!(snapshots(&site).len(), 3);
     assert_says(

@@ -112,6 +112,18 @@ fn now() -> String {
     jiff::Timestamp::now().to_string()
 }
 
+/// Returns the present time, once the journal of a running process proves it.
+pub fn proven_now(site: &Site) -> String {
+    let at = now();
+    site.wait("the journal proves that time", PATIENCE, || {
+        !site
+            .run("show", &["/", "--at", &at])
+            .stderr
+            .contains("ends before")
+    });
+    at
+}
+
 fn configure(site: &Site, src: &str, snapshot_every: &str) {
     let dst = SqliteDb::at(site.folder().join("dst")).yaml();
     site.configure(&format!(

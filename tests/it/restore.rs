@@ -579,5 +579,5 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
         );
     }
     site.configure(&yaml(&one, "restored"));
-    site.done("restore", &["--at", &now]);
+    site.done("restore", &["--at", "end"]);
 }

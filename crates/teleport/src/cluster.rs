@@ -135,7 +135,7 @@ impl Contents {
                         .filter(|text| !text.is_empty())
                 };
                 self.cluster = text("cluster_name").unwrap_or_default().to_owned();
-                self.id = text("cluster_id").map(|id| Uuid::new_v5(&Uuid::nil(), id.as_bytes()));
+                self.id = text("cluster_id").map(derived_id);
             }
             None => {}
         }
@@ -331,4 +331,9 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
     all.authorities
         .sort_by(|one, other| (&one.kind, &one.cluster).cmp(&(&other.kind, &other.cluster)));
     Ok(all)
+}
+
+/// Returns the [`Contents::id`] of the cluster with this `cluster_id`.
+pub fn derived_id(cluster_id: &str) -> Uuid {
+    Uuid::new_v5(&Uuid::nil(), cluster_id.as_bytes())
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use driftless_lifecycle::TimelineName;
 
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]
@@ -16,6 +17,14 @@ pub(crate) struct ArchiveArgs {
     /// The age identity that decrypts the backup; without --from, reads the backup of the configuration
     #[arg(short, long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
+}
+
+/// Whose ancestry a command reads.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct TimelineArg {
+    /// Read this timeline, such as an abandoned one, in place of the current one
+    #[arg(id = "timeline", long = "timeline", value_name = "NUMBER")]
+    pub chosen: Option<TimelineName>,
 }
 
 /// Options of `backup`.
@@ -38,5 +47,12 @@ pub(crate) enum BackupCommand {
     /// List the snapshots, and say how far the backup reaches
     Ls(ArchiveArgs),
     /// Check every object, and with --identity its contents; exit code 4 if any is missing or damaged
-    Verify(ArchiveArgs),
+    Verify {
+        /// Which backup.
+        #[command(flatten)]
+        archive: ArchiveArgs,
+        /// Check only what restores this time and later ones, such as 7d
+        #[arg(long, value_name = "TIME")]
+        since: Option<String>,
+    },
 }

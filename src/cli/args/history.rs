@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::ArchiveArgs;
+use super::{ArchiveArgs, TimelineArg};
 
 /// Options of `history`.
 #[derive(Clone, Debug, Args)]
@@ -14,6 +14,9 @@ pub(crate) struct History {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
+    /// Which timeline.
+    #[command(flatten)]
+    pub timeline: TimelineArg,
     /// Only this resource (role/dev), kind (role), prefix of keys (/roles/), table, or row (public.accounts/42)
     pub what: Option<String>,
     /// Begin at this time, or after this position; by default where the journal begins, or a day back in a backup
@@ -39,6 +42,9 @@ pub(crate) struct Show {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
+    /// Which timeline.
+    #[command(flatten)]
+    pub timeline: TimelineArg,
     /// A resource (role/dev), kind (role), key (/roles/dev/params), table, or row (public.accounts/42)
     pub what: String,
     /// An age (1h), a date, a date and time, or a position; by default the end of the history

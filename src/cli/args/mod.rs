@@ -13,7 +13,7 @@ mod backup;
 mod failover;
 mod history;
 
-pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand};
+pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand, TimelineArg};
 pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
 pub(crate) use self::history::{History, Show};
 
@@ -395,6 +395,9 @@ pub(crate) struct Replay {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
+    /// Which timeline.
+    #[command(flatten)]
+    pub timeline: TimelineArg,
     /// Write here instead of `dst`: sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,
@@ -430,6 +433,9 @@ pub(crate) struct Restore {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
+    /// Which timeline.
+    #[command(flatten)]
+    pub timeline: TimelineArg,
     /// `src` or `dst`, which becomes the primary; or sqlite:///DIR, postgresql://…, dynamodb://TABLE?region=…, firestore://… or etcd://…
     #[arg(long, value_name = "URI")]
     pub to: Option<String>,

@@ -17,6 +17,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{Batch, Micros, Op, Position, Row, commit_time};
 use driftless_journal::past::Bound as Resolved;
 use driftless_journal::{Fetched, Note, Reader, Snapshot, snapshots};
+use driftless_lifecycle::TimelineSpan;
 use driftless_teleport::filter::classes::Class;
 use jiff::Timestamp;
 use serde::Serialize;
@@ -36,6 +37,7 @@ const FILL: usize = 256 << 10;
 const DIFF_TIME: Duration = Duration::from_secs(1);
 
 /// What `history` lists.
+#[derive(Clone)]
 pub(crate) struct Query<'a> {
     /// A kind, a resource, a table, a row, or a prefix of keys. `None` for everything but heartbeats.
     pub what: Option<&'a str>,
@@ -47,6 +49,28 @@ pub(crate) struct Query<'a> {
     pub diff: bool,
     /// Whether names and diffs may hold secrets.
     pub with_secrets: bool,
+}
+
+impl Query<'_> {
+    /// Whether the period has a moment between these two times.
+    pub(crate) fn overlaps(&self, from: Option<Timestamp>, until: Option<Timestamp>) -> bool {
+        let first = from.max(self.since.as_ref().and_then(Bound::time));
+        let ends = [until, self.until.as_ref().and_then(Bound::time)];
+        ends.into_iter().flatten().all(|end| first <= Some(end))
+    }
+
+    /// Returns this query without what follows `span`.
+    pub(crate) fn ending_with(&self, span: &TimelineSpan) -> Self {
+        let until = match (&self.until, span.until.map(Timestamp::as_microsecond)) {
+            (None | Some(Bound::End), Some(end)) => Some(Bound::Time(end)),
+            (Some(Bound::Time(own)), Some(end)) => Some(Bound::Time(end.min(*own))),
+            (own, _) => own.clone(),
+        };
+        Self {
+            until,
+            ..self.clone()
+        }
+    }
 }
 
 /// An entry of the history.
@@ -67,6 +91,12 @@ pub(crate) enum Entry<'a> {
         from: Option<Timestamp>,
         time: Option<Timestamp>,
         why: &'a str,
+    },
+    /// At `time`, the cluster went back to its state of `from`, and left the rest of `timeline` behind.
+    Branch {
+        from: Timestamp,
+        time: Timestamp,
+        timeline: String,
     },
 }
 

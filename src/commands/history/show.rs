@@ -27,6 +27,8 @@ pub(crate) struct Shown {
     pub deleted: Option<Deletion>,
     /// Whether more may have existed, because no snapshot reaches that moment.
     pub is_partial: bool,
+    /// Whether one item was named, and found.
+    pub is_single: bool,
 }
 
 /// The end of an item.
@@ -87,6 +89,11 @@ pub(crate) fn show(
             tracing::warn!("{name} has expired by now");
         }
         has_user |= items.class(row) == Some(Class::Users);
+        shown.is_single |= match &selector {
+            Selector::Name(wanted) => *wanted == name || *wanted == items.name(row, true)?,
+            Selector::Key(_) => true,
+            Selector::Prefix(_) => false,
+        };
         shown
             .items
             .push((items.name(row, with_secrets)?, items.value(row)?));

@@ -359,7 +359,7 @@ impl Replica {
         objections::check_contents(&route, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
-            Some(earlier) if earlier.is_complete => (
+            Some(earlier) => (
                 Some(earlier.at.as_microsecond()),
                 slices[0].src.traits().lacks_commit_times,
             ),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row, commit_time,
+    Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row,
 };
 use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
@@ -29,17 +29,16 @@ use crate::config::{Backup, Config, Keyring, Pipeline};
 use crate::daemon::command_lock::own;
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
-use crate::pipeline::shared::{self, Log};
+use crate::pipeline::shared::Log;
 use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
+use crate::pitr::resolver::{BackupHistory, offer_backup, prove_in_journal};
 use crate::pitr::restore::restore;
 
 /// An earlier state, ready to be written.
 pub(super) struct EarlierState {
     /// The moment that the operator has asked for.
     pub at: Timestamp,
-    /// Whether the journal has later changes, which proves that it has all earlier ones.
-    pub is_complete: bool,
     pub consequences: Consequences,
     pub warning: Option<String>,
     /// Why a cluster must not go back to this state.
@@ -75,17 +74,19 @@ impl EarlierState {
             ..route.pipeline.clone()
         };
         let log = match fill.backup.clone().zip(identity.cloned()) {
-            None => Log::history_of(config, &route.pipeline)?,
+            None => {
+                let log = Log::history_of(config, &route.pipeline)?;
+                Box::pin(prove_in_journal(config, &route.pipeline.to_any(), &log, at)).await?;
+                log
+            }
             Some((backup, keys)) => {
-                let download = read::download(
-                    &Backup { keys, ..backup },
-                    Window {
+                let history = BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
+                let download = history
+                    .download(Window {
                         since: Some(at),
                         until: None,
-                    },
-                    false,
-                )
-                .await?;
+                    })
+                    .await?;
                 fill.src = read::source(&download.last.origin, Some(&fill.src))?;
                 download.into()
             }
@@ -104,11 +105,15 @@ impl EarlierState {
             CancellationToken::new(),
         ));
         // Its log lines would read as if the replica were written.
-        let restored = waiting(
+        waiting(
             "the journal to restore that state",
             restoring.with_subscriber(NoSubscriber::default()),
         )
-        .await?
+        .await
+        .map_err(|error| match identity {
+            None => offer_backup(error, &fill.to_any()),
+            Some(_) => error,
+        })?
         .ok_or_else(Error::stopped)?;
         let record = probe::inspect(route).await?;
         // The claim would refuse it too, but only after the replica was marked as half written.
@@ -124,23 +129,6 @@ impl EarlierState {
         }
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
-        let reached = record
-            .map(|record| record.frontier().tail())
-            .unwrap_or_default();
-        let is_complete = restored.later || Some(at.as_microsecond()) <= log.complete();
-        if let (false, Some(end)) = (is_complete, log.complete().and_then(commit_time)) {
-            return Err(Error::config(format!(
-                "the backup ends earlier; use `--at {end}`"
-            )));
-        }
-        if !is_complete
-            && !shared::captured(config, &fill)?
-                .is_some_and(|end| end.covers_open_partitions(&reached))
-        {
-            return Err(Error::config(
-                "this journal ends before the replica does; use the machine that ran the pipeline at that time",
-            ));
-        }
         let scratch = scratch_route(config, &fill)?;
         let (rewind, kept, unread) = compare(
             log.clone(),
@@ -154,13 +142,10 @@ impl EarlierState {
             format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
         });
         add(&scratch, &kept).await?;
-        let unread = unread.map(|error| error.to_string()).or((!is_complete)
-            .then(|| format!("the journal has nothing after {at}, and may have stopped earlier")));
         let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
         let consequences = rewind.consequences();
         Ok(Self {
             at,
-            is_complete,
             consequences,
             warning,
             refusal,

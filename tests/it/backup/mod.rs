@@ -468,6 +468,103 @@ fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_hole_is_healed_by_a_restart_after_verify_and_in_time() {
+    for (harm, cure) in [
+        ("rm", "restart"),
+        ("truncate -s -9", "verify"),
+        ("rm", "time"),
+    ] {
+        let case = Case::new("hole", "sqlite", None, "");
+        let site = &case.site;
+        let running = case.start();
+        for key in ["/apps/one", "/apps/two"] {
+            case.source.set(key, "{}");
+            until_shipped(site);
+        }
+
+        sh(site, &format!("{harm} bucket/log/*002.*"));
+        let _running = if cure == "restart" {
+            running.kill();
+            assert_says(&case.restore(&[]).0, 1, &["missing or damaged"]);
+            case.start()
+        } else {
+            if cure == "verify" {
+                assert_says(&site.run("backup verify", &[]), 4, &["is damaged"]);
+            }
+            site.wait("a second snapshot is shipped", PATIENCE, || {
+                sh(site, "ls bucket/snapshots | wc -l") == "2"
+            });
+            running
+        };
+
+        let now = until_shipped(site);
+        case.source.assert_in(&case.restored(&[]));
+        assert_says(
+            &case.read("backup verify", &["--since", &now]),
+            0,
+            &["sound"],
+        );
+        assert_says(&case.read("backup verify", &[]), 4, &["002.jsonl"]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_status_of_a_quiet_cluster_claims_only_what_the_bucket_proves() {
+    for backend in ["sqlite", "dynamodb"] {
+        let case = Case::new("quiet_proof", backend, None, "");
+        let _running = case.start();
+        let time = |value: &Value| {
+            value["complete"]
+                .as_str()
+                .unwrap()
+                .parse::<Timestamp>()
+                .unwrap()
+        };
+
+        for _ in 0..3 {
+            until_shipped(&case.site);
+            let claimed = time(&case.site.status()["backup"]);
+            assert!(claimed <= time(&case.site.done("backup ls", &[])));
+            case.source
+                .assert_in(&case.restored(&["--at", &claimed.to_string()]));
+        }
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_time_at_which_nobody_followed_etcd_is_refused_if_anything_changed() {
+    let case = Case::new("paused", "etcd", None, "");
+    case.start().kill();
+    let quiet = Timestamp::now().to_string();
+    let running = case.start();
+    until_shipped(&case.site);
+    running.kill();
+
+    case.source.set("/roles/dev/params", r#"{"revoked":true}"#);
+    let unseen = Timestamp::now().to_string();
+    let _running = case.start();
+    until_shipped(&case.site);
+
+    for history in [&[][..], &["-i", "identity"]] {
+        let show = |at: &str| {
+            case.site
+                .run("show", &[&["role/dev", "--at", at], history].concat())
+        };
+        assert_says(&show(&quiet), 0, &["logins"]);
+
+        let refused = show(&unseen);
+        assert_says(&refused, 2, &["was not followed between"]);
+        let (_, times) = refused.stderr.split_once("between ").unwrap();
+        let words: Vec<_> = times.split([' ', ';']).collect();
+        assert_says(&show(words[0]), 0, &["logins"]);
+        assert_says(&show(words[2]), 0, &["revoked"]);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn a_killed_restore_continues_although_the_backup_has_grown() {
     let case = Case::new("resumed", "sqlite", None, "memory: 16MiB");
     case.source.put_much(5_000, "/apps/middle");

@@ -11,6 +11,7 @@ use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, pg};
 use serde_json::{Value, json};
 
+use crate::history::proven_now;
 use crate::lifecycle::outlives_promotion;
 use crate::promote::{assert_says, cluster_items, event, item, receipt};
 use crate::prove::sides::Side;
@@ -560,6 +561,7 @@ fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
     site.timing("first_verify=1s");
     let running = site.start("run", &[]);
     site.wait("the user is back", PATIENCE, || case.users() == 12);
+    let at = proven_now(site);
     running.stop(PATIENCE);
     fill(sink, &cluster_items()[..1]);
     assert_says(
@@ -567,7 +569,7 @@ fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
         2,
         &["no rotation explains it: host"],
     );
-    site.done("promote", &["--at", &case.moment()]);
+    site.done("promote", &["--at", &at]);
     source.assert_in(sink);
 }
 

@@ -148,7 +148,7 @@ fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
         );
     }
     assert!(other.dump().is_empty());
-    site.done("restore", &["--at", &rfc3339(now_us())]);
+    site.done("restore", &["--at", "end"]);
     assert_near(&replica.dump(), &other.dump(), false);
 
     site.configure(&into(&replica));

@@ -17,6 +17,8 @@ use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, assert_same, i
 use driftless_testkit::{etcd, pg};
 use serde_json::json;
 
+use crate::history::proven_now;
+
 fn item(key: &str, value: &[u8]) -> Item {
     Item {
         key: key.into(),
@@ -349,12 +351,11 @@ fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
             has("history /", "\"deleted\"", 2)
         });
     chain.capture.until_caught_up(PATIENCE);
+    let at = proven_now(&chain.applier);
     assert!(recorder.stop(PATIENCE).success(), "{}", chain.applier.log());
 
     aim(&chain.applier, "apply", &side, &chain.sink.yaml());
-    let restored = chain
-        .applier
-        .run("restore", &["--at", &jiff::Timestamp::now().to_string()]);
+    let restored = chain.applier.run("restore", &["--at", &at]);
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
     assert_same(&chain.source.dump(now_us()), &chain.sink.dump(now_us()));
 

@@ -1,5 +1,7 @@
 //! The life cycle with the real program: each transition once, and what follows the first failover.
 
+mod timelines;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -15,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::backup::until_shipped;
 use crate::brake::held;
+use crate::history::proven_now;
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
 
 const ROLES: usize = 12;
@@ -69,6 +72,10 @@ impl Installation {
             old.yaml(),
             new.yaml()
         ))
+    }
+
+    fn identity(&self) -> String {
+        self.pod.folder().join("identity").display().to_string()
     }
 
     fn bucket(&self) -> String {
@@ -270,9 +277,10 @@ fn a_disaster_that_only_the_journal_has_is_refused_too() {
     pod.wait("the journal has it", PATIENCE, || {
         crate::history::count(pod, "/roles/") >= ROLES
     });
+    let at = proven_now(pod);
     assert!(capturing.stop(PATIENCE).success());
 
-    follow_advice(pod, &["promote", "--at", &moment()], "is too late", 1);
+    follow_advice(pod, &["promote", "--at", &at], "is too late", 1);
     assert_eq!(roles(b), 0, "the operator has accepted it");
 }
 
@@ -685,6 +693,7 @@ fn a_program_backs_up_restores_and_forgets() {
     let restore = RestoreOptions {
         to: Side::Sink,
         at: None,
+        timeline: None,
         identity: Keyring::of_identities(&identity),
         permissions: Permissions::default(),
     };
@@ -723,11 +732,12 @@ fn a_source_whose_secret_is_gone_stops_neither_promote_nor_gate() {
     pod.wait("the journal has it", PATIENCE, || {
         crate::history::count(pod, "/captured") > 0
     });
+    let at = proven_now(pod);
     assert!(capturing.stop(PATIENCE).success());
 
     std::fs::remove_file(&secret).unwrap();
     assert_eq!(pod.run("promote", &[]).code, Some(2));
-    pod.done("promote", &["--at", &moment(), "--dry-run"]);
+    pod.done("promote", &["--at", &at, "--dry-run"]);
     assert_eq!(pod.done("promote", &["--source-lost"])["source"], "silent");
     assert!(has(b, "/captured"));
     assert_says(&pod.run("gate", &[]), 0, &["open (unconfirmed)"]);

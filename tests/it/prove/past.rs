@@ -14,6 +14,7 @@ use driftless_testkit::scale::{PLANTED, figure, pick};
 use driftless_testkit::teleport::{Item, PgDb, assert_same, expected, hex, items, now_us, uuid};
 
 use crate::filter::{cluster, delete, dumped, expiring, files_with, item, put};
+use crate::history::proven_now;
 use crate::prove::sides::Side;
 use crate::restore::{rfc3339, shown, snapshots};
 
@@ -337,7 +338,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         site.wait("the journal has all changes", PATIENCE, || {
             shown(&site) >= changes
         });
-        let end = rfc3339(now_us());
+        let end = proven_now(&site);
         assert!(capture.stop(PATIENCE).success());
         if let Side::Pg(_) = source {
             drop(site.run("drop-slot", &[]));

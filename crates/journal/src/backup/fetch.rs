@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, Steps};
+use driftless_lifecycle::TimelineId;
 use driftless_objects::store::Object;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
@@ -16,7 +17,7 @@ use super::lines::Decoder;
 use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before};
 use super::seal::Keyring;
-use crate::relay::blocking;
+use crate::relay::{CapturePause, blocking};
 use crate::{
     Coverage, Disk, Folder, KEY, Key, Keys, Note, Options, Pack, TableDifferences, Writer,
 };
@@ -34,6 +35,8 @@ pub struct Download {
     pub keys: Keys,
     /// The last entry in it.
     pub last: Entry,
+    /// The pauses of its capture.
+    pub pauses: Vec<CapturePause>,
     /// When another series continues the window after `last`.
     pub continues: Option<Timestamp>,
     /// How the next snapshot's tables differ, if that one follows the window within minutes.
@@ -96,10 +99,12 @@ impl<'r> Search<'r> {
                 snapshot.start.number >= self.start
                     && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
-            let plan = self.catalog.plan(self.window);
-            if plan.is_some_and(|plan| {
-                !plan.falls_short || self.catalog.within(self.window).all(is_settled)
-            }) {
+            let has_all = self.catalog.within(self.window).all(is_settled);
+            let is_done = match self.catalog.plan(self.window) {
+                Some(plan) => !plan.falls_short || has_all,
+                None => has_all && self.has_passed_fork(),
+            };
+            if is_done {
                 break;
             }
             if number < self.start {
@@ -107,6 +112,14 @@ impl<'r> Search<'r> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the log is read back to before the wanted timeline began.
+    fn has_passed_fork(&self) -> bool {
+        let oldest = self.catalog.entries.values().next();
+        oldest
+            .zip(self.catalog.timeline)
+            .is_some_and(|(oldest, timeline)| !oldest.knows(timeline))
     }
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
@@ -197,8 +210,20 @@ impl<'r> Search<'r> {
             }
             (None, Some(earliest)) if self.window.since.is_some_and(|since| since < earliest) => {
                 Error::config(format!(
-                    "that time is out of range; the backup begins at {earliest}"
+                    "that time is out of range; on its timeline, the backup begins at {earliest}"
                 ))
+            }
+            (None, _)
+                if self.catalog.within(Window::default()).next().is_none()
+                    && self
+                        .catalog
+                        .entries
+                        .values()
+                        .any(|entry| entry.snapshot.is_some()) =>
+            {
+                Error::config(
+                    "it has no snapshot of that timeline up to then; `driftless backup ls` lists the snapshots, and `--timeline` reads an earlier one",
+                )
             }
             (None, _) => {
                 Error::corrupt("it has no whole snapshot; `driftless backup verify` says more")
@@ -289,6 +314,7 @@ impl<'r> Search<'r> {
             .map(|index| self.lines(entries[index].number))
             .buffered(OBJECTS);
         for entry in entries {
+            download.pauses.extend(&entry.pauses);
             let lines = all.try_next().await?.unwrap_or_default();
             let (batches, files) =
                 decoder.decode(lines.get(std::mem::take(&mut offset)..).unwrap_or_default())?;
@@ -333,14 +359,20 @@ impl<'r> Search<'r> {
 }
 
 impl Repository {
-    /// Downloads the series that goes furthest into `window`. With `may_begin_later`, a window from before the first
-    /// snapshot begins there.
+    /// Downloads the series of `timeline`, or of any, that goes furthest into `window`. With `may_begin_later`, a window
+    /// from before the first snapshot begins there.
     ///
     /// # Errors
     /// Corrupt, if objects within the window are missing or damaged; the error names the last moment before them.
     /// Config, if the window is out of range, or the backup is for other keys. Those of the bucket and of the disk.
-    pub async fn download(&self, window: Window, may_begin_later: bool) -> Result<Download> {
+    pub async fn download(
+        &self,
+        timeline: Option<TimelineId>,
+        window: Window,
+        may_begin_later: bool,
+    ) -> Result<Download> {
         let mut search = Search::new(self, window).await?;
+        search.catalog.timeline = timeline;
         loop {
             search.read().await?;
             if may_begin_later {
@@ -410,6 +442,7 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
             keys,
             last: last.clone(),
             continues: None,
+            pauses: Vec::new(),
             next_tables: TableDifferences::default(),
             files: BTreeMap::new(),
         },

@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use driftless_core::model::{Dataset, Hold};
-use driftless_lifecycle::PrimaryClaim;
+use driftless_lifecycle::{PrimaryClaim, TimelineId};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+
+use crate::relay::CapturePause;
 
 pub(super) const LOG: &str = "log/";
 pub(super) const SNAPSHOTS: &str = "snapshots/";
@@ -37,6 +39,9 @@ pub struct Entry {
     pub written: Timestamp,
     /// Where the data comes from.
     pub origin: Origin,
+    /// The timelines of earlier entries that none has superseded, beside this entry's own: a split brain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) rivals: Vec<PrimaryClaim>,
     /// The id of the one cluster that the backup holds; `None` for other data.
     pub(super) cluster: Option<String>,
     pub(super) series: String,
@@ -48,6 +53,9 @@ pub struct Entry {
     pub complete: Option<Timestamp>,
     /// The latest commit time in this entry.
     pub(super) latest: Option<Timestamp>,
+    /// The pauses of the capture that have ended since the entry before.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) pauses: Vec<CapturePause>,
     /// What the brake has made of the changes so far.
     pub brake: BrakeState,
     /// `None` if the series has not come from a journal.
@@ -55,6 +63,26 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the timeline of its changes.
+    pub fn timeline(&self) -> TimelineId {
+        let claim = self.origin.timeline.as_ref();
+        claim.map_or(TimelineId::INITIAL, |claim| claim.timeline.id())
+    }
+
+    /// Returns the timelines that no entry up to this one has superseded.
+    pub fn claims(&self) -> impl Iterator<Item = &PrimaryClaim> {
+        self.origin
+            .timeline
+            .as_deref()
+            .into_iter()
+            .chain(&self.rivals)
+    }
+
+    /// Whether the backup had heard of `timeline` when this entry was written.
+    pub fn knows(&self, timeline: TimelineId) -> bool {
+        timeline == TimelineId::INITIAL || self.claims().any(|claim| claim.timeline.knows(timeline))
+    }
+
     /// Returns the latest moment that this entry covers.
     pub(super) fn end(&self) -> Option<Timestamp> {
         self.complete.max(self.latest)

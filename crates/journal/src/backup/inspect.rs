@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::fetch::Search;
 use super::format::{Entry, SnapshotInfo, entry_name, part_name, snapshot_of};
 use super::plan::Window;
-use super::repository::{HEADERS, Logged, Repository};
+use super::repository::{HEADERS, Logged, Repository, before};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.
 #[derive(Debug, Serialize)]
@@ -71,20 +71,28 @@ impl Repository {
         ))
     }
 
-    /// Checks every object. What has expired at the beginning of the backup is no damage.
+    /// Checks every object, or those from the last snapshot before `since` on. What has expired at the beginning of the
+    /// backup is no damage.
     ///
     /// # Errors
     /// As [`Repository::list`].
-    pub async fn verify(&self) -> Result<Report> {
+    pub async fn verify(&self, since: Option<Timestamp>) -> Result<Report> {
         let mut search = Search::new(self, Window::default()).await?;
         let mut report = Report {
             decrypted: self.keys.can_read(),
             ..Report::default()
         };
-        let (snapshots, mut damaged) = (
-            self.verify_log(&search.id, &mut report).await?,
-            BTreeSet::new(),
-        );
+        // A name has whole seconds.
+        let starts = search.parts.keys().filter_map(|name| snapshot_of(name));
+        let first = starts
+            .filter(|(_, time)| Some(time.as_second()) < since.map(Timestamp::as_second))
+            .max_by_key(|(number, time)| (*time, *number))
+            .map_or(1, |(number, _)| number);
+        let snapshots = self
+            .verify_log(&search.id, &before(first), &mut report)
+            .await?;
+
+        let mut damaged = BTreeSet::new();
         // A writer may have added some meanwhile.
         search.parts = self.parts().await?;
         for (snapshot, index) in snapshots
@@ -108,6 +116,8 @@ impl Repository {
             damaged.insert(snapshot.name.clone());
         }
         (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
+        let newest = self.newest_among(&search.parts).await?;
+        search.catalog.timeline = newest.as_ref().map(Entry::timeline);
         search.read().await?;
         report.damage.extend(
             search
@@ -123,18 +133,19 @@ impl Repository {
             report
                 .complete
                 .is_none()
-                .then(|| "no snapshot can be restored".to_owned()),
+                .then(|| "no snapshot of the newest timeline can be restored".to_owned()),
         );
         Ok(report)
     }
 
-    /// Checks the chain, and returns the snapshots that begin within it.
+    /// Checks the chain after the name `after`, and returns the snapshots that begin within it.
     async fn verify_log(
         &self,
         id: &str,
+        after: &str,
         report: &mut Report,
     ) -> Result<BTreeMap<String, SnapshotInfo>> {
-        let (mut log, mut snapshots) = (self.entries(Some(id), self.log("")), BTreeMap::new());
+        let (mut log, mut snapshots) = (self.entries(Some(id), self.log(after)), BTreeMap::new());
         let (mut first, mut last, mut damaged) = (None, None::<(u64, String)>, BTreeSet::new());
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
 use super::format::{Entry, SnapshotInfo};
@@ -15,9 +16,21 @@ pub struct Window {
     pub until: Option<Timestamp>,
 }
 
+impl Window {
+    /// Returns the window of one moment.
+    pub fn at(time: Timestamp) -> Self {
+        Self {
+            since: Some(time),
+            until: Some(time),
+        }
+    }
+}
+
 /// The authentic entries of a part of the log.
 #[derive(Default)]
 pub(super) struct Catalog {
+    /// The timeline whose snapshots count; `None` for any.
+    pub(super) timeline: Option<TimelineId>,
     pub(super) entries: BTreeMap<u64, Entry>,
     /// The entries whose lines are useless. Their manifests still prove that they were written.
     pub(super) damaged: BTreeSet<u64>,
@@ -89,6 +102,7 @@ impl Catalog {
         let all = self
             .entries
             .values()
+            .filter(|entry| self.timeline.is_none_or(|id| id == entry.timeline()))
             .filter_map(|entry| Some((entry, entry.snapshot.as_ref()?)));
         all.filter(move |(_, snapshot)| window.since.is_none_or(|since| snapshot.time <= since))
     }

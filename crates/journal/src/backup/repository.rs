@@ -11,7 +11,9 @@ use driftless_objects::store::{Object, Objects};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::format::{Entry, LOG, Manifest, SNAPSHOTS, entry_name, entry_number, snapshot_of};
+use super::format::{
+    Entry, LOG, Manifest, SNAPSHOTS, SnapshotInfo, entry_name, entry_number, snapshot_of,
+};
 use super::seal::{HEADER_BYTES, Keyring, hash};
 use crate::relay::blocking;
 
@@ -235,6 +237,42 @@ impl Repository {
         self.log(after)
             .try_take_while(move |object| ready(Ok(entry_number(&object.name) < Some(end))))
             .boxed()
+    }
+
+    /// Returns the last entry, which knows the newest timelines; `None` if there is none.
+    ///
+    /// # Errors
+    /// As [`Repository::newest`].
+    pub async fn head(&self) -> Result<Option<Entry>> {
+        let recent = self.recent(&self.parts().await?).await?;
+        Ok(recent.into_iter().next().map(|(entry, _)| entry))
+    }
+
+    /// Whether the bucket lists all parts of a series' `snapshot`, and the entries from there to the number `last`.
+    pub(super) async fn is_restorable(
+        &self,
+        snapshot: Option<&SnapshotInfo>,
+        last: u64,
+    ) -> Result<bool> {
+        let Some(snapshot) = snapshot else {
+            return Ok(true);
+        };
+
+        let mut parts: Vec<_> = self.store.list(&snapshot.name, "").try_collect().await?;
+        parts.retain(|part| part.obstacle.is_none());
+        Ok(parts.len() >= snapshot.parts && self.has_entries(snapshot.start.number, last).await?)
+    }
+
+    /// Whether the log lists every entry from the number `first` to `last`, and has archived none.
+    async fn has_entries(&self, first: u64, last: u64) -> Result<bool> {
+        let after = before(first);
+        let mut listing = self.log_until(&after, last + 1);
+        let mut next = first;
+        while let Some(object) = listing.try_next().await? {
+            next +=
+                u64::from(entry_number(&object.name) == Some(next) && object.obstacle.is_none());
+        }
+        Ok(next > last)
     }
 
     /// Returns the newest entry that has a snapshot; `None` if there is none.

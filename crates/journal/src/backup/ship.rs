@@ -8,19 +8,20 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, commit_time};
 use driftless_core::pages::any_row;
-use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 
 use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, SnapshotInfo, Start};
 use super::lines::Encoder;
 use super::upload::Uploader;
 use crate::past::Pages;
-use crate::relay::{Relay, blocking};
+use crate::relay::{CapturePause, Relay, blocking};
 use crate::{Coverage, Fetched, Note, Reader, Snapshot, snapshots};
 
-/// LIMIT: rounds without a change after which an empty entry proves to a reader that nothing has happened. The
-/// writer checks as often that the bucket still has its snapshot.
-const IDLE_ROUNDS: u32 = 6;
+/// LIMIT: rounds without a proof after which an empty entry shows a reader that nothing has happened.
+const IDLE_ROUNDS: u32 = 3;
+/// LIMIT: rounds after which the writer checks that the bucket still has what a restore needs: 5 minutes. That takes
+/// up to ten requests.
+const CHECK_ROUNDS: u32 = 30;
 
 /// Ships one journal.
 pub struct Shipper {
@@ -29,6 +30,8 @@ pub struct Shipper {
     session: Option<Box<ShipSession>>,
     /// A frame that could not be read. A new series begins with the next snapshot after it.
     damaged: Option<u64>,
+    /// Whether the next session must not continue a series.
+    begins_anew: bool,
 }
 
 struct ShipSession {
@@ -39,6 +42,8 @@ struct ShipSession {
     /// The files that this session has shipped.
     files: Vec<SavedFile>,
     rounds: u32,
+    /// The round from which on a proof is worth an entry of its own.
+    proof_due: u32,
 }
 
 impl Shipper {
@@ -49,40 +54,38 @@ impl Shipper {
             relay,
             session: None,
             damaged: None,
+            begins_anew: false,
         }
     }
 
     /// Does one round: ships what the journal has got since the last one, and `files` if they have changed. `complete`
-    /// is a time up to which the journal has every change; `brake` updates what the brake has decided. Returns the time
-    /// up to which the backup is complete, or `None` while it waits for a snapshot. Cancel-safe.
+    /// is a time up to which the journal has every change, and `pauses` are those of its capture. `brake` updates what
+    /// the brake has decided. Returns the time up to which a restore can prove every change, or `None` while it waits
+    /// for a snapshot. Cancel-safe.
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the journal and of the bucket.
     pub async fn ship(
         &mut self,
         complete: Option<Timestamp>,
+        pauses: &[CapturePause],
         files: &[SavedFile],
         mut brake: impl FnMut(&mut BrakeState),
     ) -> Result<Option<Timestamp>> {
         let mut open = self.session.take();
-        let due = open
-            .as_ref()
-            .filter(|open| open.rounds.is_multiple_of(IDLE_ROUNDS));
-        if let Some(SnapshotInfo { name, parts, .. }) =
-            due.and_then(|open| open.entry.snapshot.clone())
-            && self
+        if let Some(session) = &mut open
+            && session.rounds.is_multiple_of(CHECK_ROUNDS)
+            && !self
                 .uploader
                 .repository
-                .store
-                .list(&name, "")
-                .try_collect::<Vec<_>>()
+                .is_restorable(
+                    session.entry.snapshot.as_ref(),
+                    self.uploader.next_number() - 1,
+                )
                 .await?
-                .len()
-                < parts
         {
             tracing::error!(
-                name,
-                "someone has removed the newest snapshot of the backup; shipping it again"
+                "someone has removed or archived a part of the backup; shipping it again"
             );
             open = None;
         }
@@ -114,6 +117,7 @@ impl Shipper {
                 is_last,
             } = chunk.inspect_err(|_| self.damaged = Some(session.reader.needs()))?;
             let hold = session.entry.brake.hold.clone();
+            let shipped_until = session.entry.complete;
             session.entry.latest = encoder.latest;
             if let Some((snapshot, start)) = snapshot {
                 Box::pin(self.snapshot(&mut session, snapshot, start)).await?;
@@ -123,6 +127,7 @@ impl Shipper {
                 resume,
                 files: shipped,
                 rounds,
+                proof_due,
                 ..
             } = &mut *session;
             files
@@ -132,14 +137,21 @@ impl Shipper {
             files.clone_into(shipped);
             brake(&mut entry.brake);
             let proven = complete.filter(|_| is_last && entry.snapshot.is_some());
-            entry.complete = proven.or(entry.complete);
+
             let is_news =
                 !encoder.lines.is_empty() || snapshot.is_some() || entry.brake.hold != hold;
             let is_useful = entry.snapshot.is_some() || resume.start.is_some();
-            if is_useful && (is_news || (proven.is_some() && rounds.is_multiple_of(IDLE_ROUNDS))) {
+            if is_useful && (is_news || (proven.is_some() && *rounds >= *proof_due)) {
+                let is_new = |pause: &&CapturePause| commit_time(pause.until) > shipped_until;
+                entry.pauses = pauses.iter().filter(is_new).copied().collect();
+                if proven.is_some() {
+                    entry.complete = proven;
+                    *proof_due = *rounds + IDLE_ROUNDS;
+                }
                 entry.resume = Some(resume.clone());
                 Box::pin(self.uploader.append(entry.clone(), encoder.lines)).await?;
                 entry.index += 1;
+                self.begins_anew = false;
             }
             if is_last {
                 *rounds += 1;
@@ -151,6 +163,12 @@ impl Shipper {
                 };
             }
         }
+    }
+
+    /// Makes the next round ship a snapshot and all changes since, because the earlier objects may be damaged.
+    pub fn begin_anew(&mut self) {
+        self.session = None;
+        self.begins_anew = true;
     }
 
     /// Whether the newest snapshot should hold a cluster, and has no item at all.
@@ -175,21 +193,27 @@ impl Shipper {
         let Some(Snapshot { began, .. }) = newest else {
             return Ok(None);
         };
-        let (mut recent, parts) = self.uploader.connect().await?;
-        let (mut seen, skips_damage) = (
-            HashSet::new(),
-            self.damaged.take().is_some_and(|frame| frame < began),
-        );
-        recent.retain(|entry| {
-            let is_listed = |own: &SnapshotInfo| {
-                parts
-                    .get(&own.name)
-                    .is_some_and(|all| all.len() >= own.parts)
-            };
-            seen.insert(entry.series.clone())
-                && entry.snapshot.iter().all(is_listed)
-                && !skips_damage
-        });
+        let mut ends = self.uploader.connect().await?;
+        let skips_damage = self.damaged.take().is_some_and(|frame| frame < began);
+        if skips_damage || self.begins_anew {
+            ends.clear();
+        }
+
+        let mut seen = HashSet::new();
+        let mut recent = Vec::new();
+        for entry in ends {
+            if seen.insert(entry.series.clone())
+                && entry.resume.is_some()
+                && self
+                    .uploader
+                    .repository
+                    .is_restorable(entry.snapshot.as_ref(), entry.number)
+                    .await?
+            {
+                recent.push(entry);
+            }
+        }
+
         let ((disk, keys), first) = (journal, self.uploader.new_series());
         let recipients = self.uploader.repository.keys.digest();
         blocking("read the journal", move || {
@@ -232,6 +256,7 @@ impl Shipper {
                 resume,
                 files: Vec::new(),
                 rounds: 0,
+                proof_due: 0,
             })))
         })
         .await

@@ -7,7 +7,7 @@ use driftless_core::model::{Batch, Row, commit_time};
 use driftless_core::pages::Pages;
 use driftless_core::pages::any_row;
 use driftless_core::store::Store;
-use driftless_lifecycle::Timeline;
+use driftless_lifecycle::{PrimaryClaim, Timeline};
 use driftless_objects::settings::Location;
 use driftless_objects::store::{Attributes, find};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,7 +20,7 @@ use super::format::{
     snapshot_name,
 };
 use super::lines::{Encoder, Items};
-use super::repository::{Logged, OBJECTS, Parts, Repository};
+use super::repository::{Logged, OBJECTS, Repository};
 use super::seal::hash;
 use crate::relay::blocking;
 
@@ -95,14 +95,14 @@ impl Uploader {
         self.append(entry, encoder.lines).await.map(|()| snapshot)
     }
 
-    /// Finds the end of the chain. Returns its last entries, the newest first, and the listed snapshots.
-    pub(super) async fn connect(&mut self) -> Result<(Vec<Entry>, Parts)> {
+    /// Finds the end of the chain. Returns its last entries, the newest first.
+    pub(super) async fn connect(&mut self) -> Result<Vec<Entry>> {
         self.repository.store.make().await?;
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts).await?;
         self.head = recent.first().cloned();
         self.refuse_superseded()?;
-        Ok((recent.into_iter().map(|(entry, _)| entry).collect(), parts))
+        Ok(recent.into_iter().map(|(entry, _)| entry).collect())
     }
 
     /// Returns the first entry of a new series. What the brake has decided holds across series, until
@@ -128,15 +128,37 @@ impl Uploader {
         Some((&ours.timeline, &newest.timeline))
     }
 
+    fn claims(&self) -> impl Iterator<Item = &PrimaryClaim> {
+        self.head.iter().flat_map(|(head, _)| head.claims())
+    }
+
+    /// Returns the timelines in the backup that `ours` neither is nor supersedes.
+    fn rivals_of(&self, ours: &Timeline) -> Vec<PrimaryClaim> {
+        let others = self
+            .claims()
+            .filter(|claim| !ours.knows(claim.timeline.id()));
+        let mut rivals: Vec<_> = others.cloned().collect();
+        for rival in &mut rivals {
+            rival.timeline.drop_earlier_forks();
+        }
+        rivals
+    }
+
     /// Fails if the source was abandoned. Its state must not become the newest one.
     fn refuse_superseded(&self) -> Result<()> {
-        match self.timelines() {
-            Some((ours, newest)) if newest.supersedes(ours) => Err(Error::config(format!(
+        let Some(ours) = &self.origin.timeline else {
+            return Ok(());
+        };
+        match self
+            .claims()
+            .find(|claim| claim.timeline.supersedes(&ours.timeline))
+        {
+            Some(newest) => Err(Error::config(format!(
                 "cannot add to {}: it has timeline {}, which supersedes that of this source",
                 self.repository.settings,
-                newest.number()
+                newest.timeline.number()
             ))),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -256,6 +278,10 @@ impl Uploader {
                     .as_ref()
                     .and_then(|(head, _)| head.origin.timeline.clone());
             }
+            if let Some(ours) = &entry.origin.timeline {
+                entry.rivals = self.rivals_of(&ours.timeline);
+            }
+
             let id = self.head.as_ref().map(|(head, _)| head.backup.clone());
             entry.backup = id.clone().unwrap_or_else(|| Uuid::new_v4().to_string());
             entry.previous = self
@@ -312,6 +338,36 @@ impl Uploader {
     }
 }
 
+impl Repository {
+    /// Records that a timeline has begun, in an entry without changes. From then on a restore follows its ancestry, and
+    /// no writer of an earlier timeline can add to the backup. Does nothing if the backup is empty, knows the timeline
+    /// already, or holds a cluster whose id `is_foreign`.
+    ///
+    /// # Errors
+    /// Config, if the backup is for other keys. Those of the bucket.
+    pub async fn announce(
+        &self,
+        claim: &PrimaryClaim,
+        is_foreign: impl Fn(&str) -> bool,
+    ) -> Result<()> {
+        let recent = self.recent(&self.parts().await?).await?;
+        let Some((head, hash)) = recent.into_iter().next() else {
+            return Ok(());
+        };
+        if head.cluster.as_deref().is_some_and(is_foreign) || head.knows(claim.timeline.id()) {
+            return Ok(());
+        }
+
+        let origin = Origin {
+            timeline: Some(Box::new(claim.clone())),
+            ..head.origin.clone()
+        };
+        let mut uploader = Uploader::new(self.clone(), origin, None);
+        uploader.head = Some((head, hash));
+        uploader.append(uploader.new_series(), Vec::new()).await
+    }
+}
+
 /// Sends all pages of `store`, those of one part at a time.
 async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> {
     let mut part = vec![Batch::unpooled()];
@@ -336,4 +392,46 @@ async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> 
     // If the receiver is gone, it has an error of its own.
     drop(parts.send(part).await);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use driftless_objects::layout::Layout;
+    use driftless_objects::settings::Settings;
+    use serde_json::json;
+
+    use super::super::Keyring;
+    use super::*;
+
+    fn claim(id: u64, supersedes: &[u64]) -> PrimaryClaim {
+        let timeline = json!({"id": id, "number": 2, "supersedes": supersedes});
+        let primary =
+            json!({"pipeline": "state", "addresses": {"src": "a", "dst": "b"}, "site": "dst"});
+        serde_json::from_value(json!({"timeline": timeline, "primary": primary})).unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_last_entry_names_each_timeline_that_none_has_superseded() {
+        let folder = tempfile::tempdir().unwrap();
+        let uri = format!("file://{}", folder.path().display());
+        let keys = Keyring::of_identities(Keyring::generate().0.reveal()).unwrap();
+        let repository =
+            Repository::open(Settings::parse(&uri, Layout::Backup).unwrap(), keys).unwrap();
+        let mut first = Uploader::new(repository.clone(), Origin::default(), None);
+        first.connect().await.unwrap();
+        first.append(first.new_series(), Vec::new()).await.unwrap();
+
+        for (announced, tips) in [
+            (claim(1, &[0]), vec![1]),
+            (claim(2, &[0]), vec![2, 1]),
+            (claim(3, &[0, 2]), vec![3, 1]),
+            (claim(2, &[0]), vec![3, 1]),
+            (claim(4, &[0, 1, 2, 3]), vec![4]),
+        ] {
+            repository.announce(&announced, |_| false).await.unwrap();
+            let head = repository.head().await.unwrap().unwrap();
+            let ids: Vec<_> = head.claims().map(|claim| claim.timeline.id().0).collect();
+            assert_eq!(ids, tips);
+        }
+    }
 }

@@ -33,6 +33,7 @@ mod frame_index;
 mod hub;
 mod invalidation;
 mod left_out;
+mod observer;
 mod releases;
 mod restart;
 mod ring;
@@ -63,6 +64,8 @@ use self::follower::Follower;
 use self::hub::Hub;
 use self::invalidation::ValidStarts;
 use self::left_out::LeftOut;
+use self::observer::Observer;
+pub use self::observer::{CapturePause, Observation, OnObserved};
 pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
@@ -92,6 +95,8 @@ pub struct RelaySettings {
     pub snapshots: Option<Snapshots>,
     /// Whether the capture goes on without the tables that an error [blames](Error::in_tables), and takes them back later.
     pub isolates_tables: bool,
+    /// Learns up to when the journal is complete. With it, the source is asked about every `Periods::backup`.
+    pub on_observed: Option<OnObserved>,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> Micros,
     /// How often the relay tidies the journal, checks the source and retries.
@@ -112,6 +117,7 @@ pub struct Relay {
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
+    observer: Option<Arc<Observer>>,
     left_out: Arc<LeftOut>,
     /// The snapshot position at which a capture has just begun.
     fresh_position: parking_lot::Mutex<Option<Checkpoint>>,
@@ -123,6 +129,7 @@ struct Running {
     hub: Arc<Hub>,
     capture: JoinHandle<()>,
     snapshots: Option<JoinHandle<()>>,
+    observer: Option<JoinHandle<()>>,
     written: Receiver<Result<Writer>>,
 }
 
@@ -131,6 +138,7 @@ impl Drop for Running {
         self.hub.mark_stopped();
         self.capture.abort();
         self.snapshots.iter().for_each(JoinHandle::abort);
+        self.observer.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -151,6 +159,7 @@ impl Relay {
     /// starts the capture.
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
+            observer: Observer::of(&source, &settings),
             source,
             left_out: Arc::new(LeftOut {
                 is_allowed: settings.isolates_tables,
@@ -197,6 +206,7 @@ impl Relay {
             .clone()
             .filter(|hub| !hub.has_ended())
             .ok_or_else(idle)?;
+        let asked = (self.settings.now)();
         let head = tokio::select! { head = self.source.head() => head?, () = hub.wait_for_end() => return Err(idle()) };
         if self
             .source
@@ -208,10 +218,14 @@ impl Relay {
             ));
         }
         if head.is_empty() {
-            Err(idle())
-        } else {
-            hub.reach(&head).await
+            return Err(idle());
         }
+
+        hub.reach(&head).await?;
+        if let Some(observer) = &self.observer {
+            observer.note_reached(asked);
+        }
+        Ok(())
     }
 
     /// Returns the journal and its keys, once this process writes it.
@@ -382,7 +396,9 @@ impl Relay {
             left_out,
             tick,
         ));
+        let observer = self.observer.as_ref().map(|observer| observer.start(&hub));
         Ok(Running {
+            observer,
             hub,
             capture,
             snapshots,
@@ -487,12 +503,16 @@ impl Relay {
     /// Ends a capture. Waits until everything captured is durable and the journal is closed.
     async fn finish(&self, running: Running) -> Result<()> {
         let written = running.written.clone();
+        let has_failed = running.hub.has_ended();
         // This ends the capture. The appender then gets no more requests, and closes the journal.
         drop(running);
         let waited = tokio::task::spawn_blocking(move || written.recv()).await;
         let Ok(Ok(ended)) = waited else {
             return Err(Error::bug("cannot close the journal: its thread panicked"));
         };
+        if let (Ok(writer), Some(observer), false) = (&ended, &self.observer, has_failed) {
+            observer.note_closed(&writer.reached());
+        }
         if let Err(error) = &ended
             && matches!(error.fault(), Fault::Config | Fault::NeedsRestart)
         {
@@ -523,12 +543,17 @@ impl Source for Journaled {
     /// could forget an ended partition before it has told the relay that it has reached the partition's end.
     fn head(&self) -> Fut<'_, Checkpoint> {
         Box::pin(async move {
+            let asked = (self.relay.settings.now)();
             let mut head = self.relay.source.head().await?;
             if head.is_empty() {
                 return Err(Error::transient(
                     "cannot ask the source for its newest position: its stream is not open",
                 ));
             }
+            if let Some(observer) = &self.relay.observer {
+                observer.note_head(asked, &head);
+            }
+
             let hub = self.relay.last_hub().clone();
             hub.iter()
                 .for_each(|hub| hub.add_ended_partitions(&mut head));

@@ -1,0 +1,331 @@
+//! Turns a time into the history that has it, for `show`, `history`, `restore`, `replay` and `promote --at` (P15).
+//!
+//! The ancestry of the current timeline chooses the history. That must then prove the time: by a later change, or
+//! because its writer has seen the source's head since. Nothing here contacts a backend.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::{Hold, Micros};
+use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
+use driftless_journal::Reader;
+use driftless_journal::backup::{Download, Entry, Window};
+use driftless_journal::past::RecoveryPoint;
+use driftless_journal::relay::{CapturePause, blocking};
+use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
+use jiff::Timestamp;
+
+use crate::backup::{read, writers};
+use crate::config::{AnyPipeline, Backup, Config};
+use crate::pipeline::control::{self, Process};
+use crate::pipeline::shared::{self, Log};
+use crate::pipeline::view::State;
+use crate::pitr::journal::Bound;
+use crate::pitr::past::seek;
+use crate::recovery::direction::readers_by_timeline;
+use crate::state_dir::StateDir;
+
+/// The journals that this machine has of one source.
+pub(crate) struct JournalHistory<'c> {
+    config: &'c Config,
+    written: AnyPipeline,
+    pub timelines: TimelineTree,
+}
+
+impl<'c> JournalHistory<'c> {
+    /// Follows the `chosen` timeline of a pipeline of the written file, or the newest that this machine has seen.
+    pub(crate) fn open(
+        config: &'c Config,
+        written: &AnyPipeline,
+        chosen: Option<TimelineName>,
+    ) -> Result<Self> {
+        let (known, _): (Vec<_>, Vec<_>) = readers_by_timeline(config, written).into_iter().unzip();
+        Ok(Self {
+            config,
+            written: written.clone(),
+            timelines: TimelineTree::new(&known, chosen)?,
+        })
+    }
+
+    /// Opens the journal that proves `time`; by default, the newest one. Also returns the pipeline that wrote it.
+    pub(crate) async fn at(&self, time: Option<Timestamp>) -> Result<(AnyPipeline, Log)> {
+        let (reader, log) = self.of_span(&self.timelines.span_at(time)?)?;
+        if let Some(time) = time {
+            Box::pin(prove_in_journal(self.config, &reader, &log, time)).await?;
+        }
+        Ok((reader, log))
+    }
+
+    /// Opens the journal of `span`, however far that reaches.
+    pub(crate) fn of_span(&self, span: &TimelineSpan) -> Result<(AnyPipeline, Log)> {
+        let mut readers = readers_by_timeline(self.config, &self.written).into_iter();
+        let Some((_, reader)) = readers.find(|(timeline, _)| Some(timeline.id()) == span.timeline)
+        else {
+            let error = Error::config(
+                "this machine has no journal of that timeline; use the one that ran driftless then",
+            );
+            return Err(offer_backup(error, &self.written));
+        };
+        let log = Log::history_of(self.config, &reader)?;
+        Ok((reader, log))
+    }
+}
+
+/// A backup, with the keys that decrypt it.
+pub(crate) struct BackupHistory {
+    pub backup: Backup,
+    pub timelines: TimelineTree,
+    head: Option<Entry>,
+}
+
+/// The state that a restore takes unless it is given a time.
+pub(crate) struct DefaultPoint {
+    pub download: Arc<Download>,
+    /// `None` for the end of the download.
+    pub at: Option<Timestamp>,
+    /// The disaster that follows it.
+    pub hold: Option<Hold>,
+}
+
+impl BackupHistory {
+    /// Follows the `chosen` timeline, or the newest that the backup or this machine has seen.
+    pub(crate) async fn open(
+        config: &Config,
+        backup: Backup,
+        chosen: Option<TimelineName>,
+    ) -> Result<Self> {
+        let repository = backup.open()?;
+        let head = waiting(
+            format!("{} to answer", backup.location),
+            Box::pin(repository.head()),
+        )
+        .await?;
+
+        let claims = head.iter().flat_map(Entry::claims);
+        let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
+        for writer in writers(config, &backup) {
+            let cached = readers_by_timeline(config, &writer).into_iter();
+            known.extend(cached.map(|(timeline, _)| timeline));
+        }
+        Ok(Self {
+            backup,
+            timelines: TimelineTree::new(&known, chosen)?,
+            head,
+        })
+    }
+
+    /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
+    pub(crate) async fn download(&self, window: Window) -> Result<Arc<Download>> {
+        let span = self.timelines.span_at(window.since)?;
+        let download = read::download(&self.backup, span.timeline, window, false).await?;
+
+        let log = Log::from(Arc::clone(&download));
+        if let Some(time) = window.until.or(window.since)
+            && let Some(end) = ends_before(&log, log.complete(), time).await?
+        {
+            return Err(end.refusal("on that timeline, the backup", time));
+        }
+        for time in [window.since, window.until].into_iter().flatten() {
+            refuse_in_pause(&log, &download.pauses, time).await?;
+        }
+        Ok(download)
+    }
+
+    /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
+    pub(crate) async fn default_point(&self) -> Result<DefaultPoint> {
+        let newest = match self.head.clone().filter(|head| head.snapshot.is_some()) {
+            None => Box::pin(self.backup.open()?.newest()).await?,
+            head => head,
+        };
+        let is_backed_up = |span: &TimelineSpan| {
+            span.timeline
+                .zip(newest.as_ref())
+                .is_none_or(|(id, newest)| newest.knows(id))
+        };
+        let mut spans = self.timelines.ancestry()?.into_iter();
+        let span = spans
+            .rfind(is_backed_up)
+            .expect("every entry knows the first timeline");
+        if span.until.is_some() {
+            tracing::warn!(
+                "the newest timeline has no snapshot; this is a state of the primary before it"
+            );
+        }
+
+        let parent = spans.next_back().and_then(|parent| parent.timeline);
+        match (self.last_good_point(span, newest).await, parent) {
+            (Err(error), Some(parent)) if error.fault() == Fault::Corrupt => {
+                let name = self.timelines.name(parent);
+                Err(error.with(format!("`--timeline {name}` reads the timeline before")))
+            }
+            (point, _) => point,
+        }
+    }
+
+    /// Downloads the end of `span`, or the moment before its disaster. `newest` is the last entry with a snapshot.
+    async fn last_good_point(
+        &self,
+        span: TimelineSpan,
+        newest: Option<Entry>,
+    ) -> Result<DefaultPoint> {
+        if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
+            let download =
+                read::download(&self.backup, span.timeline, Window::at(rewound_to), false).await?;
+            let log = Log::from(Arc::clone(&download));
+            let end = ends_before(&log, log.complete(), rewound_to).await?;
+            return Ok(DefaultPoint {
+                download,
+                at: end.is_none().then_some(rewound_to),
+                hold: None,
+            });
+        }
+
+        let brake = match newest.filter(|newest| Some(newest.timeline()) == span.timeline) {
+            Some(newest) => newest.brake,
+            None => {
+                let end =
+                    read::download(&self.backup, span.timeline, Window::default(), false).await?;
+                end.last.brake.clone()
+            }
+        };
+        let (download, hold) = read::download_good(&self.backup, span.timeline, brake).await?;
+        Ok(DefaultPoint {
+            download,
+            at: hold.as_ref().and_then(|hold| hold.before),
+            hold,
+        })
+    }
+}
+
+/// Fails unless `log`, the journal of `reader`, shows the state at `time`.
+pub(crate) async fn prove_in_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &Log,
+    time: Timestamp,
+) -> Result<()> {
+    let proving = async {
+        wait_for_journal(config, reader, log, time).await?;
+        refuse_in_pause(log, &shared::observed(config, reader).pauses, time).await
+    };
+    proving.await.map_err(|error| offer_backup(error, reader))
+}
+
+/// Fails unless `log`, the journal of `reader`, has every change up to `time`. Waits for a running process that is
+/// about to find that out.
+async fn wait_for_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &Log,
+    time: Timestamp,
+) -> Result<()> {
+    let observed = || shared::observed(config, reader).complete;
+    let Some(end) = ends_before(log, observed(), time).await? else {
+        return Ok(());
+    };
+
+    let timing = config.timing;
+    let silence = observed().map_or(0, |at| (wall_clock() - at).unsigned_abs());
+    let patience = (timing.periods.backup + timing.limits.answer)
+        .saturating_sub(Duration::from_micros(silence));
+    let local = StateDir::new(&config.state_dir, &reader.name);
+    let catching_up = async {
+        while observed() < Some(time.as_microsecond())
+            && let Ok(Process::Answers(view)) = control::status(&local, timing.limits.status).await
+            && view.state != State::Passive
+        {
+            tokio::time::sleep(timing.periods.tick).await;
+        }
+    };
+    drop(
+        waiting(
+            "the journal to reach that time",
+            tokio::time::timeout(patience, catching_up),
+        )
+        .await,
+    );
+
+    if observed() >= Some(time.as_microsecond()) {
+        return Ok(());
+    }
+    Err(ProvenEnd(end.0.max(observed())).refusal("this machine's journal", time))
+}
+
+/// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.
+pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
+    if reader.backup.is_some() {
+        error.with("or read the backup with `--identity FILE`")
+    } else {
+        error
+    }
+}
+
+/// The last time that a history proves, if it proves any.
+struct ProvenEnd(Option<Micros>);
+
+impl ProvenEnd {
+    fn refusal(&self, history: &str, time: Timestamp) -> Error {
+        let advice = match self.0 {
+            Some(end) => format!("give {}, the last time that it proves", Bound::Time(end)),
+            None => "it proves no time yet".to_owned(),
+        };
+        Error::config(format!("{history} ends before {time}; {advice}"))
+    }
+}
+
+/// Returns the end of `log`, if that is before `time`. Its writer has `observed` the source up to some time.
+async fn ends_before(
+    log: &Log,
+    observed: Option<Micros>,
+    time: Timestamp,
+) -> Result<Option<ProvenEnd>> {
+    let time = time.as_microsecond();
+    if Some(time) <= observed {
+        return Ok(None);
+    }
+
+    // The reader itself refuses a time before the beginning.
+    let Some(point) = point_at(log, time).await?.filter(|point| !point.has_more) else {
+        return Ok(None);
+    };
+    let end = observed.max(point.latest.map(Timestamp::as_microsecond));
+    Ok((end < Some(time)).then_some(ProvenEnd(end)))
+}
+
+/// Fails if changes that were read after `time` may have been made before it.
+///
+/// The moment just before a change stays valid, because the brake and `show` name a place in the order that way.
+async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) -> Result<()> {
+    let at = time.as_microsecond();
+    let Some(pause) = pauses
+        .iter()
+        .find(|pause| pause.from < at && at < pause.until)
+    else {
+        return Ok(());
+    };
+
+    let last_change = async |at| point_at(log, at).await.map(|point| Some(point?.latest));
+    // The writer's clock may be ahead of this one.
+    let until = pause.until.min(wall_clock());
+    let own = last_change(at).await?;
+    if own.is_none() || own != last_change(at + 1).await? || own == last_change(until).await? {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "the state at {time} is unknown: the source tells no commit times, and was not followed between {} and {}; \
+         give one of these times",
+        Bound::Time(pause.from),
+        Bound::Time(pause.until)
+    )))
+}
+
+/// Returns `None` for a time before the beginning of `log`.
+async fn point_at(log: &Log, time: Micros) -> Result<Option<RecoveryPoint>> {
+    let Log { disk, keys, .. } = log.clone();
+    blocking("read the history", move || {
+        seek(&Bound::Time(time), &disk, &keys, Reader::settled(&*disk))
+    })
+    .await
+}

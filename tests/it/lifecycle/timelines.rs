@@ -1,0 +1,254 @@
+//! P15: a command that names a time gives the primary's state at that time, or refuses.
+
+use super::*;
+
+const DEV: &str = "/roles/dev/params";
+
+fn set_login(db: &SqliteDb, login: &str) {
+    db.put(&item(DEV, &json!({"kind": "role", "login": login})));
+}
+
+/// Returns the word that follows `lead` in a refusal.
+fn word_after(refused: &Finished, lead: &str) -> String {
+    assert_says(refused, 2, &[lead]);
+    let rest = refused.stderr.rsplit(lead).next().unwrap();
+    rest.split([' ', ',', '`', '\n']).next().unwrap().to_owned()
+}
+
+/// Asks `show` and `restore` for the role at a time. Both must give its `expected` login, or the refusal and no state.
+fn assert_answer(pod: &Site, options: &[&str], expected: Result<&str, &str>) {
+    let folder = tempfile::tempdir().unwrap();
+    let copy = SqliteDb::at(folder.path());
+    let to = format!("sqlite://{}", folder.path().display());
+    let shown = pod.run("show", &[&["role/dev"], options].concat());
+    let restored = pod.run("restore", &[&["--to", &to], options].concat());
+
+    match expected {
+        Ok(login) => {
+            assert_says(&shown, 0, &[login]);
+            assert_says(&restored, 0, &[]);
+            let value = copy.query(&format!("select value from kv where key = '{DEV}'"));
+            assert!(value.contains(login), "{value}");
+        }
+        Err(why) => {
+            assert_says(&shown, 2, &[why]);
+            assert_says(&restored, 2, &[why]);
+            assert!(shown.stdout.is_empty() && !copy.file().exists());
+        }
+    }
+}
+
+#[test]
+fn a_journal_that_has_ended_answers_for_no_later_time() {
+    let all = Installation::new("ended").with_backup();
+    let Installation { pod, a, .. } = &all;
+    set_login(a, "root");
+    let first = all.run();
+    assert_answer(pod, &["--at", &moment()], Ok("root"));
+    first.kill();
+
+    let second = all.new_pod();
+    let running = second.start("run", &["--takeover"]);
+    set_login(a, "nobody");
+    until_shipped(&second);
+    let at = until_shipped(&second);
+    running.kill();
+
+    assert_answer(pod, &["--at", &at], Err("--identity"));
+    assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
+    let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
+    assert_answer(pod, &["--at", &proven], Ok("root"));
+
+    set_login(a, "unseen");
+    assert_answer(
+        pod,
+        &["--at", &moment(), "-i", "identity"],
+        Err("the backup ends before"),
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
+    let all = Installation::new("branch").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    set_login(a, "nobody");
+    let running = all.run();
+    let good = until_shipped(pod);
+    set_login(a, "root");
+    put(a, "/rejected");
+    let bad = until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+    pod.done("promote", &["--at", &good]);
+
+    // No process has run on the new timeline.
+    assert!(all.backup_has(DEV) && !all.backup_has("/rejected"));
+    let nowhere = format!("sqlite://{}/nowhere", pod.folder().display());
+    for (machine, history) in [(pod, &[][..]), (&all.new_pod(), &["-i", &all.identity()])] {
+        let ask = |options: &[&str], expected| {
+            assert_answer(machine, &[options, history].concat(), expected)
+        };
+        ask(&["--at", &good], Ok("nobody"));
+        ask(&["--at", &bad], Err("`--timeline 1`"));
+        ask(&["--at", &bad, "--timeline", "1"], Ok("root"));
+        ask(&["--at", &bad, "--timeline", "7"], Err("unknown"));
+
+        let run = |verb, options: &[&str]| machine.run(verb, &[options, history].concat());
+        let listed = run("history", &[]);
+        assert_says(&listed, 0, &["REWOUND", "`--timeline 1`"]);
+        assert!(!listed.stdout.contains("role/dev"), "{}", listed.stdout);
+        assert_says(
+            &run("history", &["--timeline", "1"]),
+            0,
+            &["updated  role/dev"],
+        );
+
+        let replay = [
+            "--dry-run",
+            "--to",
+            &nowhere,
+            "--since",
+            &good,
+            "--timeline",
+            "1",
+        ];
+        assert_says(&run("replay", &replay[..5]), 2, &["`--timeline 1`"]);
+        assert_says(&run("replay", &replay), 0, &["2 changes"]);
+    }
+
+    pod.done(
+        "restore",
+        &[&IN_PLACE[..], &["--at", &bad, "--timeline", "1"]].concat(),
+    );
+    assert!(has(b, "/rejected") && all.backup_has("/rejected"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_machine_that_is_cut_off_cannot_outdate_the_new_primary() {
+    let all = Installation::new("cut-off").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("backup", &[]);
+    all.new_pod().done("promote", &["--source-lost"]);
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    put(a, "/abandoned");
+    assert_ne!(pod.run("backup", &[]).code, Some(0));
+    assert!(all.backup_has(&role(0)) && !all.backup_has("/abandoned"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn no_clock_chooses_between_the_histories_of_a_split_brain() {
+    let all = Installation::new("split-backup").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &["--source-lost"]);
+    set_login(b, "on-b");
+
+    let away = pod.folder().join("away");
+    std::fs::rename(&b.folder, &away).unwrap();
+    let other = all.new_pod();
+    other.done("promote", &["--to", "src", "--source-lost"]);
+    set_login(a, "on-a");
+    other.done("backup", &[]);
+
+    // The backup knows one timeline, and this machine the other.
+    let identity = all.identity();
+    assert_answer(pod, &["-i", &identity], Err("split brain"));
+
+    std::fs::rename(&away, &b.folder).unwrap();
+    pod.done("promote", &["--to", "dst", "--source-lost"]);
+    pod.done("backup", &[]);
+    assert_answer(&other, &["-i", &identity], Ok("on-b"));
+
+    let refused = other.run("show", &["role/dev", "-i", &identity, "--timeline", "2"]);
+    let shows_a = ["choose `--timeline ", "or `--timeline "].map(|lead| {
+        let name = word_after(&refused, lead);
+        let shown = other.run("show", &["role/dev", "-i", &identity, "--timeline", &name]);
+        shown.stdout.contains("on-a")
+    });
+    assert_ne!(shows_a[0], shows_a[1]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_pod_finds_each_time_of_three_timelines_in_the_backup() {
+    let all = Installation::new("three").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let _running = all.run();
+
+    let times = [(a, "first"), (b, "second"), (a, "third")].map(|(primary, login)| {
+        set_login(primary, login);
+        until_shipped(pod);
+        let at = until_shipped(pod);
+        pod.done("promote", &[]);
+        pod.done("failback", &[]);
+        (at, login)
+    });
+
+    let new_pod = all.new_pod();
+    for (at, login) in times {
+        assert_answer(pod, &["--at", &at], Ok(login));
+        assert_answer(&new_pod, &["--at", &at], Err("--identity"));
+        assert_answer(&new_pod, &["--at", &at, "-i", &all.identity()], Ok(login));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_pod_that_has_missed_a_rewind_does_not_undo_it() {
+    let all = Installation::new("missed").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    let good = until_shipped(pod);
+    put(a, "/rejected");
+    let bad = until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+    all.new_pod()
+        .done("promote", &["--at", &good, "-i", &all.identity()]);
+
+    let refused = pod.run("restore", &[&IN_PLACE[..], &["--at", &bad]].concat());
+    assert_says(&refused, 2, &["`--timeline 1`"]);
+    assert!(!has(b, "/rejected"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
+    let all = Installation::new("given-up").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    set_login(a, "on-a");
+    pod.done("clone", &[]);
+    pod.done("backup", &[]);
+    pod.done("promote", &[]);
+    set_login(b, "on-b");
+    let made = pod.done("backup", &[]);
+    assert_says(&pod.run("history", &["-i", "identity"]), 0, &["GAP"]);
+
+    let listed = pod.done("backup ls", &[]);
+    let snapshot = pod
+        .folder()
+        .join("bucket")
+        .join(listed["snapshots"][1]["name"].as_str().unwrap());
+    let away = pod.folder().join("away");
+    std::fs::rename(&snapshot, &away).unwrap();
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    assert_says(&all.restore(&copy), 1, &["`--timeline 1`"]);
+    assert_answer(pod, &["-i", "identity", "--timeline", "1"], Ok("on-a"));
+    std::fs::rename(&away, &snapshot).unwrap();
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    pod.done("promote", &["--to", "src", "--source-lost"]);
+    let options = [
+        "-i",
+        "identity",
+        "--at",
+        made["at"].as_str().unwrap(),
+        "--timeline",
+        "2",
+    ];
+    assert_answer(pod, &options[..4], Err("`--timeline 2`"));
+    assert_answer(pod, &options, Ok("on-b"));
+}
