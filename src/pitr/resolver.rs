@@ -199,6 +199,26 @@ impl BackupHistory {
     }
 }
 
+/// Opens the journal of `reader`, if `time` is on its own timeline and proven there.
+pub(crate) async fn own_journal(
+    config: &Config,
+    reader: &AnyPipeline,
+    time: Timestamp,
+) -> Result<Log> {
+    let log = Log::history_of(config, reader)?;
+    let own = reader.direction.timeline;
+    let history = JournalHistory::open(config, reader, Some(TimelineName::Id(own)))?;
+    if history.timelines.span_at(Some(time))?.timeline != Some(own) {
+        let error = Error::config(
+            "that time is on an earlier timeline; promote without it, and then restore in place",
+        );
+        return Err(offer_backup(error, reader));
+    }
+
+    prove_in_journal(config, reader, &log, time).await?;
+    Ok(log)
+}
+
 /// Fails unless `log`, the journal of `reader`, shows the state at `time`.
 pub(crate) async fn prove_in_journal(
     config: &Config,

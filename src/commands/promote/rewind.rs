@@ -32,7 +32,7 @@ use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::Log;
 use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, offer_backup, prove_in_journal};
+use crate::pitr::resolver::{BackupHistory, offer_backup, own_journal};
 use crate::pitr::restore::restore;
 
 /// An earlier state, ready to be written.
@@ -74,11 +74,7 @@ impl EarlierState {
             ..route.pipeline.clone()
         };
         let log = match fill.backup.clone().zip(identity.cloned()) {
-            None => {
-                let log = Log::history_of(config, &route.pipeline)?;
-                Box::pin(prove_in_journal(config, &route.pipeline.to_any(), &log, at)).await?;
-                log
-            }
+            None => Box::pin(own_journal(config, &route.pipeline.to_any(), at)).await?,
             Some((backup, keys)) => {
                 let history = BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
                 let download = history

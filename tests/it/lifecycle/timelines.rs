@@ -189,11 +189,28 @@ fn a_new_pod_finds_each_time_of_three_timelines_in_the_backup() {
     });
 
     let new_pod = all.new_pod();
-    for (at, login) in times {
+    for (at, login) in times.clone() {
         assert_answer(pod, &["--at", &at], Ok(login));
         assert_answer(&new_pod, &["--at", &at], Err("--identity"));
         assert_answer(&new_pod, &["--at", &at, "-i", &all.identity()], Ok(login));
     }
+
+    let (at, login) = &times[1];
+    until_shipped(pod);
+    assert_says(
+        &pod.run("promote", &["--at", at]),
+        2,
+        &["an earlier timeline", "--identity"],
+    );
+    pod.done("promote", &[]);
+    pod.done(
+        "restore",
+        &["--to", "src", "--force", "--servers-stopped", "--at", at],
+    );
+    assert!(
+        a.query(&format!("select value from kv where key = '{DEV}'"))
+            .contains(login)
+    );
 }
 
 #[test]
