@@ -69,6 +69,7 @@ impl Stored {
         Row {
             op: Op::Put,
             fresh: false,
+            by_client: false,
             table: &self.table,
             key: &self.key,
             body: &self.body,
@@ -452,6 +453,7 @@ fn rewriting_keeps_text_format_and_unchanged_columns() {
         let row = Row {
             op: Op::Patch,
             fresh: false,
+            by_client: false,
             table: &table,
             key: b"/old",
             body,

@@ -42,8 +42,6 @@ const FIELDS: &str = "FieldsMap";
 /// The attribute that holds an event's time and id. It is written only if they cannot be derived from the rest of the
 /// item. Teleport ignores this attribute.
 const ORIGIN: &str = "DriftlessOrigin";
-/// The only attribute in the body of a delete that a client has made. It is never stored in a table.
-const BY_CLIENT: &str = "DeletedByClient";
 
 /// The UUID namespace for the hashes from which driftless derives event ids and `EventIndex` values.
 const HASHES: Uuid = Uuid::from_u128(0x4c0e_6b1a_52d7_4e89_a3f4_7d19_c8b2_065e);
@@ -161,7 +159,7 @@ impl Events for AuditTable {
 
     /// Teleport leaves expiry to DynamoDB, and deletes no event itself.
     fn is_early_delete(&self, delete: Row<'_>, _: Micros) -> bool {
-        body::decode(delete.body).is_ok_and(|body| body.contains_key(BY_CLIENT))
+        delete.by_client
     }
 
     fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
@@ -216,17 +214,6 @@ impl Events for AuditTable {
             body,
         ))
     }
-}
-
-/// Returns the body of a delete that a client has made in a table with these `keys`. Only for an event does it differ
-/// from that of an expiry, which is empty.
-pub(crate) fn client_delete(keys: &Keys) -> Result<Vec<u8>> {
-    let mut body = Vec::new();
-    if keys.names() == [SESSION, INDEX] {
-        let cause = [(BY_CLIENT.to_owned(), AttributeValue::Bool(true))];
-        body::encode(&Attributes::from(cause), &[], &mut body)?;
-    }
-    Ok(body)
 }
 
 /// Returns the `SessionID` and the `EventIndex` of an event.
@@ -385,6 +372,7 @@ mod tests {
         codec.decode(Row {
             op: Op::Put,
             fresh: false,
+            by_client: false,
             table: codec.table(),
             key,
             body,

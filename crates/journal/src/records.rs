@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
+use driftless_core::model::{
+    Batch, Checkpoint, Micros, Op, PartitionId, Position, Row, Steps, Table,
+};
 
 use crate::codec::{
     Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put,
@@ -19,6 +21,8 @@ use crate::pieces::Piece;
 pub(crate) const TABLES_MAX: usize = u16::MAX as usize;
 /// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
 const SNAPSHOTS_MAX: usize = 1000;
+/// The stored operation of a delete with [`Row::by_client`].
+const CLIENT_DELETE: u8 = 4;
 
 /// An event that the journal records beside the changes and the snapshots' items.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -280,7 +284,7 @@ pub(crate) fn encode_run(
         }
         span.include(row.at);
         let mut stored = StoredRow {
-            op: op_number(row.op),
+            op: op_number(row),
             fresh: row.fresh,
             table: numbers[last].1,
             at: row.at,
@@ -312,10 +316,11 @@ fn steps_number(steps: Steps) -> u8 {
     }
 }
 
-fn op_number(op: Op) -> u8 {
-    match op {
+fn op_number(row: Row<'_>) -> u8 {
+    match row.op {
         Op::Put => 0,
         Op::Patch => 1,
+        Op::Delete if row.by_client => CLIENT_DELETE,
         Op::Delete => 2,
         Op::Clear => 3,
     }
@@ -575,7 +580,7 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
     let op = match stored.op {
         0 => Op::Put,
         1 => Op::Patch,
-        2 => Op::Delete,
+        2 | CLIENT_DELETE => Op::Delete,
         3 => Op::Clear,
         _ => return Err(Error::corrupt("a change has an unknown operation")),
     };
@@ -592,6 +597,9 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
             stored.extra,
             stored.at,
         );
+        if stored.op == CLIENT_DELETE {
+            batch.mark_by_client();
+        }
         return Ok(());
     }
     let cursor = stored

@@ -520,6 +520,7 @@ mod tests {
         let row = Row {
             op,
             fresh: false,
+            by_client: false,
             table: &table,
             key,
             body: &body,

@@ -254,6 +254,7 @@ mod tests {
         codec.decode(Row {
             op: Op::Put,
             fresh: false,
+            by_client: false,
             table: codec.table(),
             key: &[],
             body,

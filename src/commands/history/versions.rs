@@ -55,6 +55,7 @@ impl Version {
         Some(Row {
             op: body.op,
             fresh: false,
+            by_client: false,
             table: &body.table,
             key,
             body: &body.bytes,

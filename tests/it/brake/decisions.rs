@@ -91,6 +91,7 @@ fn batch(changes: &[Change]) -> Batch {
                 Row {
                     op: *op,
                     fresh: false,
+                    by_client: false,
                     table: &table,
                     key,
                     body: &[],

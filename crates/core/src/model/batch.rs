@@ -95,6 +95,7 @@ impl Span {
 pub struct Change {
     op: Op,
     fresh: bool,
+    by_client: bool,
     moved: bool,
     table: u16,
     key: Span,
@@ -112,6 +113,8 @@ pub struct Row<'a> {
     /// Whether the source says that the key is new (an INSERT). Then a sink may skip the search for the key, but must
     /// still be correct if the key exists.
     pub fresh: bool,
+    /// Whether the source says that a client has made this delete, and not its own expiry. Only DynamoDB tells.
+    pub by_client: bool,
     /// The table of the row.
     pub table: &'a Arc<Table>,
     /// Key of the row, in the form that all backends of the layout share.
@@ -288,6 +291,7 @@ impl Batch {
         self.buffers.changes.push(Change {
             op,
             fresh,
+            by_client: false,
             moved,
             table,
             key,
@@ -295,6 +299,26 @@ impl Batch {
             from,
             at,
         });
+    }
+
+    /// Appends a change of another batch.
+    pub fn push_row(&mut self, row: Row<'_>) {
+        let table = self.table(row.table);
+        self.push_moved(
+            row.op, row.fresh, table, row.key, row.body, row.from, row.at,
+        );
+        if row.by_client {
+            self.mark_by_client();
+        }
+    }
+
+    /// Sets [`Row::by_client`] for the delete that was appended last.
+    pub fn mark_by_client(&mut self) {
+        let last = self.buffers.changes.last_mut();
+        let delete = last
+            .filter(|change| change.op == Op::Delete)
+            .expect("the last change must be a delete");
+        delete.by_client = true;
     }
 
     /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`Steps::Cursor`], which the
@@ -429,6 +453,7 @@ impl Batch {
         Row {
             op: change.op,
             fresh: change.fresh,
+            by_client: change.by_client,
             table: &self.buffers.tables[usize::from(change.table)],
             key: change.key.of(arena),
             body: change.body.of(arena),

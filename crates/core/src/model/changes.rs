@@ -90,10 +90,7 @@ impl Changes {
     pub fn compact(&mut self) {
         let mut own = Batch::unpooled();
         for row in self.iter() {
-            let table = own.table(row.table);
-            own.push_moved(
-                row.op, row.fresh, table, row.key, row.body, row.from, row.at,
-            );
+            own.push_row(row);
         }
         for (change, pick) in (0..).zip(&mut self.picks) {
             *pick = Pick {

@@ -1,7 +1,7 @@
 //! Converts a record of a stream into a change. The change has the same key and body as a scan returns for the item.
 //! Pure.
 //!
-//! A deletion by expiry, which has a `userIdentity`, is a deletion like any other, except in a table of audit events.
+//! Only a deletion by expiry has a `userIdentity`.
 //! Old images, which show an item before its change, are ignored.
 
 use aws_sdk_dynamodb::types::AttributeValue;
@@ -10,7 +10,6 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Micros, Op};
 
 use super::offset::Offset;
-use crate::audit;
 use crate::body::{
     Attributes, DEPTH, {self},
 };
@@ -56,11 +55,10 @@ pub(crate) fn push(
         // record without one is a deletion.
         (event, None) => {
             if let Some(key) = keys.key(&converted(key, 0)?)? {
-                let body = match (event, record.user_identity) {
-                    (Some(OperationType::Remove), None) => audit::client_delete(keys)?,
-                    _ => Vec::new(),
-                };
-                batch.push(Op::Delete, false, table, &key, &body, at);
+                batch.push(Op::Delete, false, table, &key, &[], at);
+                if event == Some(OperationType::Remove) && record.user_identity.is_none() {
+                    batch.mark_by_client();
+                }
             }
         }
         (event, Some(image)) => {

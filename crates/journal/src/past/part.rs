@@ -13,11 +13,7 @@ fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Positi
         while let Some(point) = points.next_if(|point| point.changes <= index) {
             part.resume_at(point.upto.clone());
         }
-        let row = batch.row(index);
-        let table = part.table(row.table);
-        part.push_moved(
-            row.op, row.fresh, table, row.key, row.body, row.from, row.at,
-        );
+        part.push_row(batch.row(index));
     }
     for point in points {
         part.resume_at(point.upto.clone());

@@ -130,6 +130,7 @@ impl TopicLane {
             let row = Row {
                 op,
                 fresh: false,
+                by_client: false,
                 table: &table,
                 key: &key,
                 body: &body,
