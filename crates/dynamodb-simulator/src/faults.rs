@@ -18,6 +18,8 @@ pub enum Fault {
     InternalError,
     /// The answer has status 500, but the call takes effect.
     InternalErrorDone,
+    /// The answer says that the table does not exist, and the call has no effect.
+    NotFound,
     /// The call has no effect and gets no answer.
     LostRequest,
     /// The call takes effect and gets no answer.

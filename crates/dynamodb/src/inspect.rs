@@ -7,7 +7,7 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
 use driftless_core::conditional::{CONFLICTS, Neighbours, StoredPipeline};
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineId;
 
 use crate::body::Attributes;
@@ -20,9 +20,13 @@ use crate::ledger::{
 use crate::txn::incomplete;
 
 /// Reads everything that is stored about `pipeline`; `None` if there is nothing.
+///
+/// # Errors
+/// Refused, if the table is missing although this process `has_claimed` there. The service may only say so for a while.
 pub(crate) async fn read(
     access: &Access,
     pipeline: &PipelineId,
+    has_claimed: bool,
 ) -> Result<Option<StoredPipeline<Own>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
     let (mut items, mut start) = (Vec::new(), None::<Attributes>);
@@ -40,6 +44,12 @@ pub(crate) async fn read(
         };
         let answer = match access.try_send(query).await? {
             Ok(answer) => answer,
+            Err(error) if cause(&error) == Cause::Missing && has_claimed => {
+                return Err(Error::refused(format!(
+                    "cannot {attempt}: table {} is not found any more; if it was deleted, restart `driftless run` to copy everything again",
+                    access.options().checkpoints
+                )));
+            }
             Err(error) if cause(&error) == Cause::Missing => return Ok(None),
             Err(error) => return Err(access.fault(&attempt, &error)),
         };

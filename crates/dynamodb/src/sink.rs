@@ -160,7 +160,7 @@ impl Records for Tables {
     }
 
     async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
-        inspect::read(&self.access, pipeline).await
+        inspect::read(&self.access, pipeline, self.pipeline.get().is_some()).await
     }
 
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {

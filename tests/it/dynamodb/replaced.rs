@@ -1,7 +1,7 @@
 //! A destination table that was removed, or restored from a backup under the same name. The stream's checkpoint is in
 //! another table and still exists. Also a source table whose stream was replaced.
 
-use driftless_testkit::boto::{DynamoDb, lines};
+use driftless_testkit::boto::{DynamoDb, lines, simulated};
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{Item, SqliteDb, items, now_us};
 use driftless_testkit::until::PATIENCE;
@@ -101,4 +101,36 @@ fn changes_made_while_the_stream_was_off_are_resynced() {
     );
     assert_eq!(site.log().matches(GAP).count(), 1, "{}", site.log());
     assert!(running.stop(PATIENCE).success());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn tables_that_are_not_found_for_a_while_end_no_process() {
+    let folder = tempfile::tempdir().unwrap();
+    let all = items(10);
+    let source = SqliteDb::create(folder.path().join("src"), &all[1..]);
+    let server = simulated(&json!({}));
+    let sink = DynamoDb::absent_at(server, "not-found");
+    let site = Site::new(
+        "not-found",
+        &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
+    );
+    let mut running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    server.service.simulate(
+        "script",
+        &json!({"rules": [{"fault": "not_found", "times": 100_000}]}),
+    );
+    source.put(&all[0]);
+    site.wait("the process has noticed", PATIENCE, || {
+        !running.is_running() || site.log().contains("not found any more")
+    });
+    assert!(running.is_running(), "{}", site.log());
+
+    server
+        .service
+        .simulate("script", &json!({"rules": [], "clear": true}));
+    site.until_caught_up(PATIENCE);
+    assert!(sink.dump(now_us()) == lines(&source.dump(now_us())));
 }

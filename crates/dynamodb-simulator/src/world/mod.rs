@@ -106,6 +106,10 @@ impl World {
             (None, _) => Err(Error::new(ErrorKind::UnknownOperation, "")),
             (_, Some(Fault::LostRequest)) => return Answer::Disconnect,
             (_, Some(Fault::InternalError)) => Err(internal()),
+            (_, Some(Fault::NotFound)) => Err(Error::new(
+                ErrorKind::ResourceNotFound,
+                "Requested resource not found",
+            )),
             (Some(call), _) => self.run(call, request),
         };
         if fault == Some(Fault::LostAnswer) {
