@@ -48,6 +48,8 @@ pub(crate) struct CachedState {
     sides: String,
     /// The same, once the destination has been a consistent replica.
     pub replicated: String,
+    /// The `type` of `src`, in whose encoding the journal is.
+    pub src_backend: String,
     /// The error that ended the pipeline's last process.
     ended: String,
     /// How two sides differed at the last `verify`. Another file may compare others under this name.

@@ -35,6 +35,7 @@ use driftless_engine::admit::Permissions;
 
 use crate::config::unreadable::UnreadableSource;
 use crate::registry::Registry;
+use crate::state_dir::StateDir;
 
 pub use backup::Backup;
 pub use driftless_engine::brake::Threshold;
@@ -337,6 +338,17 @@ pub fn load_without_source(path: &Path) -> Result<Config> {
         },
         path,
     )?;
+
+    for pipeline in &mut config.pipelines {
+        let cached = StateDir::new(&config.state_dir, &pipeline.name)
+            .state()
+            .src_backend;
+        if let Some(backend) = Registry::default().find(&cached)
+            && let Some(src) = UnreadableSource::identified(&*pipeline.src, backend)
+        {
+            pipeline.src = src;
+        }
+    }
 
     for index in 0..config.pipelines.len() {
         let pipeline = &config.pipelines[index];

@@ -36,7 +36,8 @@ pub struct ObjectPipeline {
 
 /// Returns whether `src` or `dst` in `section` has `type: objects`.
 pub(super) fn has_object_side(section: &Section<'_>) -> Result<bool> {
-    Ok(holds_objects(section, "src")? || holds_objects(section, "dst")?)
+    // Whoever reads `src` reports its errors, or does without it.
+    Ok(holds_objects(section, "src").unwrap_or_default() || holds_objects(section, "dst")?)
 }
 
 fn holds_objects(section: &Section<'_>, side: &'static str) -> Result<bool> {

@@ -14,6 +14,7 @@ use driftless_teleport::filter::rules::Rules;
 use crate::config::backup::{self, Backup};
 use crate::config::rules;
 use crate::config::side::{self, Destination};
+use crate::config::unreadable::UNKNOWN;
 use crate::registry::Registry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
@@ -125,10 +126,12 @@ pub(super) fn read(
     registry: &Registry,
     may_lack_source: bool,
 ) -> Result<AnyPipeline> {
-    let (src, backup) = (
-        side::read(section, Side::Source, registry, may_lack_source)?,
-        backup::read(section)?,
-    );
+    let mut src = side::read(section, Side::Source, registry, may_lack_source)?;
+    // The default name has the type in it, so without both nothing says which pipeline is meant.
+    if src.backend() == UNKNOWN.backend && section.own("name").is_none() {
+        src = side::read(section, Side::Source, registry, false)?;
+    }
+    let backup = backup::read(section)?;
     let has_dst = backup.is_none() || section.own("dst").is_some();
     let dst = has_dst
         .then(|| side::read(section, Side::Sink, registry, false))
@@ -315,6 +318,11 @@ impl<D: Destination> Pipeline<D> {
         let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
         let is_standby =
             src.layout() == Layout::Cluster && !dst.settings().is_some_and(Settings::is_topic);
+        let verify_every = if src.traits().hides_deletes {
+            Some(Duration::from_secs(86_400))
+        } else {
+            is_standby.then_some(Duration::from_secs(3600))
+        };
         let journal = Journal {
             enabled: Enabled::Auto,
             max_bytes: 50 << 30,
@@ -326,7 +334,7 @@ impl<D: Destination> Pipeline<D> {
         Self {
             name: name.to_owned(),
             brake: is_standby.then(Threshold::default),
-            verify_every: is_standby.then_some(Duration::from_secs(3600)),
+            verify_every,
             lag_budget: Duration::from_secs(if dst.settings().is_some() { 5 } else { 60 }),
             src,
             dst,

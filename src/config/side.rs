@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Settings, Side};
+use driftless_core::endpoint::{Registration, Settings, Side};
 use driftless_core::error::Result;
 use driftless_core::model::Dataset;
 use driftless_core::yaml::Section;
 use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
-use crate::config::unreadable::UnreadableSource;
+use crate::config::unreadable::{UNKNOWN, UnreadableSource};
 use crate::registry::{HAS_ALL_BACKENDS, Registry};
 
 /// The type of a pipeline's `dst`: settings, or settings that may be absent.
@@ -29,7 +29,7 @@ impl Destination for Option<Arc<dyn Settings>> {
     }
 }
 
-/// Reads one side of a pipeline. One that `may_be_lost` needs only its `type` and its `layout`.
+/// Reads one side of a pipeline. One that `may_be_lost` needs only its `layout`.
 pub(super) fn read(
     pipeline: &Section<'_>,
     side: Side,
@@ -44,7 +44,20 @@ pub(super) fn read(
         .own(name)
         .ok_or_else(|| pipeline.missing(name, what))?;
     let keys = Section::new(pipeline.context, name, node)?;
-    let kind = keys.required("type", &types(registry))?;
+    let words = [
+        ("teleport", Dataset::Cluster),
+        ("raw", Dataset::Raw),
+        ("audit", Dataset::Audit),
+    ];
+    let dataset = keys.choice("layout", &words);
+    let backend = match backend(&keys, registry) {
+        Err(error) if may_be_lost => {
+            return UnreadableSource::instead(&UNKNOWN, dataset?.unwrap_or_default(), error);
+        }
+        backend => backend?,
+    };
+    let dataset = dataset?.unwrap_or_default();
+
     // Teleport's `storage:` section also has these keys, and users may copy that section whole.
     keys.accept(&[
         "audit_events_uri",
@@ -55,6 +68,22 @@ pub(super) fn read(
         "use_fips_endpoint",
     ]);
     keys.accept(NEW_TABLE);
+    if dataset == Dataset::Audit && backend.events.is_none() {
+        let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
+        return Err(keys.wrong("layout", what));
+    }
+    match (backend.read)(keys, side, dataset) {
+        // The settings of a topic say which pipelines there are.
+        Err(error) if may_be_lost && backend.backend.0 != "kafka" => {
+            UnreadableSource::instead(backend, dataset, error)
+        }
+        read => read,
+    }
+}
+
+/// Reads the key `type`.
+fn backend(keys: &Section<'_>, registry: &Registry) -> Result<&'static Registration> {
+    let kind = keys.required("type", &types(registry))?;
     if ACTIVE_ACTIVE.contains(&kind.as_str()) {
         return Err(keys.wrong(
             "type",
@@ -62,24 +91,9 @@ pub(super) fn read(
         ));
     }
     if let Some(backend) = registry.find(&kind) {
-        let words = [
-            ("teleport", Dataset::Cluster),
-            ("raw", Dataset::Raw),
-            ("audit", Dataset::Audit),
-        ];
-        let dataset = keys.choice("layout", &words)?.unwrap_or_default();
-        if dataset == Dataset::Audit && backend.events.is_none() {
-            let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
-            return Err(keys.wrong("layout", what));
-        }
-        return match (backend.read)(keys, side, dataset) {
-            // The settings of a topic say which pipelines there are.
-            Err(error) if may_be_lost && kind != "kafka" => {
-                UnreadableSource::instead(backend, dataset, error)
-            }
-            read => read,
-        };
+        return Ok(backend);
     }
+
     let lacking = if HAS_ALL_BACKENDS {
         ""
     } else {

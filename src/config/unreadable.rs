@@ -1,15 +1,33 @@
 //! A `src` whose settings cannot be read any more, as when its secret went with its region.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
+use driftless_core::convert::{Bodies, Codec};
 use driftless_core::endpoint::{
     PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Dataset, Layout};
+use driftless_core::model::{Backend, Dataset, Item, Layout, Micros, Row};
+
+/// The backend of a `src` whose `type` cannot be read, on a machine that has no journal of it.
+pub(crate) static UNKNOWN: Registration = Registration {
+    backend: Backend("an unknown backend"),
+    aliases: &[],
+    read: |_, _, _| unknown_type(),
+    codec: |_| Ok(Arc::new(UnknownEncoding)),
+    raw: None,
+    events: Some(unknown_type),
+};
+
+fn unknown_type<T>() -> Result<T> {
+    Err(Error::config(
+        "cannot read the source's items: its backend is unknown; correct `type` in `src`",
+    ))
+}
 
 /// Has the backend and the layout that the file names, and no address. Every request fails.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct UnreadableSource {
     registration: &'static Registration,
     dataset: Dataset,
@@ -35,6 +53,19 @@ impl UnreadableSource {
             registration,
             dataset,
             why: error.to_string(),
+        }))
+    }
+
+    /// Returns `source` with the backend that it turns out to have, if that was [`UNKNOWN`].
+    pub(super) fn identified(
+        source: &dyn Settings,
+        registration: &'static Registration,
+    ) -> Option<Arc<dyn Settings>> {
+        let source =
+            settings_of::<Self>(source).filter(|source| source.backend() == UNKNOWN.backend)?;
+        Some(Arc::new(Self {
+            registration,
+            ..source.clone()
         }))
     }
 
@@ -74,5 +105,59 @@ impl Settings for UnreadableSource {
 
     fn open_sink(&self, _: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
         Err(Error::config(&self.why))
+    }
+}
+
+/// Refuses every row. Such a source delivers none.
+struct UnknownEncoding;
+
+impl Bodies for UnknownEncoding {
+    fn expires(&self, _: Row<'_>) -> Result<Option<bool>> {
+        unknown_type()
+    }
+
+    fn value<'a>(&self, _: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+        unknown_type()
+    }
+
+    fn rewrite(
+        &self,
+        _: Row<'_>,
+        _: Option<&[u8]>,
+        _: Option<&[u8]>,
+        _: &mut Vec<u8>,
+    ) -> Result<bool> {
+        unknown_type()
+    }
+}
+
+impl Codec for UnknownEncoding {
+    fn item(&self, _: Row<'_>) -> Result<Item> {
+        unknown_type()
+    }
+
+    fn encode(&self, _: Row<'_>, _: &Item, _: Micros, _: &mut Vec<u8>) -> Result<()> {
+        unknown_type()
+    }
+
+    fn expired(&self, _: Row<'_>, _: Micros) -> Result<bool> {
+        unknown_type()
+    }
+
+    fn same(&self, _: Row<'_>, _: Row<'_>) -> Result<bool> {
+        unknown_type()
+    }
+
+    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+        unknown_type()
+    }
+
+    /// Allows no rounding.
+    fn unit(&self) -> i128 {
+        1
+    }
+
+    fn holds_revision(&self, _: &[u8]) -> bool {
+        false
     }
 }

@@ -504,6 +504,10 @@ async fn run_pipeline(
         let ready = async {
             Box::pin(connect(route, &status)).await?;
             route.local.save_sides(&route.sides());
+            if !route.pipeline.is_reversed() {
+                let backend = route.pipeline.src.backend().to_string();
+                route.local.note(|state| state.src_backend = backend);
+            }
             let is_led = follow_leader(leader.as_ref(), &status).await;
             // An outage at this moment is one for the pipeline to sit out.
             Result::Ok((is_led, matches!(inspect(route).await, Ok(None))))

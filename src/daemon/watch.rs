@@ -12,13 +12,14 @@ use driftless_core::model::time;
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
+use driftless_lifecycle::TimelineId;
 use driftless_teleport::cluster::{read_authorities, read_vitals};
 use driftless_teleport::vital::Vitals;
 use metrics::gauge;
 
 use crate::config::Config;
 use crate::pipeline::route::Route;
-use crate::pipeline::{probe, verify};
+use crate::pipeline::{probe, tamper_alarm, verify};
 
 /// Watches the replica of `route`, if its pipeline asks for that.
 pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle) -> Infallible {
@@ -32,6 +33,13 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
             .map(Duration::from_micros)
     };
     let mut due = Instant::now() + every.min(route.timing.periods.first_verify);
+    // A year of events is too much to read at each restart.
+    if let Some(age) = age().filter(|_| {
+        route.pipeline.is_audit() && route.pipeline.direction.timeline == TimelineId::INITIAL
+    }) {
+        due = due.max(Instant::now() + every.saturating_sub(age));
+    }
+
     let (mut known, mut pause) = (None, route.timing.periods.guard);
     loop {
         gauge!(names::VERIFY_AGE, "pipeline" => route.pipeline.name.clone())
@@ -52,7 +60,10 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         let compared = async {
             // A comparison would wait for a silent source forever.
             probe::in_time(route, route.source.inspector.identity()).await?;
-            Box::pin(verify::verify(config, &route.pipeline, false, 0)).await
+            let verified = Box::pin(verify::verify(config, &route.pipeline, false, 0)).await?;
+            tamper_alarm::note_comparison(route, &verified)
+                .await
+                .map(|()| verified)
         };
         let found = match compared.await {
             Ok(verified) if verified.equal => {

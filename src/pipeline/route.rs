@@ -22,7 +22,7 @@ use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
 use driftless_teleport::{audit, filter};
 
-use crate::config::unreadable::UnreadableSource;
+use crate::config::unreadable::{UNKNOWN, UnreadableSource};
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
 use crate::recovery::sites::ClusterSites;
@@ -521,6 +521,9 @@ impl Route {
         {
             self.scope.lanes = record.scope.lanes;
             self.scope.extent = self.extent_in(&record).to_owned();
+            if self.pipeline.src.backend() == UNKNOWN.backend {
+                self.scope.layout.clone_from(&record.scope.layout);
+            }
         }
         Ok(())
     }

@@ -3,14 +3,18 @@
 
 use std::convert::Infallible;
 
-use driftless_core::append_only::TamperAlarm;
+use driftless_core::append_only::{LogComparison, TamperAlarm};
 use driftless_core::control::{ControlRecord, ControlStore};
 use driftless_core::error::Result;
 use driftless_core::telemetry::names;
+use driftless_core::timing::wall_clock;
+use driftless_engine::diff::missing_events;
+use driftless_engine::report;
 use driftless_engine::status::StatusHandle;
 use metrics::gauge;
 
-use crate::config::Config;
+use crate::config::{Config, Snapshot};
+use crate::pipeline::outcome::Verified;
 use crate::pipeline::route::Route;
 
 fn control(route: &Route) -> Option<&dyn ControlStore> {
@@ -53,6 +57,58 @@ pub(crate) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
         metric.set(u8::from(is_raised));
         tokio::time::sleep(route.timing.periods.guard).await;
     }
+}
+
+/// Raises the alarm if a comparison has found more harm than the one before. So `resume` lasts.
+pub(crate) async fn note_comparison(route: &Route, verified: &Verified) -> Result<()> {
+    let (Some(control), Some(log)) = (control(route), &route.append_only) else {
+        return Ok(());
+    };
+
+    let mut found = TamperAlarm {
+        updates: verified.kept_changed,
+        ..TamperAlarm::default()
+    };
+    if verified.kept_removed > 0 {
+        // Those may only have expired.
+        found.missing = Box::pin(missing_events::count(
+            &**log,
+            &*route.source.store,
+            &*route.sink.store,
+            wall_clock(),
+        ))
+        .await?;
+    }
+
+    let name = route.id.as_str();
+    let timeline = route.pipeline.direction.timeline.0;
+    // A first copy may find events of another origin, as in a failback.
+    let is_seeded = route.pipeline.force || route.pipeline.snapshot == Snapshot::Diff;
+    let at_start = if is_seeded {
+        found
+    } else {
+        TamperAlarm::default()
+    };
+
+    let raised = ControlRecord::edit(control, |record| {
+        let last = record
+            .compared
+            .insert(name.to_owned(), LogComparison { timeline, found });
+        let known = last
+            .filter(|last| last.timeline == timeline)
+            .map_or(at_start, |last| last.found);
+        if found.missing <= known.missing && found.updates <= known.updates {
+            return Ok(None);
+        }
+
+        let alarm = record.alarms.entry(name.to_owned()).or_default();
+        *alarm = *alarm + found;
+        Ok(Some(*alarm))
+    });
+    if let Some(alarm) = raised.await? {
+        report::tampered(name, alarm);
+    }
+    Ok(())
 }
 
 /// Clears the alarms of all pipelines, and returns them with their pipelines' names. Touches no event.

@@ -102,11 +102,21 @@ pub(crate) fn reader_of(
             .unwrap_or_else(|| Arc::clone(&pipeline.dst)),
     };
 
+    // An interval that the file leaves to us depends on the source.
+    let usual = |src: &Arc<_>| {
+        Pipeline::new(&name, Arc::clone(src), Arc::clone(&pipeline.dst)).verify_every
+    };
+
     Pipeline {
         lanes: if src.traits().one_lane.is_some() {
             Lanes::Auto
         } else {
             pipeline.lanes
+        },
+        verify_every: if pipeline.verify_every == usual(&pipeline.src) {
+            usual(&src)
+        } else {
+            pipeline.verify_every
         },
         src,
         direction,

@@ -298,3 +298,43 @@ fn a_repair_raises_the_alarm_for_a_removed_log_file() {
     assert_eq!(site.done("verify", &["--repair"])["kept_removed"], 1);
     assert_eq!(site.done("resume", &[])["alarm"]["missing"], 1);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn run_notices_each_removed_log_file_once() {
+    let source = Log::create(Files);
+    let sink = Log::absent(Files);
+    let yaml = format!(
+        "name: audit\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    );
+    let site = Site::new("append-watched", &yaml);
+    let files =
+        [3, 2, 0].map(|days| source.append("auth", days, &format!("{}\n", event(days as _))));
+    start(&site).stop(PATIENCE);
+
+    std::fs::remove_file(&files[0]).unwrap();
+    site.timing("first_verify=100ms");
+    let running = start(&site);
+    site.until("the alarm is raised", PATIENCE, |status| {
+        alarm(status).is_some()
+    });
+    assert_eq!(site.done("resume", &[])["alarm"]["missing"], 1);
+    running.stop(PATIENCE);
+
+    site.configure(&(yaml + "verify_every: 1s"));
+    let _running = start(&site);
+    let compared = || std::fs::read(site.folder().join("state/audit/state.json")).unwrap();
+    for _ in 0..2 {
+        let before = compared();
+        site.wait("another comparison ends", PATIENCE, || compared() != before);
+    }
+    assert_eq!(alarm(&site.status()), None);
+
+    std::fs::remove_file(&files[1]).unwrap();
+    site.until("the alarm is raised", PATIENCE, |status| {
+        alarm(status).is_some()
+    });
+    assert_eq!(site.done("resume", &[])["alarm"]["missing"], 2);
+}

@@ -61,6 +61,15 @@ pub struct TamperAlarm {
     pub missing: u64,
 }
 
+/// What the last comparison of both logs has found. It has raised the alarm once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogComparison {
+    /// The id of the source's timeline.
+    pub timeline: u64,
+    /// The events that the source lacks, or has changed.
+    pub found: TamperAlarm,
+}
+
 impl std::ops::Add for TamperAlarm {
     type Output = Self;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::append_only::TamperAlarm;
+use crate::append_only::{LogComparison, TamperAlarm};
 use crate::error::{Error, Result};
 use crate::model::{Hold, Owner, document};
 use crate::source::Fut;
@@ -54,6 +54,9 @@ pub struct ControlRecord {
     /// The audit pipelines that have refused to change or remove events, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub alarms: BTreeMap<String, TamperAlarm>,
+    /// The last comparison of each audit pipeline that `run` watches.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub compared: BTreeMap<String, LogComparison>,
     /// The text from which the record was decoded.
     #[serde(skip)]
     seen: Option<String>,

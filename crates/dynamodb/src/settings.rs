@@ -172,6 +172,7 @@ impl Settings for Options {
 
     fn traits(&self) -> SourceTraits {
         SourceTraits {
+            hides_deletes: false,
             forgets: true,
             is_billed: true,
             lacks_commit_times: self.changes == Changes::Compare,

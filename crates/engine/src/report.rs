@@ -226,7 +226,7 @@ pub(crate) fn table_resynced(pipeline: &str, table: &str) {
 }
 
 /// Reports that a lane has refused to change or remove events.
-pub(crate) fn tampered(pipeline: &str, alarm: TamperAlarm) {
+pub fn tampered(pipeline: &str, alarm: TamperAlarm) {
     tracing::error!(pipeline, "{alarm}");
 }
 

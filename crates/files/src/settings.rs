@@ -122,6 +122,7 @@ impl Settings for Options {
     fn traits(&self) -> SourceTraits {
         SourceTraits {
             lacks_commit_times: true,
+            hides_deletes: true,
             ..SourceTraits::default()
         }
     }

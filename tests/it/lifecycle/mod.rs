@@ -745,6 +745,39 @@ fn a_source_whose_secret_is_gone_stops_neither_promote_nor_gate() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_source_without_a_known_type_stops_neither_promote_nor_gate() {
+    for (src, has_journal) in [
+        ("{ type: sqlight }", true),
+        ("{ type: '${UNSET}' }", false),
+        ("{}", false),
+    ] {
+        let all = Installation::new("no-type");
+        assert!(all.run().stop(PATIENCE).success());
+        let capturing = all.pod.capture();
+        put(&all.a, "/captured");
+        proven_now(&all.pod);
+        assert!(capturing.stop(PATIENCE).success());
+
+        let [new_pod, auth_pod] = [(); 2].map(|()| all.new_pod());
+        let pod = if has_journal { &all.pod } else { &new_pod };
+        for machine in [pod, &auth_pod] {
+            machine.configure(&all.yaml.replace(&all.a.yaml(), src));
+        }
+
+        assert_says(&pod.run("promote", &[]), 2, &["type"]);
+        assert_ne!(gate(&auth_pod), Some(0));
+        pod.done("promote", &["--source-lost"]);
+        assert_eq!(has(&all.b, "/captured"), has_journal);
+        assert_says(&auth_pod.run("gate", &[]), 0, &["open (unconfirmed)"]);
+
+        pod.configure(&all.yaml);
+        pod.done("failback", &[]);
+        all.assert_equal();
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn journals_of_old_timelines_go() {
     let all = Installation::new("old-journals").with("  journal: { retain: 1s }\n");
     for _ in 0..6 {

@@ -76,6 +76,8 @@ pub struct SourceTraits {
     pub is_billed: bool,
     /// Whether the time of a change is when driftless read it, because the source tells none.
     pub lacks_commit_times: bool,
+    /// Whether only a comparison shows that an audit event was deleted.
+    pub hides_deletes: bool,
     /// The error text for `lanes` above 1, such as "must be 1 for a topic"; `None` if the source allows several lanes.
     pub one_lane: Option<&'static str>,
     /// One text for each table or prefix that the settings select, such as `prefix "/a/"`. The sink records these

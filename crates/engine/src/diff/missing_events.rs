@@ -15,7 +15,10 @@ use super::lookup::Lookup;
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Returns how many events of the `sink` the `source` lacks at least, although they have not expired.
-pub(crate) async fn count(
+///
+/// # Errors
+/// When a side does not answer.
+pub async fn count(
     log: &dyn AppendOnly,
     source: &dyn Store,
     sink: &dyn Store,

@@ -4,6 +4,6 @@ pub mod compare;
 pub(crate) mod key_digest;
 pub(crate) mod lookup;
 mod merge;
-pub(crate) mod missing_events;
+pub mod missing_events;
 pub mod tally;
 pub mod verify;
