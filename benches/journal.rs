@@ -369,7 +369,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
         Arc::new(supply.clone()),
         RelaySettings {
             isolates_tables: false,
-            on_observed: None,
+            observations: None,
             name: "bench".into(),
             names: Vec::new(),
             ack: Ack::Journal,

@@ -7,6 +7,7 @@ use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Consent, Slice};
 use driftless_engine::status::StatusHandle;
+use driftless_journal::backup::Standing;
 use driftless_lifecycle::Command;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
@@ -240,7 +241,7 @@ impl Replicator {
     /// # Errors
     /// If a replica does not answer. Config, if the changes leave no cluster, without
     /// [`crate::Permissions::replace_copy`].
-    pub async fn resume(&self) -> Result<Vec<(String, Option<Held>)>> {
+    pub async fn resume(&self) -> Result<Vec<(String, Held)>> {
         self.prepare_resume().await?.accept(Consent::Named).await
     }
 
@@ -268,7 +269,15 @@ impl Replicator {
     pub async fn back_up(&self) -> Result<Vec<BackedUp>> {
         let mut all = Vec::new();
         for (pipeline, backup) in backup::configured(&self.written)? {
-            all.push(Box::pin(backup::back_up(&self.written, &pipeline, &backup)).await?);
+            all.push(
+                Box::pin(backup::back_up(
+                    &self.written,
+                    &pipeline,
+                    &backup,
+                    Standing::Unknown,
+                ))
+                .await?,
+            );
         }
         Ok(all)
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Micros, document};
+use driftless_core::model::{Hold, Micros, document};
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::ObjectStatus;
 use driftless_journal::relay::{CapturePause, Observation};
@@ -64,8 +64,10 @@ pub(crate) struct CachedState {
     pub first_authorities: Option<Contents>,
     /// The same as the replica has them now, if `run` watches it.
     pub authorities: Option<Contents>,
-    /// When `resume` last ran, for a backup that has its own brake.
+    /// Up to when an operator has accepted the changes of a primary without a replica.
     pub resumed: Option<Timestamp>,
+    /// The hold of the replica, while the capture goes on behind its gap.
+    pub gap_hold: Option<(TimelineId, Hold)>,
     /// When `backup verify` found damage, until the writer has shipped everything again.
     pub backup_damaged: Option<Timestamp>,
     /// The timeline whose failback began here, unless another machine has gone on with its copy.
@@ -372,15 +374,21 @@ impl StateDir {
         self.note_progress(|progress| progress.complete = None);
     }
 
-    /// Adds to what the journal of `timeline` has observed.
-    pub(crate) fn save_observed(&self, timeline: TimelineId, observation: Observation) {
+    /// Adds to what the journal of `timeline` has observed. Without earlier observations, all
+    /// since it `began` counts as a pause.
+    pub(crate) fn save_observed(
+        &self,
+        timeline: TimelineId,
+        observation: Observation,
+        began: Option<Micros>,
+    ) {
         self.note_progress(|progress| {
             let mut all = BTreeMap::from_iter(std::mem::take(&mut progress.observed));
             all.retain(|known, _| self.journal(*known).is_dir());
 
-            all.entry(timeline)
-                .or_default()
-                .note(observation, wall_clock());
+            let periods = all.entry(timeline).or_default();
+            periods.complete = periods.complete.or(began);
+            periods.note(observation, wall_clock());
             progress.observed = Vec::from_iter(all);
         });
     }

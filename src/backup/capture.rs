@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Fault, Result};
 use driftless_engine::reason::Reason;
 use driftless_engine::retry::{self, Reaction};
-use driftless_engine::status::StatusHandle;
+use driftless_engine::status::{Phase, StatusHandle};
 use driftless_journal::relay::Relay;
 use tokio_util::sync::CancellationToken;
 
@@ -46,10 +46,39 @@ pub(crate) async fn run(
         status,
         config.timing.periods.retry,
     )));
+    let capturing = async {
+        tokio::select! {
+        ended = capturing => ended,
+        never = report_lag(reader, status, config.timing.periods.backup) => match never {},
+        }
+    };
     let ended = Server::bind(&local)?
         .during(control::router(status.clone()), capturing)
         .await;
     ended.transpose().and(reader.stop().await)
+}
+
+/// Shows how far the journal is behind, for a pipeline whose events go into another one's backup.
+async fn report_lag(reader: &Relay, status: &StatusHandle, every: Duration) -> Infallible {
+    if status.update(|status| status.backup.is_some() || status.phase == Phase::Promoted) {
+        return std::future::pending().await;
+    }
+
+    let mut complete = None;
+    loop {
+        let asked = Instant::now();
+        if let Ok(Ok(())) = tokio::time::timeout(every * 3, reader.caught_up()).await {
+            complete = Some(asked);
+        }
+        if let Some(complete) = complete {
+            status.update(|status| {
+                status.phase = Phase::Following;
+                status.consistent = true;
+                status.lag = Some(complete.elapsed());
+            });
+        }
+        tokio::time::sleep(every).await;
+    }
 }
 
 /// Captures, and retries after temporary errors. `longest` caps the pause between two attempts.

@@ -1,59 +1,285 @@
-//! Passes a journal through the brake, for changes that no replica's brake sees. A trip holds nothing back: it only
-//! tells a restore where to stop.
+//! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes into
+//! the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Hold, commit_time};
-use driftless_engine::brake::{Brake, Threshold};
+use driftless_core::model::{Backlog, Batch, Damage, Hold, Micros, Position, commit_time};
+use driftless_core::transform::Transform;
+use driftless_engine::brake::{Brake, Threshold, WINDOW};
+use driftless_journal::backup::{BrakeState, Census};
 use driftless_journal::relay::blocking;
-use driftless_journal::{Fetched, Note, Reader};
+use driftless_journal::{Disk, Fetched, Keys, Note, Reader, snapshots};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use crate::pipeline::shared::Log;
 use crate::registry::converter;
 
-/// Reads a journal from its beginning, and notes each disaster in it.
+/// LIMIT: classes in a manifest. Of more tables, it has the largest.
+const RECORDED_CLASSES: usize = 64;
+/// LIMIT: further kinds of damage that a manifest names.
+const RECORDED_DAMAGES: usize = 16;
+
+/// What the brake has found in a journal, or in one snapshot.
+#[derive(Clone)]
+pub(super) struct Verdict {
+    threshold: Threshold,
+    /// The disasters in their order. The `since` of each is the time of its last change.
+    trips: Vec<Hold>,
+    /// The last snapshot to which no changes lead.
+    first_sight: Option<Census>,
+    /// The newest state; `None` from a gap until the next snapshot.
+    newest: Option<Census>,
+}
+
+impl Verdict {
+    /// Whether all that was read is judged. What a gap hides is not, until the next snapshot.
+    pub(super) fn is_settled(&self) -> bool {
+        self.newest.is_some()
+    }
+
+    /// Returns one hold for the disasters that went on after the time `passed`.
+    fn hold(&self, passed: Option<Timestamp>) -> Option<Hold> {
+        self.trips
+            .iter()
+            .filter(|trip| Some(trip.since) > passed)
+            .cloned()
+            .reduce(merged)
+    }
+
+    /// Adds this verdict to the one in a manifest. The changes up to `passed` are accepted, and the journal has all up to
+    /// `complete`. Pure.
+    pub(super) fn record(
+        &self,
+        brake: &mut BrakeState,
+        passed: Option<Timestamp>,
+        complete: Option<Timestamp>,
+    ) {
+        let own = self.hold(passed);
+        // If a part of it is accepted, only the journal can date the rest.
+        let known = brake
+            .hold
+            .take()
+            .filter(|known| own.is_none() || known.gap_in.is_some() || known.before >= passed);
+        let unseen = brake
+            .census
+            .as_ref()
+            .and_then(|baseline| self.loss_since(baseline));
+        brake.hold = [known, unseen, own]
+            .into_iter()
+            .flatten()
+            .filter(|hold| Some(hold.since) > passed)
+            .reduce(merged);
+
+        let Some(mut newest) = self.newest.clone() else {
+            return;
+        };
+        newest.at = newest.at.max(complete.unwrap_or(newest.at));
+        if complete.is_some()
+            || brake
+                .census
+                .as_ref()
+                .is_none_or(|known| known.at < newest.at)
+        {
+            let mut classes = Vec::from_iter(newest.classes);
+            classes.sort_by_key(|(_, size)| Reverse(*size));
+            newest.classes = classes.into_iter().take(RECORDED_CLASSES).collect();
+            brake.census = Some(newest);
+        }
+    }
+
+    /// Judges what happened between an earlier writer's `baseline` and this one's first sight of the source.
+    fn loss_since(&self, baseline: &Census) -> Option<Hold> {
+        let seen = self
+            .first_sight
+            .as_ref()
+            .filter(|seen| baseline.at < seen.at)?;
+
+        let mut damages = Vec::new();
+        if seen.vital < baseline.vital {
+            damages.push(Damage::Source(
+                "has lost the cluster's name or the keys of an authority".to_owned(),
+            ));
+        }
+        for (class, had) in &baseline.classes {
+            let left = seen.classes.get(class).copied().unwrap_or(0);
+            damages.extend(self.threshold.judge(class, had.saturating_sub(left), *had));
+        }
+        dated(damages, Some(baseline.at), seen.at)
+    }
+}
+
+fn dated(mut damages: Vec<Damage>, before: Option<Timestamp>, since: Timestamp) -> Option<Hold> {
+    damages.truncate(RECORDED_DAMAGES);
+    Some(Hold {
+        before,
+        ..Hold::naming(damages, since)?
+    })
+}
+
+/// Returns one hold that names the damage of both, from the earlier beginning to the later end.
+pub(super) fn merged(first: Hold, next: Hold) -> Hold {
+    let mut all = Backlog::default();
+    first
+        .named()
+        .chain(next.named())
+        .for_each(|damage| all.note(damage.clone()));
+
+    let before = first.before.into_iter().chain(next.before).min();
+    let hold =
+        dated(all.damages, before, first.since.max(next.since)).expect("a hold names some damage");
+    Hold {
+        gap_in: first.gap_in.or(next.gap_in),
+        ..hold
+    }
+}
+
+fn census(brake: &Brake, at: Timestamp) -> Census {
+    Census {
+        at,
+        classes: brake.class_sizes(),
+        vital: brake.vital_items(),
+    }
+}
+
+/// Returns the armed brake of an empty `source`.
+fn brake_for(source: &dyn Settings, threshold: Threshold) -> Result<Brake> {
+    let backend = source.registration();
+    let mut brake = Brake::new(
+        converter(backend, backend, source.layout(), &Largest::default())?,
+        threshold,
+    );
+    brake.is_armed = true;
+    Ok(brake)
+}
+
+/// Takes the census of a store while a snapshot reads it.
+pub(super) struct SnapshotCensus {
+    brake: Mutex<Brake>,
+    threshold: Threshold,
+}
+
+impl SnapshotCensus {
+    pub(super) fn new(source: &dyn Settings, threshold: Threshold) -> Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            brake: Mutex::new(brake_for(source, threshold)?),
+            threshold,
+        }))
+    }
+
+    pub(super) fn verdict(&self, at: Timestamp) -> Verdict {
+        let seen = Some(census(&self.brake.lock(), at));
+        Verdict {
+            threshold: self.threshold,
+            trips: Vec::new(),
+            first_sight: seen.clone(),
+            newest: seen,
+        }
+    }
+}
+
+impl Transform for SnapshotCensus {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        let mut brake = self.brake.lock();
+        batch.rows().for_each(|row| brake.note(row, false));
+        Ok(())
+    }
+}
+
+/// Reads a journal, and notes each disaster in it. Blocks on the disk.
 pub(super) struct Judge {
+    disk: Arc<dyn Disk>,
+    keys: Keys,
     reader: Reader,
     empty: Brake,
     /// The census up to the reader's place, or up to the last gap.
     brake: Brake,
+    /// The last time at which the source is known to have had that state.
+    judged_until: Micros,
     /// While the journal has a gap without a snapshot after it: the census of the snapshot under way, and what that
     /// has not shown yet of `brake`.
     resync: Option<[Brake; 2]>,
-    /// The `since` of each is the time of its last change.
-    trips: Vec<Hold>,
+    verdict: Verdict,
 }
 
 impl Judge {
-    pub(super) fn new(reader: Reader, source: &dyn Settings, threshold: Threshold) -> Result<Self> {
-        let converter = converter(
-            source.registration(),
-            source.registration(),
-            source.layout(),
-            &Largest::default(),
-        )?;
-        let mut empty = Brake::new(converter, threshold);
-        empty.is_armed = true;
+    /// Begins early enough to find every disaster that went on after the time `passed`.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        keys: Keys,
+        source: &dyn Settings,
+        threshold: Threshold,
+        passed: Option<Timestamp>,
+    ) -> Result<Self> {
+        let mut earlier = snapshots(&disk, &keys).unwrap_or_default();
+        earlier.retain(|snapshot| {
+            Some(snapshot.ended_at + WINDOW) < passed.map(Timestamp::as_microsecond)
+        });
+        let reader = match earlier
+            .last()
+            .map(|last| Reader::at_sequence(Arc::clone(&disk), keys.clone(), last.began))
+        {
+            Some(Ok(reader)) => reader,
+            _ => Reader::at_beginning(Arc::clone(&disk), keys.clone())?,
+        };
+
+        let empty = brake_for(source, threshold)?;
         Ok(Self {
+            disk,
+            keys,
             reader,
             brake: empty.clone(),
+            judged_until: 0,
             resync: Some([empty.clone(), empty.clone()]),
             empty,
-            trips: Vec::new(),
+            verdict: Verdict {
+                threshold,
+                trips: Vec::new(),
+                first_sight: None,
+                newest: None,
+            },
         })
     }
 
-    /// Continues with another journal, as after a gap.
-    fn follow(&mut self, reader: Reader) {
-        (self.reader, self.resync) = (reader, Some([self.empty.clone(), self.brake.clone()]));
+    /// Reads on, up to the frame `through`. Damage counts as a gap, if a snapshot follows it.
+    pub(super) fn read(&mut self, through: u64) -> Result<()> {
+        while let Err(error) = self.read_undamaged(through) {
+            let later = snapshots(&self.disk, &self.keys)?
+                .into_iter()
+                .filter(|snapshot| snapshot.began > self.reader.needs());
+            self.reader = later
+                .flat_map(|snapshot| {
+                    Reader::at_sequence(Arc::clone(&self.disk), self.keys.clone(), snapshot.began)
+                })
+                .next()
+                .ok_or(error)?;
+            self.begin_resync();
+        }
+        Ok(())
     }
 
-    /// Reads on, up to the frame `through`. Blocks on the disk.
-    pub(super) fn read(&mut self, through: u64) -> Result<()> {
+    /// Returns the first frame that is not judged.
+    pub(super) fn needs(&self) -> u64 {
+        self.reader.needs()
+    }
+
+    pub(super) fn verdict(&self) -> Verdict {
+        let at = commit_time(self.judged_until).filter(|_| self.resync.is_none());
+        Verdict {
+            newest: at.map(|at| census(&self.brake, at)),
+            ..self.verdict.clone()
+        }
+    }
+
+    fn begin_resync(&mut self) {
+        self.resync = Some([self.empty.clone(), self.brake.clone()]);
+    }
+
+    fn read_undamaged(&mut self, through: u64) -> Result<()> {
         loop {
             let mut batch = Batch::unpooled();
             match (
@@ -69,81 +295,125 @@ impl Judge {
                     next.note(row, false);
                     removed.strike(row);
                 }),
-                (Fetched::Note(Note::Gap { .. }), _)
-                | (Fetched::Note(Note::Began { .. }), Some(_)) => {
-                    self.resync = Some([self.empty.clone(), self.brake.clone()]);
+                (Fetched::Note(Note::Observed(until)), None) => {
+                    self.judged_until = self.judged_until.max(until)
                 }
+                (Fetched::Note(Note::Gap { .. }), _)
+                | (Fetched::Note(Note::Began { .. }), Some(_)) => self.begin_resync(),
                 (
                     Fetched::Note(Note::Ended {
                         whole: true, at, ..
                     }),
-                    Some([next, removed]),
-                ) => {
-                    let found = self.brake.judge_resync(removed);
-                    self.trips
-                        .extend(commit_time(at).and_then(|at| Hold::naming(found, at)));
-                    (self.brake, self.resync) = (next.clone(), None);
-                }
+                    Some(_),
+                ) => self.judge_snapshot(at),
                 (Fetched::Page(_) | Fetched::Note(_), _) => {}
             }
         }
     }
 
-    fn judge(&mut self, batch: &Batch) {
-        let mut judged = Batch::unpooled();
-        judged.copy_from(batch);
-        let Some(hold) = self.brake.judge(
-            &mut judged,
-            batch.rows().map(|row| row.at).max().unwrap_or(0),
-        ) else {
+    fn judge_snapshot(&mut self, ended: Micros) {
+        let (Some([next, removed]), Some(at)) = (self.resync.take(), commit_time(ended)) else {
             return;
         };
-        // The brake has stopped at the damage.
-        batch.rows().for_each(|row| self.brake.note(row, false));
-        self.trips.pop_if(|last| last.before == hold.before);
-        self.trips.push(hold);
+
+        let damages = self.brake.judge_resync(&removed);
+        self.verdict
+            .trips
+            .extend(dated(damages, commit_time(self.judged_until), at));
+        self.verdict.first_sight = Some(census(&next, at));
+        self.brake = next;
+        self.judged_until = ended;
     }
 
-    /// Whether all that was read is judged. What a gap hides is not, until the next snapshot.
-    pub(super) fn is_settled(&self) -> bool {
-        self.resync.is_none()
-    }
+    fn judge(&mut self, batch: &Batch) {
+        let latest = batch.rows().map(|row| row.at).max().unwrap_or(0);
+        self.judged_until = self.judged_until.max(latest);
 
-    /// Returns the first disaster that went on after the time `accepted`.
-    pub(super) fn hold(&self, accepted: Option<Timestamp>) -> Option<Hold> {
-        self.trips
-            .iter()
-            .find(|hold| Some(hold.since) > accepted)
-            .cloned()
+        let mut judged = Batch::unpooled();
+        judged.copy_from(batch);
+        let Some(trip) = self.brake.judge(&mut judged, latest) else {
+            return;
+        };
+
+        // The brake has stopped at the first damage.
+        let mut all = Backlog {
+            damages: trip.named().cloned().collect(),
+            ..Backlog::default()
+        };
+        self.brake.survey(batch, &Position::Start, &mut all);
+
+        let trips = &mut self.verdict.trips;
+        let begun = trips
+            .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
+        trips.extend(
+            begun
+                .into_iter()
+                .chain(dated(all.damages, trip.before, trip.since))
+                .reduce(merged),
+        );
     }
 }
 
-/// Returns the first disaster that went on after the time `accepted`, in `log`, or else in a `later` one that follows
-/// it after a gap.
+/// Returns one hold for the disasters in `log` that went on after the time `passed`.
 pub(crate) async fn first_hold(
     Log { disk, keys, .. }: Log,
-    later: Option<Log>,
     source: Arc<dyn Settings>,
     threshold: Threshold,
-    accepted: Option<Timestamp>,
+    passed: Option<Timestamp>,
 ) -> Result<Option<Hold>> {
     blocking("read the history", move || {
-        if later.is_none()
-            && driftless_journal::list(&disk)?
-                .iter()
-                .all(|segment| segment.latest <= accepted)
-        {
-            return Ok(None);
-        }
         let through = Reader::settled(&*disk);
-        let mut judge = Judge::new(Reader::at_beginning(disk, keys)?, &*source, threshold)?;
-        judge.read(through)?;
-        if let Some(Log { disk, keys, .. }) = later {
-            let through = Reader::settled(&*disk);
-            judge.follow(Reader::at_beginning(disk, keys)?);
-            judge.read(through)?;
-        }
-        Ok(judge.hold(accepted))
+        let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
+        let read = judge.read(through);
+        judge
+            .verdict
+            .hold(passed)
+            .map_or(read.map(|()| None), |hold| Ok(Some(hold)))
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    fn sight(second: i64, roles: u64) -> Verdict {
+        let seen = Some(Census {
+            at: at(second),
+            classes: [("roles".to_owned(), roles)].into(),
+            vital: 3,
+        });
+        Verdict {
+            threshold: Threshold::default(),
+            trips: Vec::new(),
+            first_sight: seen.clone(),
+            newest: seen,
+        }
+    }
+
+    #[test]
+    fn writers_that_share_only_the_manifest_find_a_purge_and_keep_its_date() {
+        let mut brake = BrakeState::default();
+        for (second, roles, passed, before) in [
+            (10, 100, None, None),
+            // A journal that another machine has outrun.
+            (5, 20, None, None),
+            (20, 90, None, None),
+            (30, 50, None, Some(20)),
+            (40, 10, None, Some(20)),
+            (50, 10, Some(30), Some(20)),
+            (60, 10, Some(40), None),
+        ] {
+            sight(second, roles).record(&mut brake, passed.map(at), None);
+            assert_eq!(
+                brake.hold.as_ref().and_then(|hold| hold.before),
+                before.map(at),
+                "{second}"
+            );
+        }
+    }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod capture;
 pub(crate) mod files;
 pub(crate) mod judge;
+pub(crate) mod members;
 pub(crate) mod read;
 pub(crate) mod ship;
 
@@ -10,15 +11,21 @@ use std::sync::Arc;
 
 use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Hold, Layout};
+use driftless_core::failpoint;
+use driftless_core::model::{Finding, Hold, Layout, Slice};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Items, Origin, SnapshotInfo, Uploader};
-use driftless_lifecycle::{Action, Command, PrimaryClaim};
+use driftless_journal::backup::{BrakeState, Items, Origin, SnapshotInfo, Standing, Uploader};
+use driftless_lifecycle::{Action, Command, PrimaryClaim, Site};
+use driftless_teleport::cluster::derived_id;
 use driftless_teleport::filter::classes::{self, Class};
+use jiff::Timestamp;
 
+use crate::backup::judge::SnapshotCensus;
+use crate::backup::members::MemberShipping;
 use crate::config::{AnyPipeline, Backup, Config, Threshold};
 use crate::pipeline::shared::Log;
 use crate::recovery::direction;
+use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter};
 use crate::state_dir::StateDir;
@@ -48,7 +55,12 @@ fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
     }
 }
 
-fn resumed(local: &StateDir) -> Option<jiff::Timestamp> {
+/// Returns the threshold with which the changes are judged before they are shipped.
+fn threshold(pipeline: &AnyPipeline) -> Option<Threshold> {
+    own_brake(pipeline).or(pipeline.brake)
+}
+
+fn resumed(local: &StateDir) -> Option<Timestamp> {
     local.state().resumed
 }
 
@@ -62,43 +74,66 @@ pub(crate) async fn pending(
         return Ok(None);
     };
     let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
-    judge::first_hold(
-        log.clone(),
-        None,
-        Arc::clone(&pipeline.src),
-        threshold,
-        accepted,
-    )
-    .await
+    judge::first_hold(log.clone(), Arc::clone(&pipeline.src), threshold, accepted).await
 }
 
-/// Accepts all changes so far for the backups that have no replica. Returns the names of their pipelines.
+/// Returns the disaster that waits for an operator in the history of a pipeline that has no replica.
 ///
 /// # Errors
-/// Config, if a pipeline without a destination has not run with this `state_dir`.
-pub(crate) fn resume(config: &Config) -> Result<Vec<String>> {
-    let (mut names, now) = (Vec::new(), jiff::Timestamp::now());
-    for pipeline in config
-        .sources()
-        .filter(|one| one.backup.is_some() && own_brake(one).is_some())
-    {
-        let local = StateDir::new(&config.state_dir, &pipeline.name);
-        if local.update(|state| state.resumed = Some(now)).is_ok() {
-            names.push(pipeline.name);
-        } else if pipeline.dst.is_none() {
-            let what = format!(
+/// If the bucket does not answer, or the journal is damaged.
+pub(crate) async fn unaccepted(config: &Config, pipeline: &AnyPipeline) -> Result<Option<Hold>> {
+    let (Some(backup), Some(_)) = (&pipeline.backup, own_brake(pipeline)) else {
+        return Ok(None);
+    };
+
+    let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
+    let repository = backup.open()?;
+    let mut holds = Vec::new();
+    if repository.store.exists().await? {
+        holds.extend(
+            Box::pin(repository.head())
+                .await?
+                .and_then(|head| head.brake.hold),
+        );
+    }
+    if let Ok(log) = Log::of(config, pipeline) {
+        holds.extend(pending(config, pipeline, &log).await?);
+    }
+    Ok(holds
+        .into_iter()
+        .filter(|hold| Some(hold.since) > accepted)
+        .reduce(judge::merged))
+}
+
+/// Accepts the changes of a primary without a replica up to the time `until`. The next entry of its backup records that.
+///
+/// # Errors
+/// Config, if the pipeline has not run with this `state_dir`.
+pub(crate) fn accept(local: &StateDir, until: Timestamp) -> Result<()> {
+    local
+        .update(|state| state.resumed = Some(until))
+        .map_err(|_| {
+            Error::config(format!(
                 "cannot write to {}; run `resume` on the machine that runs the pipeline",
                 local.dir().display()
-            );
-            return Err(Error::config(what));
+            ))
+        })
+}
+
+/// Returns the addresses of the sites of a pipeline, that of its source first.
+fn site_addresses(config: &Config, pipeline: &AnyPipeline) -> Result<Vec<String>> {
+    match config.replica_of(pipeline) {
+        Some(replica) => {
+            Ok(ClusterSites::open(config, replica)?.addresses(pipeline.direction.source))
         }
+        None => Ok(vec![config.open_source(pipeline)?.place]),
     }
-    Ok(names)
 }
 
 fn uploader(
     pipeline: &AnyPipeline,
     backup: &Backup,
+    sites: Vec<String>,
     timeline: Option<PrimaryClaim>,
 ) -> Result<Uploader> {
     let (src, own) = (&*pipeline.src, pipeline.src.registration());
@@ -107,9 +142,12 @@ fn uploader(
         timeline: timeline.map(Box::new),
         backend: src.backend().to_string(),
         dataset: src.dataset(),
-        threshold: own_brake(pipeline)
-            .or(pipeline.brake)
-            .map(|brake| (brake.percent, brake.min_items)),
+        sites,
+        members: backup
+            .members
+            .iter()
+            .map(|member| (member.name().to_owned(), member.kind()))
+            .collect(),
     };
     let items = match src.layout() {
         Layout::Raw => None,
@@ -124,6 +162,21 @@ fn uploader(
     Ok(Uploader::new(backup.open()?, origin, items))
 }
 
+/// Says that a source is backed up as a branch, if it is.
+fn branch_notice(uploader: &Uploader) -> Option<String> {
+    Some(format!(
+        "this is a copy of the cluster in {}, so it is backed up as a branch, which a plain restore does not take; to make it production, run `driftless backup --production`",
+        uploader.production_site()?
+    ))
+}
+
+fn hold_notice(hold: &Hold) -> String {
+    format!(
+        "a restore stops early, because {}; only if the source is right, run `driftless resume`",
+        hold.damage
+    )
+}
+
 /// A backup that was made on demand.
 pub struct BackedUp {
     /// The backend that was read.
@@ -132,8 +185,14 @@ pub struct BackedUp {
     pub snapshot: SnapshotInfo,
     /// Number of saved files.
     pub files: usize,
-    /// Why the others are missing.
+    /// The pipelines whose audit events or recordings were saved.
+    pub members: Vec<String>,
+    /// Why other files or members are missing.
     pub unread: Vec<Error>,
+    /// Where it is: the configured backup, or a branch of it.
+    pub uri: String,
+    /// Why a plain restore does not take it, in one sentence each.
+    pub warnings: Vec<String>,
 }
 
 /// Backs up the primary of a pipeline of the written file, as it is now. Needs no change stream, and no running process.
@@ -144,6 +203,7 @@ pub(crate) async fn back_up(
     config: &Config,
     pipeline: &AnyPipeline,
     backup: &Backup,
+    standing: Standing,
 ) -> Result<BackedUp> {
     let mut primary = pipeline.clone();
     let mut timeline = None;
@@ -160,25 +220,140 @@ pub(crate) async fn back_up(
         view.warn_if_unconfirmed(site);
         view.try_to_remember();
 
-        primary.src = direction::reader_of(config, replica, view.topology.direction_from(site)).src;
+        primary.direction = view.topology.direction_from(site);
+        primary.src = direction::reader_of(config, replica, primary.direction).src;
         timeline = Some(view.topology.current().clone());
     }
 
-    let source = config.open_source(&primary)?;
-    let mut uploader = uploader(&primary, backup, timeline)?;
+    let mut uploader = uploader(
+        &primary,
+        backup,
+        site_addresses(config, &primary)?,
+        timeline,
+    )?;
+    uploader.standing = standing;
+    let mut done = Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
+
+    for member in &backup.members {
+        let shipping = async {
+            MemberShipping::open(config, member, primary.direction)?
+                .ship_once(uploader.repository())
+                .await
+        };
+        match waiting(
+            format!("the backup of {}", member.name()),
+            Box::pin(shipping),
+        )
+        .await
+        {
+            Ok(()) => done.members.push(member.name().to_owned()),
+            Err(error) => done
+                .unread
+                .push(error.during(format!("back up {}", member.name()))),
+        }
+    }
+    Ok(done)
+}
+
+/// Saves the state and the files of `primary` as they are now.
+async fn take_snapshot(
+    config: &Config,
+    primary: &AnyPipeline,
+    backup: &Backup,
+    uploader: &mut Uploader,
+) -> Result<BackedUp> {
+    let mut source = config.open_source(primary)?;
+    let census = threshold(primary)
+        .map(|threshold| SnapshotCensus::new(&*primary.src, threshold))
+        .transpose()?;
+    if let Some(census) = &census {
+        source.transform(&(Arc::clone(census) as _));
+    }
+
+    let local = StateDir::new(&config.state_dir, &primary.name);
+    let mut hold = None;
+    let judge = |brake: &mut BrakeState, time| {
+        match &census {
+            Some(census) => census
+                .verdict(time)
+                .record(brake, resumed(&local), Some(time)),
+            None => *brake = BrakeState::default(),
+        }
+        hold.clone_from(&brake.hold);
+    };
+
     let (files, unread) = files::read(&backup.files).await;
-    let writing = Box::pin(uploader.back_up(&*source.store, &files));
+    let writing = Box::pin(uploader.back_up(&*source.store, &files, judge));
     let snapshot = waiting(
         format!("the backup of {} in {}", source.place, backup.location),
         writing,
     )
     .await?;
+    if hold.is_some() {
+        // `resume` needs it, also where `run` has never run.
+        drop(local.make());
+    }
+
     Ok(BackedUp {
         source: source.place,
         snapshot,
         files: files.len(),
+        members: Vec::new(),
         unread,
+        uri: uploader.repository().settings.to_string(),
+        warnings: hold
+            .iter()
+            .map(hold_notice)
+            .chain(branch_notice(uploader))
+            .collect(),
     })
+}
+
+/// Tells the backup of a cluster that the timeline of `view` has begun, and gives that its first snapshot. No command
+/// fails for a bucket, or waits long for it.
+pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
+    let replica = config
+        .all_pipelines()
+        .find(|one| Slice::pipeline(&one.name) == view.sites.name());
+    let (Some(replica), Some(site)) = (replica, view.topology.primary()) else {
+        return;
+    };
+
+    // The pipeline may point either way.
+    let side = if site == replica.destination() {
+        Site::Dst
+    } else {
+        Site::Src
+    };
+    let primary = direction::reader_of(config, replica, view.topology.direction_from(side));
+    let Some(backup) = &primary.backup else {
+        return;
+    };
+
+    let claim = view.topology.current();
+    let ours = claim.timeline.fork().and_then(|fork| fork.cluster.as_ref());
+    let is_foreign = |id: &str| ours.is_some_and(|ours| *ours != derived_id(id).to_string());
+    let sites = view.sites.addresses(site);
+    let recording = async {
+        let is_new = backup
+            .open()?
+            .announce(claim, sites.clone(), is_foreign)
+            .await?;
+        if is_new && primary.src.layout() == Layout::Cluster {
+            failpoint::reach("timeline-announced");
+            let mut uploader = uploader(&primary, backup, sites, Some(claim.clone()))?;
+            Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
+        }
+        Ok::<_, Error>(())
+    };
+
+    let recorded = tokio::time::timeout(config.timing.limits.answer, Box::pin(recording)).await;
+    if !matches!(recorded, Ok(Ok(()))) {
+        tracing::warn!(
+            "{} has not recorded the new timeline; `driftless run` and `driftless backup` do that",
+            backup.location
+        );
+    }
 }
 
 /// Returns the pipelines that write to `backup`.
@@ -196,7 +371,7 @@ pub(crate) fn report_damage(config: &Config, backup: &Backup) {
     for writer in writers(config, backup) {
         let local = StateDir::new(&config.state_dir, &writer.name);
         if local.dir().is_dir() {
-            local.note(|state| state.backup_damaged = Some(jiff::Timestamp::now()));
+            local.note(|state| state.backup_damaged = Some(Timestamp::now()));
         }
     }
 }

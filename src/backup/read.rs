@@ -8,12 +8,10 @@ use driftless_core::endpoint::{
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::brake::Threshold;
-use driftless_journal::backup::{BrakeState, Download, Origin, Window};
+use driftless_journal::backup::{Download, Origin, Window};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use super::judge::first_hold;
 use crate::config::Backup;
 use crate::pipeline::shared::Log;
 use crate::registry::Registry;
@@ -23,81 +21,45 @@ pub(crate) async fn download(
     backup: &Backup,
     timeline: Option<TimelineId>,
     window: Window,
-    may_begin_later: bool,
+    takes_nearest: bool,
 ) -> Result<Arc<Download>> {
     let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
     waiting(
         what,
-        Box::pin(repository.download(timeline, window, may_begin_later)),
+        Box::pin(repository.download(timeline, window, takes_nearest)),
     )
     .await
     .map(Arc::new)
 }
 
-/// Downloads the end of a `timeline`, whose last entry has this `brake`. If its last changes are a disaster that no
-/// operator has accepted, downloads the time before, and also returns the hold.
-pub(crate) async fn download_good(
+/// Downloads the last state of a `timeline` before the damage of `hold`. The changes up to `accepted` are good.
+pub(crate) async fn download_before(
     backup: &Backup,
     timeline: Option<TimelineId>,
-    brake: BrakeState,
-) -> Result<(Arc<Download>, Option<Hold>)> {
-    let until = brake.hold.as_ref().and_then(|hold| hold.before);
-    let since = brake
-        .hold
-        .as_ref()
-        .map(|hold| until.or(brake.accepted).unwrap_or(hold.since));
-    let download = download(backup, timeline, Window { since, until }, until.is_none()).await?;
-    let origin = &download.last.origin;
-    let (None, Some((percent, min_items))) = (until, origin.threshold) else {
-        return Ok((download, brake.hold));
-    };
-    // The pipeline has not judged the changes after `accepted`: it had ended, or its replica was away.
-    let (source, threshold) = (source(origin, None)?, Threshold { percent, min_items });
-    // The snapshot may be among them. Only the time before it shows what it lacks.
-    let snapshot = download
-        .last
-        .snapshot
-        .as_ref()
-        .map(|snapshot| snapshot.time);
-    let accepted = brake.accepted.filter(|accepted| Some(*accepted) < snapshot);
-    let earlier = earlier(backup, timeline, accepted)
-        .await
-        .unwrap_or_else(|| Arc::clone(&download));
-    let later = accepted
-        .and(earlier.continues)
-        .map(|_| Arc::clone(&download).into());
-    let judged = first_hold(
-        Arc::clone(&earlier).into(),
-        later,
-        source,
-        threshold,
-        brake.accepted,
-    )
-    .await?;
-    let is_earlier = judged.as_ref().is_some_and(|hold| hold.before < snapshot);
-    Ok((
-        if is_earlier { earlier } else { download },
-        judged.or(brake.hold),
-    ))
-}
-
-/// Downloads the series that has the time `accepted`. Without it, the newest snapshot is still better than nothing.
-async fn earlier(
-    backup: &Backup,
-    timeline: Option<TimelineId>,
+    hold: &Hold,
     accepted: Option<Timestamp>,
-) -> Option<Arc<Download>> {
-    let found = download(
-        backup,
-        timeline,
-        Window {
-            since: Some(accepted?),
-            until: None,
-        },
-        true,
-    )
-    .await;
-    found.inspect_err(|error| tracing::warn!(%error, "cannot tell whether the newest snapshot follows a disaster")).ok()
+) -> Result<Arc<Download>> {
+    // What the replica has found behind a gap lies somewhere after its last change.
+    let is_undated = hold.gap_in.is_some() || hold.before.is_none();
+    let good = hold
+        .before
+        .into_iter()
+        .chain(accepted.filter(|_| is_undated))
+        .min();
+    let window = Window {
+        since: good.or(Some(Timestamp::UNIX_EPOCH)),
+        until: hold.before,
+    };
+    let download = download(backup, timeline, window, true).await?;
+
+    // Commit times may be rounded down to a second.
+    if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {
+        return Err(Error::corrupt(format!(
+            "cannot choose a time: {}, and this timeline has no snapshot from before that; `--at end` restores it all the same",
+            hold.cause()
+        )));
+    }
+    Ok(download)
 }
 
 impl From<Arc<Download>> for Log {

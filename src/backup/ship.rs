@@ -1,27 +1,32 @@
 //! Ships a pipeline's journal while the pipeline runs. No error of a backup ends or delays the pipeline.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::model::{Damage, Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
 use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
 use driftless_journal::Reader;
-use driftless_journal::backup::{BrakeState, Shipper};
+use driftless_journal::backup::{BrakeState, Round, Shipped, Shipper, Standing};
 use driftless_journal::relay::{Relay, blocking};
 use driftless_lifecycle::Site;
+use futures_util::future::{join, join_all};
 use jiff::Timestamp;
 use metrics::gauge;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::judge::Judge;
-use super::{files, own_brake, resumed, uploader};
+use super::judge::{Judge, Verdict, merged};
+use super::members::{MemberShipping, ShippingTarget};
+use super::{
+    branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
+};
 use crate::config::{AnyPipeline, Backup, Config};
 use crate::recovery::direction::timeline_read;
 use crate::recovery::observe::ClusterView;
@@ -43,6 +48,13 @@ pub(crate) struct Shipping {
     sites: Option<ClusterSites>,
     /// The last report of damage on which the shipper has begun anew.
     healed: Option<Timestamp>,
+    /// What earlier writers had accepted, once the first manifest is read.
+    inherited: OnceLock<Option<Timestamp>>,
+    /// Up to when the replica has applied the changes.
+    applied: Option<Timestamp>,
+    members: Arc<[MemberShipping]>,
+    /// Set while this process ships the state.
+    target: watch::Sender<Option<ShippingTarget>>,
     timing: Timing,
 }
 
@@ -58,7 +70,12 @@ impl Shipping {
             return Ok(None);
         };
         let shipper = Shipper::new(
-            uploader(pipeline, &backup, timeline_read(config, pipeline)?)?,
+            uploader(
+                pipeline,
+                &backup,
+                site_addresses(config, pipeline)?,
+                timeline_read(config, pipeline)?,
+            )?,
             Arc::clone(&relay),
         );
         let sites = config
@@ -67,7 +84,15 @@ impl Shipping {
             .map(|replica| ClusterSites::open(config, replica))
             .transpose()?;
 
+        let members = backup
+            .members
+            .iter()
+            .map(|member| MemberShipping::open(config, member, pipeline.direction));
         Ok(Some(Box::new(Self {
+            members: members.collect::<Result<_>>()?,
+            target: watch::Sender::default(),
+            inherited: OnceLock::new(),
+            applied: None,
             shipper,
             backup,
             relay,
@@ -93,13 +118,20 @@ impl Shipping {
         status.update(|status| {
             status.backup = Some(BackupStatus {
                 has_replica,
-                complete: None,
-                error: None,
+                ..BackupStatus::default()
             })
         });
         let stops = stop.clone().drop_guard();
         let shipping = tokio::spawn(async move {
-            stop.run_until_cancelled(Box::pin(self.rounds())).await;
+            let members = Arc::clone(&self.members);
+            let of_members = join_all(
+                members
+                    .iter()
+                    .map(|member| member.run(self.target.subscribe()))
+                    .collect::<Vec<_>>(),
+            );
+            stop.run_until_cancelled(join(Box::pin(self.rounds()), of_members))
+                .await;
             if timeout(timing.limits.leave, Box::pin(self.round(None)))
                 .await
                 .is_err()
@@ -139,24 +171,32 @@ impl Shipping {
         }
     }
 
-    /// Judges the journal's new changes, if the backup has its own brake. Returns the first disaster after `resumed`,
-    /// and [`Judge::is_settled`].
-    fn judge(&self, resumed: Option<Timestamp>) -> Fut<'static, Option<(Option<Hold>, bool)>> {
-        let (kept, src) = (Arc::clone(&self.judge), Arc::clone(&self.pipeline.src));
-        let Some((threshold, (disk, keys))) = own_brake(&self.pipeline).zip(self.relay.journal())
+    /// Judges the journal's new changes, unless the brake is off. Those up to `passed` are accepted.
+    fn judge(&self, passed: Option<Timestamp>) -> Fut<'static, Option<Judgement>> {
+        let Some((threshold, (disk, keys))) = threshold(&self.pipeline).zip(self.relay.journal())
         else {
             return Box::pin(async { Ok(None) });
         };
+
+        let kept = Arc::clone(&self.judge);
+        let src = Arc::clone(&self.pipeline.src);
         Box::pin(blocking("read the journal", move || {
             let mut kept = kept.lock();
-            let through = Reader::settled(&*disk);
-            let mut judge = kept.take().map_or_else(
-                || Judge::new(Reader::at_beginning(disk, keys)?, &*src, threshold),
-                Ok,
-            )?;
-            judge.read(through)?;
+            let settled = Reader::settled(&*disk);
+            let judge = kept
+                .take()
+                .map_or_else(|| Judge::open(disk, keys, &*src, threshold, passed), Ok)?;
             let judge = kept.insert(judge);
-            Ok(Some((judge.hold(resumed), judge.is_settled())))
+
+            // The shipper meets the same damage, and reports it.
+            let is_whole = judge.read(settled).is_ok();
+            let judgement = Judgement {
+                verdict: judge.verdict(),
+                through: if is_whole { settled } else { judge.needs() },
+                is_whole,
+            };
+            kept.take_if(|_| !is_whole);
+            Ok(Some(judgement))
         }))
     }
 
@@ -168,13 +208,68 @@ impl Shipping {
             self.healed = damaged;
         }
 
-        let ((files, unread), status) = (files::read(&self.backup.files).await, &self.status);
-        // A pipeline that is held before a gap opens no stream, and the backup must learn of the hold.
-        let unopened = (status.get().phase == Phase::Held)
-            .then(|| self.relay.open_folder().err())
-            .flatten();
+        let mut problems = Vec::new();
+        let shipped = Box::pin(self.ship(complete, &mut problems)).await;
+        if damaged.is_some() && matches!(shipped, Ok(Some(_))) {
+            self.local.note(|state| {
+                state
+                    .backup_damaged
+                    .take_if(|found| Some(*found) == damaged);
+            });
+        }
+        self.direct_members(&shipped);
+
+        problems.splice(..0, shipped.as_ref().err().map(Error::to_string));
+        problems.extend(
+            self.shipper
+                .is_empty()
+                .then(|| "its last snapshot is empty; check `src`".to_owned()),
+        );
+        problems.extend(branch_notice(&self.shipper.uploader));
+        self.publish(shipped.as_ref().ok().copied().flatten(), problems);
+        !matches!(shipped, Ok(None))
+    }
+
+    /// Judges and ships the new changes. Adds to `problems` what needs an operator, and has not stopped it.
+    async fn ship(
+        &mut self,
+        complete: Option<Timestamp>,
+        problems: &mut Vec<String>,
+    ) -> Result<Option<Shipped>> {
+        let (files, unread) = files::read(&self.backup.files).await;
+        problems.extend(unread.first().map(Error::to_string));
+
+        let replica = own_brake(&self.pipeline)
+            .is_none()
+            .then(|| self.status.get());
+        if replica
+            .as_ref()
+            .is_some_and(|replica| replica.phase == Phase::Held)
+        {
+            // The source may be gone, and the backup must learn of the hold.
+            self.relay.open_folder()?;
+        }
+        if self.relay.journal().is_none() {
+            return Ok(None);
+        }
+        let is_followed = self.pipeline.dst.is_some() && self.status.get().consistent;
+        self.shipper.uploader.standing = if is_followed {
+            Standing::Followed
+        } else {
+            Standing::Unknown
+        };
+
         let resumed = resumed(&self.local);
-        let (judged, mut held) = (self.judge(resumed).await, None);
+        let applied_earlier = replica
+            .as_ref()
+            .and(self.local.complete())
+            .and_then(commit_time);
+        let judgement = self.judge(resumed.max(applied_earlier)).await?;
+        let complete = complete.filter(|_| {
+            judgement
+                .as_ref()
+                .is_none_or(|judgement| judgement.is_whole)
+        });
 
         // An older dump may delete too little for the brake. It shows in the primary's record, which
         // is read after the time `complete`. A source that has not confirmed that time may be lost.
@@ -185,90 +280,104 @@ impl Shipping {
         };
         let is_vouched_for = self.sites.is_none() || primary.is_some();
 
-        let decide = |brake: &mut BrakeState| match &judged {
-            Ok(Some((hold, is_settled))) => {
-                brake.hold = brake
-                    .hold
-                    .take()
-                    .filter(|known| Some(known.since) > resumed)
-                    .or(hold.clone());
-                if let Some(view) = &primary {
-                    note_set_back(view.set_back(), brake);
-                }
-                brake.accepted = complete
-                    .filter(|_| *is_settled && is_vouched_for && brake.hold.is_none())
-                    .or(brake.accepted)
-                    .max(resumed);
-                held = brake.hold.as_ref().map(|hold| {
-                    format!(
-                        "a restore stops early, because {}; only if the source is right, run `driftless resume`",
-                        hold.damage
-                    )
-                });
-            }
-            _ if own_brake(&self.pipeline).is_some() => {}
-            // Also if the brake is off, so that an earlier hold ends.
-            _ => note_brake(&status.get(), brake),
-        };
-        let pauses = self
-            .reader_dir
-            .observed(self.pipeline.direction.timeline)
-            .pauses;
-        let shipped = self.shipper.ship(complete, &pauses, &files, decide).await;
-        if damaged.is_some() && matches!(shipped, Ok(Some(_))) {
-            self.local.note(|state| {
-                state
-                    .backup_damaged
-                    .take_if(|found| Some(*found) == damaged);
-            });
-        }
+        let mut held = None;
+        let decide = |brake: &mut BrakeState| {
+            let Some(Judgement { verdict, .. }) = &judgement else {
+                *brake = BrakeState::default();
+                return;
+            };
 
-        let errors = [
-            unopened.as_ref(),
-            shipped.as_ref().err(),
-            judged.as_ref().err(),
-            unread.first(),
-        ]
-        .into_iter()
-        .flatten();
-        let empty = self
-            .shipper
-            .is_empty()
-            .then(|| "its last snapshot is empty; check `src`".to_owned());
-        let error = errors
-            .map(ToString::to_string)
-            .chain(held)
-            .chain(empty)
-            .reduce(|all, next| format!("{all}; {next}"));
+            // Commit times may be rounded down to a second.
+            let inherited = *self
+                .inherited
+                .get_or_init(|| Some(brake.accepted? - Duration::from_secs(1)));
+            if let Some(replica) = &replica {
+                self.applied = self.applied.max(applied_by(replica));
+                verdict.record(brake, inherited.max(self.applied), complete);
+                note_replica(replica, brake);
+                return;
+            }
+
+            verdict.record(brake, inherited.max(resumed), complete);
+            if let Some(view) = &primary {
+                note_set_back(view.set_back(), brake);
+            }
+            let is_good = verdict.is_settled() && is_vouched_for && brake.hold.is_none();
+            brake.accepted = complete.filter(|_| is_good).or(brake.accepted).max(resumed);
+            held = brake.hold.as_ref().map(hold_notice);
+        };
+
+        let round = Round {
+            through: judgement.as_ref().map(|judgement| judgement.through),
+            complete,
+            pauses: &self
+                .reader_dir
+                .observed(self.pipeline.direction.timeline)
+                .pauses,
+            files: &files,
+        };
+        let shipped = self.shipper.ship(round, decide).await;
+        problems.extend(held);
+        shipped
+    }
+
+    /// Lets the members follow the state into its backup, or into a branch of that.
+    fn direct_members(&self, shipped: &Result<Option<Shipped>>) {
+        let target = match shipped {
+            _ if self.status.get().phase == Phase::Passive && !self.relay.is_capturing() => None,
+            Ok(Some(_)) => Some(ShippingTarget {
+                repository: self.shipper.uploader.repository().clone(),
+                damaged: self.healed,
+            }),
+            Ok(None) | Err(_) => return,
+        };
+
+        let identity =
+            |target: &ShippingTarget| (target.repository.settings.uri.clone(), target.damaged);
+        if self.target.borrow().as_ref().map(identity) != target.as_ref().map(identity) {
+            self.target.send_replace(target);
+        }
+    }
+
+    fn publish(&self, shipped: Option<Shipped>, mut problems: Vec<String>) {
         let Status {
             name: pipeline,
-            backup: before,
+            backup,
             ..
-        } = status.get();
-        let (before, complete) = (
-            before.unwrap_or_default(),
-            shipped.as_ref().ok().copied().flatten(),
-        );
-        match (&error, &before.error) {
-            (Some(error), None) => {
-                tracing::warn!(pipeline, error, "the backup needs attention")
-            }
+        } = self.status.get();
+        let before = backup.unwrap_or_default();
+
+        let mut after = before.clone();
+        for MemberShipping { name, progress, .. } in self.members.iter() {
+            let progress = progress.lock().clone();
+            after.members.insert(name.clone(), progress.complete);
+            problems.extend(progress.error.map(|error| format!("{name}: {error}")));
+        }
+        if let Some(Shipped { earliest, complete }) = shipped {
+            after.earliest = Some(earliest);
+            after.complete = Some(complete);
+        }
+        after.error = (!problems.is_empty()).then(|| problems.join("; "));
+
+        match (&after.error, &before.error) {
+            (Some(error), None) => tracing::warn!(pipeline, error, "the backup needs attention"),
             (None, failed)
-                if complete.is_some() && (failed.is_some() || before.complete.is_none()) =>
+                if shipped.is_some() && (failed.is_some() || before.complete.is_none()) =>
             {
                 tracing::info!(pipeline, to = %self.backup.location, "the backup follows the journal");
             }
             _ => {}
         }
-        status.update(|status| {
-            status.backup = Some(BackupStatus {
-                complete: complete.or(before.complete),
-                error,
-                ..before
-            })
-        });
-        !matches!(shipped, Ok(None))
+        self.status.update(|status| status.backup = Some(after));
     }
+}
+
+/// A verdict on the journal up to the frame `through`.
+struct Judgement {
+    verdict: Verdict,
+    through: u64,
+    /// Whether that is its end. If not, that frame is damaged.
+    is_whole: bool,
 }
 
 /// Asks only `primary`. Returns `None` unless it answers within `limit`.
@@ -298,14 +407,22 @@ fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
     }
 }
 
-/// Updates `brake` with what the pipeline knows. A pipeline that is starting knows nothing of a hold. Pure.
-fn note_brake(status: &Status, brake: &mut BrakeState) {
-    match &status.hold {
-        Some(hold) if hold.accepted.is_none() => brake.hold = Some(hold.clone()),
-        _ if status.consistent && status.complete.is_some() => brake.hold = None,
-        _ => return,
+/// Returns up to when a replica has applied the changes, and so accepted them. One that is starting knows nothing.
+fn applied_by(replica: &Status) -> Option<Timestamp> {
+    let is_known = replica.consistent
+        || replica
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.accepted.is_none());
+    replica.complete.filter(|_| is_known).and_then(commit_time)
+}
+
+/// Adds to `brake` what the replica has applied, and why it is held. Pure.
+fn note_replica(replica: &Status, brake: &mut BrakeState) {
+    brake.accepted = applied_by(replica).or(brake.accepted);
+    if let Some(hold) = replica.hold.clone().filter(|hold| hold.accepted.is_none()) {
+        brake.hold = brake.hold.take().into_iter().chain([hold]).reduce(merged);
     }
-    brake.accepted = status.complete.and_then(commit_time).or(brake.accepted);
 }
 
 /// Keeps the backup's age current, also while the bucket is silent. For a pipeline without a replica, that is its lag.
@@ -316,6 +433,7 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
                 has_replica,
                 complete,
                 error,
+                ..
             } = status.backup.clone().unwrap_or_default();
             let age = complete.map(|at| {
                 Timestamp::now()
@@ -350,8 +468,8 @@ mod tests {
         let of_replica = Damage::RolledBack("its log is older".to_owned());
         for (damage, stays) in [(of_replica, true), (Damage::LostPromotion, false)] {
             let mut brake = BrakeState {
-                accepted: None,
                 hold: Some(Hold::new(damage, Timestamp::UNIX_EPOCH)),
+                ..BrakeState::default()
             };
             note_set_back(None, &mut brake);
             assert_eq!(brake.hold.is_some(), stays);

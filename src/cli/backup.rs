@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use driftless_core::error::Result;
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Report, Repository, SnapshotInfo};
+use driftless_journal::backup::{Entry, Report, Repository, SnapshotInfo, Standing};
+use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -22,6 +23,11 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
     else {
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
+            if options.production {
+                Standing::Declared
+            } else {
+                Standing::Unknown
+            },
             printer,
         )));
     };
@@ -50,7 +56,7 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
     })
 }
 
-async fn now(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> Result<Exit> {
     let mut exit = Exit::Done;
     for (pipeline, backup) in backup::configured(replicator.config())? {
         let begun = Instant::now();
@@ -58,22 +64,31 @@ async fn now(replicator: &Replicator, printer: Printer) -> Result<Exit> {
             source,
             snapshot,
             files,
+            members,
             unread,
-        } = backup::back_up(replicator.config(), &pipeline, &backup).await?;
+            uri,
+            warnings,
+        } = backup::back_up(replicator.config(), &pipeline, &backup, standing).await?;
         let (
             SnapshotInfo {
                 time, items, bytes, ..
             },
             seconds,
         ) = (snapshot, begun.elapsed().as_secs_f64());
-        let (name, uri) = (&pipeline.name, backup.location.to_string());
-        let value = json!({"name": name, "uri": uri, "at": time, "items": items, "files": files, "bytes": bytes, "seconds": seconds});
+        let name = &pipeline.name;
+        let value = json!({"name": name, "uri": uri, "at": time, "items": items, "files": files, "members": members, "warnings": warnings, "bytes": bytes, "seconds": seconds});
         let (items, bytes) = (number(items), size(bytes));
         let text = format!(
             "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
              this state with `--at {time}`"
         );
         printer.event("done", &value, &line(text))?;
+        for member in members {
+            tracing::info!("the backup also has all of {member}");
+        }
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         for error in unread {
             tracing::error!("{error}");
             exit = Exit::Failed;
@@ -106,7 +121,19 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
             hold.since, hold.damage
         ))
     }));
-    let value = json!({"name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold, "snapshots": snapshots});
+    let members = &newest.origin.members;
+    text.extend(
+        members
+            .keys()
+            .map(|member| line(format!("{name}: it also has {member}"))),
+    );
+    let branches = repository.branches().await?;
+    text.extend(branches.iter().map(branch_line));
+    let branches: Vec<_> = branches
+        .iter()
+        .map(|(branch, _)| &branch.settings.uri)
+        .collect();
+    let value = json!({"name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold, "snapshots": snapshots, "members": members, "branches": branches});
     printer.either(&value, &text)
 }
 
@@ -119,6 +146,7 @@ async fn verify(
     let Report {
         entries,
         snapshots,
+        members,
         decrypted,
         complete,
         damage,
@@ -141,6 +169,21 @@ async fn verify(
         repository.settings,
         number(*entries)
     ));
+    text.extend(
+        members
+            .iter()
+            .map(|(name, count)| line(format!("{name}: {} objects", number(*count)))),
+    );
     text.extend(complete.map(|at| line(format!("a restore {}", reach(Some(at))))));
     printer.either(&report, &text).map(|()| damage.is_empty())
+}
+
+/// Names the backup of a copy of the cluster.
+pub(super) fn branch_line((branch, newest): &(Repository, Entry)) -> String {
+    line(format!(
+        "a copy of the cluster in {} has its own branch, which {}; `--from {}` reads it",
+        newest.origin.sites.join(" and "),
+        reach(newest.complete),
+        shell_word(&branch.settings.uri)
+    ))
 }

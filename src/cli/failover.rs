@@ -319,15 +319,12 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
     let all = resumption.accept(consent).await?;
     for (name, held) in &all {
         let preview = resumption.previews().find(|preview| preview.name == *name);
-        let text = match preview.map(|preview| preview.consent(consent)) {
-            Some(Consent::Shown) => line(format!(
+        let text = match preview.map_or(consent, |preview| preview.consent(consent)) {
+            Consent::Shown => line(format!(
                 "{name}: accepted; `driftless run` applies the changes"
             )),
-            Some(Consent::Named) => line(format!(
+            Consent::Named => line(format!(
                 "{name}: accepted what HELD names; `driftless run` applies it, and holds again for any other damage"
-            )),
-            None => line(format!(
-                "{name}: accepted all changes so far; `driftless run` records that in the backup"
             )),
         };
         printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;

@@ -378,6 +378,17 @@ fn wrapped(text: &str) -> String {
 fn backup_sentence(view: &View) -> Option<String> {
     let backup = view.backup.as_ref()?;
     let mut sentence = format!("the backup {}", reach(backup.complete));
+    if let Some(earliest) = backup.earliest {
+        // Rounded up, so that the time can be pasted.
+        let from = earliest + jiff::SignedDuration::from_nanos(999_999_999);
+        sentence += &format!(", and restores any time since {from:.0}");
+    }
+    for (name, complete) in &backup.members {
+        sentence += &complete.map_or_else(
+            || format!("; {name} is not complete there yet"),
+            |at| format!("; {name} up to {at:.0}"),
+        );
+    }
 
     // A pipeline without a destination has the error among its reasons.
     if let Some(error) = &backup.error

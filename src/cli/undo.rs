@@ -21,7 +21,7 @@ use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::time_range;
-use crate::pitr::resolver::{BackupHistory, JournalHistory};
+use crate::pitr::resolver::{BackupHistory, JournalHistory, refuse_outrun};
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {
     Archive::load(args, |target| require_rows(super::load(target)?))
@@ -287,7 +287,11 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
             for written in archive.one_source()? {
                 let history =
                     JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
-                logs.push(history.at(time).await?);
+                let (reader, log) = history.at(time).await?;
+                if at.is_none() && options.timeline.chosen.is_none() {
+                    Box::pin(refuse_outrun(&archive.config, &reader, &log)).await?;
+                }
+                logs.push((reader, log));
             }
             return print_items(&find(&logs)?, options, printer);
         };

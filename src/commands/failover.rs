@@ -234,8 +234,8 @@ impl Failover {
             cluster, slices, ..
         } in &self.replicas
         {
-            if let (Some(backup), None) = (&cluster.sites.backup, &slices[0].leader) {
-                cluster.announce_to(backup).await;
+            if slices[0].leader.is_none() {
+                Box::pin(crate::backup::begin_timeline(&self.config, cluster)).await;
             }
         }
     }

@@ -25,7 +25,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{judge, read};
+use crate::backup::{self, judge, read};
 use crate::commands::promote::rewind;
 use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
 use crate::daemon::command_lock::CommandLock;
@@ -114,30 +114,40 @@ impl RestoreSource {
             .complete()
             .and_then(commit_time)
             .max(local.state().resumed);
-        match judge::first_hold(
+        let found = judge::first_hold(
             self.log.clone(),
-            None,
             Arc::clone(&self.reader.src),
             threshold,
             accepted,
         )
-        .await?
-        {
-            Some(hold) if hold.before.is_none() => Err(Error::config(format!(
-                "cannot choose a time: in a gap of the journal, {}; add an `--at` from `driftless history`",
-                hold.cause()
-            ))),
+        .await?;
+
+        // The replica has seen more in the gap, such as a rollback.
+        let behind_gap = local
+            .state()
+            .gap_hold
+            .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted);
+        let behind_gap = behind_gap.map(|(_, hold)| Hold {
+            before: hold.before.or(accepted),
+            ..hold
+        });
+        match found.or(behind_gap) {
+            Some(hold) if hold.before.is_none() => Err(offer_backup(
+                Error::config(format!(
+                    "cannot choose a time: in a gap of the journal, {}; add an `--at` from `driftless history`",
+                    hold.cause()
+                )),
+                &self.reader,
+            )),
             found => Ok(found),
         }
     }
 
     fn timeline(&self) -> TimelineId {
-        let of_backup = self
-            .log
-            .download
-            .as_ref()
-            .and_then(|download| download.last.origin.timeline.as_ref());
-        of_backup.map_or(self.reader.direction.timeline, |claim| claim.timeline.id())
+        let download = self.log.download.as_ref();
+        download.map_or(self.reader.direction.timeline, |download| {
+            download.last.timeline()
+        })
     }
 }
 
@@ -428,10 +438,7 @@ impl<'c> SiteRestore<'c> {
             }
         }
 
-        // Only the file has all recipients.
-        if let Some(backup) = &source.reader.backup {
-            view.announce_to(backup).await;
-        }
+        Box::pin(backup::begin_timeline(config, &view)).await;
 
         Ok(Some(RestoredSite {
             restored,

@@ -30,6 +30,7 @@ use crate::pipeline::view::View;
 use crate::pipeline::{pins, probe, work};
 use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
+use crate::state_dir::StateDir;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -317,6 +318,26 @@ pub struct HoldPreview {
 }
 
 impl HoldPreview {
+    /// Returns the preview of damage that only a history has, and that holds nothing back.
+    fn of_history(name: String, hold: Hold) -> Self {
+        let loss = hold.named().find_map(|damage| match damage {
+            Damage::Source(loss) => Some(loss.clone()),
+            _ => None,
+        });
+        let held = Held {
+            loss,
+            hold,
+            writes: BTreeMap::new(),
+            deletes: BTreeMap::new(),
+        };
+        Self {
+            name,
+            held,
+            backlog: Backlog::default(),
+            unread: None,
+        }
+    }
+
     /// Returns what `given` comes to. Who lets the source replace the replica agrees to all that was shown.
     pub fn consent(&self, given: Consent) -> Consent {
         if self.held.loss.is_some() {
@@ -332,6 +353,8 @@ pub struct Resumption {
     config: Config,
     holds: Vec<(Route, HoldPreview)>,
     primaries: Vec<DamagedPrimary>,
+    /// Of the pipelines that have only a backup.
+    backups: Vec<HoldPreview>,
 }
 
 /// A primary that has come to harm while it had no replica.
@@ -364,18 +387,7 @@ impl DamagedPrimary {
             .decide(Command::Resume)
             .await
             .map_err(|error| error.during(format!("resume {name}")))?;
-        let held = Held {
-            hold,
-            writes: BTreeMap::new(),
-            deletes: BTreeMap::new(),
-            loss: None,
-        };
-        let preview = HoldPreview {
-            name,
-            held,
-            backlog: Backlog::default(),
-            unread: None,
-        };
+        let preview = HoldPreview::of_history(name, hold);
         Ok(Some(Self {
             view,
             actions,
@@ -385,7 +397,8 @@ impl DamagedPrimary {
 
     async fn accept(&self) -> Result<()> {
         let owner = owner::identify(&self.view.sites.state_dir)?;
-        self.view.clone().execute(&self.actions, &owner).await
+        self.view.clone().execute(&self.actions, &owner).await?;
+        backup::accept(&self.view.sites.state_dir, self.preview.held.hold.since)
     }
 }
 
@@ -436,17 +449,26 @@ impl Resumption {
                 primaries.extend(Box::pin(DamagedPrimary::find(&sites)).await?);
             }
         }
+
+        let mut backups = Vec::new();
+        for pipeline in config.sources() {
+            let hold = Box::pin(backup::unaccepted(config, &pipeline)).await?;
+            backups.extend(hold.map(|hold| HoldPreview::of_history(pipeline.name, hold)));
+        }
         Ok(Self {
             config: oriented,
             holds,
             primaries,
+            backups,
         })
     }
 
     /// Returns what each held pipeline would apply.
     pub fn previews(&self) -> impl Iterator<Item = &HoldPreview> {
         let of_replicas = self.holds.iter().map(|(_, preview)| preview);
-        of_replicas.chain(self.primaries.iter().map(|one| &one.preview))
+        of_replicas
+            .chain(self.primaries.iter().map(|one| &one.preview))
+            .chain(&self.backups)
     }
 
     /// Checks that the changes may be accepted.
@@ -455,7 +477,13 @@ impl Resumption {
     /// Config, if they leave no cluster, without [`crate::Permissions::replace_copy`].
     pub fn admit(&self) -> Result<()> {
         for HoldPreview { name, held, .. } in self.previews() {
+            let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);
             let refusal = |loss| {
+                if !has_replica {
+                    return Fact::Held(format!(
+                        "the source {loss}, and `restore` still gives the state before that. Only if the source is right, add `--replace-copy`"
+                    ));
+                }
                 Fact::Held(format!(
                     "the source {loss}, so the replica may be the last good data; to make it the live backend, run \
                      `driftless promote {}`. Only if the source is right, add `--replace-copy`",
@@ -472,11 +500,10 @@ impl Resumption {
     }
 
     /// Accepts damage of the previews, and none that came later. Returns the name of each pipeline, and what was held.
-    /// A backup without a replica holds nothing back, and accepts all changes so far.
     ///
     /// # Errors
     /// Those of [`Resumption::admit`]. If a replica does not answer, or has another hold by now.
-    pub async fn accept(&self, consent: Consent) -> Result<Vec<(String, Option<Held>)>> {
+    pub async fn accept(&self, consent: Consent) -> Result<Vec<(String, Held)>> {
         self.admit()?;
         let mut accepted = Vec::new();
         for (route, preview) in &self.holds {
@@ -489,19 +516,21 @@ impl Resumption {
                 pins::forget(&route.local);
             }
             accept(route, hold, &acceptance).await?;
-            accepted.push((preview.name.clone(), Some(preview.held.clone())));
+            accepted.push((preview.name.clone(), preview.held.clone()));
         }
 
         for primary in &self.primaries {
             Box::pin(primary.accept()).await?;
             let HoldPreview { name, held, .. } = primary.preview.clone();
-            accepted.push((name, Some(held)));
+            accepted.push((name, held));
         }
 
-        for name in backup::resume(&self.config)? {
-            if accepted.iter().all(|(known, _)| *known != name) {
-                accepted.push((name, None));
-            }
+        for HoldPreview { name, held, .. } in &self.backups {
+            backup::accept(
+                &StateDir::new(&self.config.state_dir, name),
+                held.hold.since,
+            )?;
+            accepted.push((name.clone(), held.clone()));
         }
         Ok(accepted)
     }

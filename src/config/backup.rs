@@ -1,12 +1,18 @@
 //! Reads the key `backup` of a pipeline.
 
+use std::collections::BTreeSet;
 use std::path::{Component, PathBuf};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::Dataset;
 use driftless_core::yaml::Section;
-use driftless_journal::backup::Keyring;
+use driftless_journal::backup::{Keyring, MemberKind};
+use driftless_lifecycle::Site;
 use driftless_objects::layout::Layout;
 use driftless_objects::settings::Settings;
+
+use crate::config::{AnyPipeline, Config, Destination, Enabled, Pipeline};
 
 /// Where a pipeline ships its journal.
 #[derive(Clone, Debug)]
@@ -17,6 +23,142 @@ pub struct Backup {
     pub keys: Keyring,
     /// Files of this machine that belong to the cluster.
     pub files: Vec<PathBuf>,
+    /// The rest of the cluster, if the pipeline has its state.
+    pub(crate) members: Vec<Member>,
+}
+
+/// Audit events or objects that go into the backup of their cluster's state.
+#[derive(Clone, Debug)]
+pub(crate) enum Member {
+    /// The pipeline as it is written.
+    Events(Arc<AnyPipeline>),
+    Objects(Arc<ObjectSides>),
+}
+
+/// Where the objects of a pipeline are.
+#[derive(Clone, Debug)]
+pub(crate) struct ObjectSides {
+    pub name: String,
+    pub src: Settings,
+    pub dst: Option<Settings>,
+}
+
+impl Member {
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Events(pipeline) => &pipeline.name,
+            Self::Objects(sides) => &sides.name,
+        }
+    }
+
+    pub(crate) fn kind(&self) -> MemberKind {
+        match self {
+            Self::Events(_) => MemberKind::Events,
+            Self::Objects(sides) => MemberKind::Objects(sides.src.layout),
+        }
+    }
+}
+
+impl ObjectSides {
+    /// Returns the store that the cluster uses while `primary` is its primary.
+    pub(crate) fn at(&self, primary: Site) -> &Settings {
+        self.dst
+            .as_ref()
+            .filter(|_| primary == Site::Dst)
+            .unwrap_or(&self.src)
+    }
+}
+
+/// Whether a pipeline stays out of its cluster's backup.
+pub(super) fn is_declined(pipeline: &Section<'_>) -> bool {
+    pipeline.is("backup", false)
+}
+
+/// Adds the audit pipelines, except those that have `declined`, and `objects` to the backup of the file's only cluster.
+///
+/// # Errors
+/// Config, if one without a destination finds no such backup.
+pub(super) fn enroll_members(
+    config: &mut Config,
+    objects: Vec<ObjectSides>,
+    declined: &[String],
+) -> Result<()> {
+    let states: Vec<_> = config
+        .sources()
+        .filter(|one| one.src.dataset() == Dataset::Cluster && !one.src.is_topic())
+        .collect();
+    let state = states
+        .iter()
+        .find(|one| one.backup.is_some() && states.iter().all(|other| other.src.equals(&*one.src)));
+    let Some(state) = state else {
+        let of_rows = config
+            .backup_pipelines
+            .iter()
+            .filter(|one| one.backup.is_none())
+            .map(|one| &one.name);
+        let of_objects = objects
+            .iter()
+            .filter(|one| one.dst.is_none())
+            .map(|one| &one.name);
+        return of_rows.chain(of_objects).next().map_or(Ok(()), |name| Err(Error::config(format!("pipeline `{name}` has no `dst`, and the file has not exactly one cluster with a `backup`; add one of them"))));
+    };
+
+    config
+        .pipelines
+        .iter_mut()
+        .for_each(|one| one.enroll(declined));
+    config
+        .backup_pipelines
+        .iter_mut()
+        .for_each(|one| one.enroll(declined));
+    let events = config
+        .sources()
+        .filter(|one| one.is_member)
+        .map(|one| Member::Events(one.into()));
+    let members: Vec<_> = events
+        .chain(objects.into_iter().map(|one| Member::Objects(one.into())))
+        .collect();
+
+    let mut names = BTreeSet::new();
+    if let Some(name) = members
+        .iter()
+        .map(Member::name)
+        .find(|name| !names.insert(*name))
+    {
+        return Err(Error::config(format!(
+            "two pipelines are called `{name}`; give each a `name` of its own"
+        )));
+    }
+
+    let with_replica = config
+        .pipelines
+        .iter_mut()
+        .map(|one| (&one.name, &mut one.backup));
+    let without = config
+        .backup_pipelines
+        .iter_mut()
+        .map(|one| (&one.name, &mut one.backup));
+    if let Some((_, Some(backup))) = with_replica
+        .chain(without)
+        .find(|(name, _)| **name == state.name)
+    {
+        backup.members = members;
+    }
+    Ok(())
+}
+
+impl<D: Destination> Pipeline<D> {
+    /// Makes the first pipeline of an audit log a member, unless it has a backup of its own.
+    fn enroll(&mut self, declined: &[String]) {
+        let is_first = self.shares.first().is_none_or(|first| *first == self.name);
+        if self.is_audit() && is_first && self.backup.is_none() && !declined.contains(&self.name) {
+            // The backup needs only the journal's changes.
+            if self.journal.enabled == Enabled::Auto && !self.is_journaled() {
+                self.journal.snapshot_every = None;
+            }
+            self.is_member = true;
+        }
+    }
 }
 
 impl Backup {
@@ -30,11 +172,15 @@ impl Backup {
             location: Settings::parse(uri, Layout::Backup).map_err(wrong)?,
             keys,
             files: Vec::new(),
+            members: Vec::new(),
         })
     }
 }
 
 pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
+    if is_declined(pipeline) {
+        return Ok(None);
+    }
     let Some(section) = pipeline.section("backup")? else {
         return Ok(None);
     };
@@ -59,5 +205,6 @@ pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
         location: Settings::read_location(section, Layout::Backup)?,
         keys,
         files,
+        members: Vec::new(),
     }))
 }

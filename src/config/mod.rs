@@ -38,6 +38,7 @@ use crate::registry::Registry;
 use crate::state_dir::StateDir;
 
 pub use backup::Backup;
+pub(crate) use backup::{Member, ObjectSides};
 pub use driftless_engine::brake::Threshold;
 pub use driftless_journal::backup::Keyring;
 pub use driftless_teleport::filter::classes::Class;
@@ -516,7 +517,7 @@ fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<C
     let share = MAX_OBJECT_MEMORY.min(
         memory
             / (usual.pipelines.len() + collector.backup_pipelines.len() + object_pipelines.len())
-                as u64,
+                .max(1) as u64,
     );
     object_pipelines
         .iter_mut()
@@ -535,6 +536,9 @@ fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<C
     };
     config
         .check()
+        .and_then(|()| {
+            backup::enroll_members(&mut config, collector.member_objects, &collector.declined)
+        })
         .map_err(|error| error.during(format!("read {file}")))?;
     Ok(config)
 }
@@ -584,6 +588,10 @@ struct Collector {
     pipelines: Vec<Pipeline>,
     backup_pipelines: Vec<AnyPipeline>,
     object_pipelines: Vec<ObjectPipeline>,
+    /// The objects that go into the backup of their cluster, if that has one.
+    member_objects: Vec<ObjectSides>,
+    /// The pipelines of rows with `backup: false`.
+    declined: Vec<String>,
     state_dir: Option<PathBuf>,
     memory: Option<u64>,
     listen: Option<Option<SocketAddr>>,
@@ -591,10 +599,32 @@ struct Collector {
 
 impl Collector {
     fn add(&mut self, section: &Section<'_>) -> Result<()> {
+        let is_declined = backup::is_declined(section);
         match objects::has_object_side(section)? {
-            true => self.object_pipelines.push(objects::read(section)?),
+            true if section.has("backup") && !is_declined => {
+                return Err(section.wrong(
+                    "backup",
+                    "can only be `false` here; objects go into the backup of their cluster's state",
+                ));
+            }
+            true if !section.has("dst") && !is_declined => self
+                .member_objects
+                .push(objects::read_without_destination(section)?),
+            true => {
+                let pipeline = objects::read(section)?;
+                let ObjectPipeline { name, src, dst, .. } = pipeline.clone();
+                self.member_objects
+                    .extend((!is_declined).then_some(ObjectSides {
+                        name,
+                        src,
+                        dst: Some(dst),
+                    }));
+                self.object_pipelines.push(pipeline);
+            }
             false => {
                 let pipeline = pipeline::read(section, &self.registry, self.may_lack_source)?;
+                self.declined
+                    .extend(is_declined.then(|| pipeline.name.clone()));
                 match pipeline.dst.clone() {
                     Some(dst) => self.pipelines.push(pipeline.with_dst(dst)),
                     None => self.backup_pipelines.push(pipeline),

@@ -7,6 +7,7 @@ use driftless_core::yaml::Section;
 use driftless_objects::layout::Layout;
 use driftless_objects::settings::{Settings, TYPE};
 
+use crate::config::backup::ObjectSides;
 use crate::config::pipeline::{Pipeline, read_name, read_parallel};
 
 /// The configuration of a pipeline that copies objects.
@@ -90,6 +91,15 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
             .unwrap_or(Duration::from_secs(300)),
         src,
         dst,
+    })
+}
+
+/// Reads a pipeline whose objects go only into their cluster's backup.
+pub(super) fn read_without_destination(section: &Section<'_>) -> Result<ObjectSides> {
+    Ok(ObjectSides {
+        name: read_name(section, || TYPE.to_owned())?,
+        src: side(section, "src")?,
+        dst: None,
     })
 }
 

@@ -28,6 +28,8 @@ pub struct Pipeline<D = Arc<dyn Settings>> {
     pub dst: D,
     /// Where the journal is shipped.
     pub backup: Option<Backup>,
+    /// For audit events: whether the backup of their cluster's state takes them from the journal.
+    pub(crate) is_member: bool,
 
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
@@ -132,7 +134,8 @@ pub(super) fn read(
         src = side::read(section, Side::Source, registry, false)?;
     }
     let backup = backup::read(section)?;
-    let has_dst = backup.is_none() || section.own("dst").is_some();
+    let is_backed_up = backup.is_some() || (src.is_audit() && !backup::is_declined(section));
+    let has_dst = !is_backed_up || section.own("dst").is_some();
     let dst = has_dst
         .then(|| side::read(section, Side::Sink, registry, false))
         .transpose()?;
@@ -293,6 +296,7 @@ impl<D: Destination> Pipeline<D> {
             name: self.name,
             src: self.src,
             backup: self.backup,
+            is_member: self.is_member,
             shares: self.shares,
             direction: self.direction,
             leader: self.leader,
@@ -339,6 +343,7 @@ impl<D: Destination> Pipeline<D> {
             src,
             dst,
             backup: None,
+            is_member: false,
             shares: Vec::new(),
             direction: Direction::INITIAL,
             leader: None,
@@ -467,6 +472,7 @@ impl<D: Destination> Pipeline<D> {
                     || lanes
                     || is_shared
                     || is_cluster
+                    || self.is_member
                     || self.backup.is_some()
             }
         }

@@ -7,4 +7,5 @@ mod group;
 mod opposite;
 pub(crate) mod pipelines;
 pub(crate) mod protect;
+mod stand_in;
 mod watch;

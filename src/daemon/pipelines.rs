@@ -26,6 +26,7 @@ use crate::backup::capture;
 use crate::backup::ship::Shipping;
 use crate::config::{Config, PipelineRef};
 use crate::daemon::group::Member;
+use crate::daemon::stand_in::StandIn;
 use crate::daemon::{clock, opposite, watch};
 use crate::objects::announcements::Announcements;
 use crate::objects::run::Announcer;
@@ -74,6 +75,7 @@ struct OpenJob {
     lag_budget: Duration,
     sides: Sides,
     backup: Option<Box<Shipping>>,
+    stand_in: Option<Box<StandIn>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
     leader: Option<StatusHandle>,
 }
@@ -87,8 +89,12 @@ enum Sides {
 }
 
 impl OpenJob {
-    async fn run(self, config: &Config, stops: Stops) -> Result<()> {
+    /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
+    async fn run(self, config: &Config, stops: Stops, peers: Vec<StatusHandle>) -> Result<()> {
         let name = self.status.get().name;
+        let leader = self.leader.clone();
+        let term = stops.term.clone();
+
         let work = Box::pin(of_pipeline(name.as_str().into(), async {
             match self.sides {
                 Sides::Backup(reader, sides) => {
@@ -118,16 +124,43 @@ impl OpenJob {
                 }
             }
         }));
-        let ended = match self.backup {
-            Some(backup) => backup.during(work).await,
-            None => work.await,
+        let has_history = self.stand_in.is_some();
+        let work = async {
+            let ended = work.await;
+            report_end(
+                &StateDir::new(&config.state_dir, &name),
+                &self.status,
+                &ended,
+            );
+
+            let has_peer = || {
+                !term.is_cancelled() && peers.iter().any(|peer| peer.get().phase != Phase::Stopped)
+            };
+            if let Err(error) = &ended
+                && error.fault() != Fault::Fenced
+                && has_history
+                && has_peer()
+            {
+                tracing::warn!(%error, "a pipeline has stopped; the others continue, and so does its history");
+                while has_peer() {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+            ended
         };
-        report_end(
-            &StateDir::new(&config.state_dir, &name),
-            &self.status,
-            &ended,
-        );
-        ended
+        let work = async {
+            let Some(mut stand_in) = self.stand_in else {
+                return work.await;
+            };
+            tokio::select! {
+            ended = work => ended,
+            never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => match never {},
+            }
+        };
+        match self.backup {
+            Some(backup) => backup.during(Box::pin(work)).await,
+            None => work.await,
+        }
     }
 }
 
@@ -150,6 +183,7 @@ impl Pipelines {
         let kinds = PipelineRef::all(config);
         for &kind in &kinds {
             let status = status_of(kind.name());
+            let mut stand_in = None;
             let (sides, lag_budget, backup) = match kind {
                 PipelineRef::Rows(pipeline) => {
                     let is_lost = lost.contains(&&*pipeline.name);
@@ -159,12 +193,9 @@ impl Pipelines {
                         })?;
                     // Only a copy at the start of `run` may do that, and never a pipeline that keeps running.
                     route.overwrites_primary = false;
-                    let backup = Shipping::open(
-                        config,
-                        &pipeline.to_any(),
-                        all.readers.get(&shared::folder(config, pipeline)),
-                        &status,
-                    )?;
+                    let relay = all.readers.get(&shared::folder(config, pipeline));
+                    let backup = Shipping::open(config, &pipeline.to_any(), relay, &status)?;
+                    stand_in = StandIn::open(config, pipeline, relay)?;
                     (Sides::Rows(route.into()), pipeline.lag_budget, backup)
                 }
                 PipelineRef::Backup(pipeline) => {
@@ -202,6 +233,7 @@ impl Pipelines {
                 lag_budget,
                 sides,
                 backup,
+                stand_in,
                 leader: None,
             });
         }
@@ -313,7 +345,10 @@ impl Pipelines {
         work: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         // No failover waits for a bucket.
-        self.jobs.iter_mut().for_each(|job| job.backup = None);
+        for job in &mut self.jobs {
+            job.backup = None;
+            job.stand_in = None;
+        }
         let stops = Stops::below(&CancellationToken::new());
         let mut statuses = self.statuses();
         statuses.retain(|status| !dispensable.contains(&&*status.get().name));
@@ -354,6 +389,11 @@ impl Pipelines {
         };
         // `rows` has the journal of each task that copies rows.
         let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
+        let of_rows = self
+            .jobs
+            .iter()
+            .filter(|job| matches!(job.sides, Sides::Rows(_)));
+        let peers: Vec<_> = of_rows.map(|job| job.status.clone()).collect();
         for job in self.jobs {
             let (term, reader) = match &job.sides {
                 Sides::Rows(route) => (
@@ -367,8 +407,9 @@ impl Pipelines {
                 term,
                 ..stops.clone()
             };
+            let peers = peers.clone();
             let task = running
-                .spawn(async move { job.run(&config, stops).await })
+                .spawn(async move { job.run(&config, stops, peers).await })
                 .id();
             rows.extend(reader.map(|reader| (task, reader)));
         }

@@ -38,7 +38,9 @@ pub(crate) fn readers(written: &Config, cluster: &str, direction: Direction) -> 
     unread
         .map(|one| direction::reader_of(written, one, direction))
         .filter(|one| {
-            one.backup.is_some() || (one.src.layout() == Layout::Cluster && one.is_journaled())
+            one.backup.is_some()
+                || one.is_member
+                || (one.src.layout() == Layout::Cluster && one.is_journaled())
         })
         .collect()
 }

@@ -14,12 +14,14 @@ use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
 use driftless_journal::backup::Download;
 use driftless_journal::relay::{
-    Ack, Observation, OnObserved, Relay, RelaySettings, Snapshots, blocking,
+    Ack, Observation, ObservationLog, Relay, RelaySettings, Snapshots, blocking,
 };
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
 };
+use driftless_lifecycle::TimelineId;
 use driftless_teleport::filter::classes;
+use jiff::Timestamp;
 
 use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Destination, Pipeline};
@@ -36,16 +38,45 @@ pub(crate) fn observed(config: &Config, pipeline: &Pipeline<impl Destination>) -
     StateDir::new(&config.state_dir, &pipeline.reader).observed(pipeline.direction.timeline)
 }
 
-/// Returns the function that records it.
-fn on_observed(config: &Config, pipeline: &Pipeline<impl Destination>) -> OnObserved {
-    let local = StateDir::new(&config.state_dir, &pipeline.reader);
-    let timeline = pipeline.direction.timeline;
-    let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
+/// Records it in the reader's folder.
+struct SavedObservations {
+    local: StateDir,
+    timeline: TimelineId,
+    lacks_commit_times: bool,
+    /// When the journal began, if the record of its earlier observations is lost.
+    began: Option<Micros>,
+}
 
-    Arc::new(move |mut observation: Observation| {
-        observation.ends_pause &= lacks_commit_times;
-        local.save_observed(timeline, observation);
-    })
+impl SavedObservations {
+    fn of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Self {
+        let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
+        let is_lost = lacks_commit_times && observed(config, pipeline).complete.is_none();
+        let began = || {
+            driftless_journal::list(&Log::of(config, pipeline).ok()?.disk)
+                .ok()?
+                .first()?
+                .made
+        };
+
+        Self {
+            local: StateDir::new(&config.state_dir, &pipeline.reader),
+            timeline: pipeline.direction.timeline,
+            lacks_commit_times,
+            began: is_lost.then(began).flatten().map(Timestamp::as_microsecond),
+        }
+    }
+}
+
+impl ObservationLog for SavedObservations {
+    fn note(&self, mut observation: Observation) {
+        observation.ends_pause &= self.lacks_commit_times;
+        self.local
+            .save_observed(self.timeline, observation, self.began);
+    }
+
+    fn complete(&self) -> Option<Micros> {
+        self.local.observed(self.timeline).complete
+    }
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
@@ -129,7 +160,7 @@ pub(crate) fn reader(
             is_vital,
         }),
         isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
-        on_observed: Some(on_observed(config, pipeline)),
+        observations: Some(Arc::new(SavedObservations::of(config, pipeline))),
         now: wall_clock,
         periods: config.timing.periods,
     };
@@ -392,7 +423,7 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -
     let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
-        let advice = "on a quiet day, set `key` in `journal` to `openssl rand -hex 32`; the history then begins anew";
+        let advice = "in `journal`, set `key` to `openssl rand -hex 32`, and `old_keys: [none]` until `retain` has passed";
         found.push(Finding::warning(
             "the journal holds the cluster's private keys, and is not encrypted",
             advice,
@@ -433,7 +464,10 @@ fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
         None => Keys::default(),
     };
     for old in &pipeline.journal.old_keys {
-        keys = keys.with_old(parse(old)?);
+        keys = match old.reveal() {
+            "none" => keys.with_plain(),
+            _ => keys.with_old(parse(old)?),
+        };
     }
     Ok(keys)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Hold, Micros};
+use driftless_core::model::{Hold, Micros, commit_time};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::Reader;
@@ -16,6 +16,7 @@ use driftless_journal::past::RecoveryPoint;
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
+use tokio::time::timeout;
 
 use crate::backup::{read, writers};
 use crate::config::{AnyPipeline, Backup, Config};
@@ -190,11 +191,29 @@ impl BackupHistory {
                 end.last.brake.clone()
             }
         };
-        let (download, hold) = read::download_good(&self.backup, span.timeline, brake).await?;
+        let Some(hold) = brake.hold else {
+            let download =
+                read::download(&self.backup, span.timeline, Window::default(), false).await?;
+            return Ok(DefaultPoint {
+                download,
+                at: None,
+                hold: None,
+            });
+        };
+
+        let download =
+            read::download_before(&self.backup, span.timeline, &hold, brake.accepted).await?;
+        let mut at = hold.before;
+        let log = Log::from(Arc::clone(&download));
+        if let Some(before) = at
+            && let Some(ProvenEnd(end)) = ends_before(&log, log.complete(), before).await?
+        {
+            at = end.and_then(commit_time);
+        }
         Ok(DefaultPoint {
             download,
-            at: hold.as_ref().and_then(|hold| hold.before),
-            hold,
+            at,
+            hold: Some(hold),
         })
     }
 }
@@ -262,7 +281,7 @@ async fn wait_for_journal(
     drop(
         waiting(
             "the journal to reach that time",
-            tokio::time::timeout(patience, catching_up),
+            timeout(patience, catching_up),
         )
         .await,
     );
@@ -271,6 +290,30 @@ async fn wait_for_journal(
         return Ok(());
     }
     Err(ProvenEnd(end.0.max(observed())).refusal("this machine's journal", time))
+}
+
+/// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.
+pub(crate) async fn refuse_outrun(config: &Config, reader: &AnyPipeline, log: &Log) -> Result<()> {
+    let limits = config.timing.limits;
+    let mut later = None;
+    if let Some(backup) = &reader.backup
+        && let Ok(Ok(Some(head))) = timeout(limits.answer, Box::pin(backup.open()?.head())).await
+        && head.knows(reader.direction.timeline)
+    {
+        later = head.complete.or(Some(head.written));
+    }
+
+    let local = StateDir::new(&config.state_dir, &reader.name);
+    if let Ok(Process::Answers(view)) = control::status(&local, limits.status).await
+        && view.state == State::Passive
+    {
+        later = Some(Timestamp::now());
+    }
+
+    let Some(later) = later else { return Ok(()) };
+    wait_for_journal(config, reader, log, later)
+        .await
+        .map_err(|error| offer_backup(error.about("the cluster has gone on"), reader))
 }
 
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.

@@ -11,10 +11,8 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Claim, LaneRecord, Owner, PipelineId, PipelineRecord};
 use driftless_lifecycle::{Action, Site, SiteReading, SiteRecord};
-use driftless_teleport::cluster::derived_id;
 use serde_json::Value;
 
-use crate::config::Backup;
 use crate::recovery::observe::{ClusterView, reading_in};
 use crate::recovery::sites::ClusterSites;
 
@@ -100,25 +98,6 @@ impl ClusterView {
             }
         }
         Ok(warnings)
-    }
-
-    /// Tells `backup` of the current timeline. No command fails for a bucket, or waits long for it.
-    pub(crate) async fn announce_to(&self, backup: &Backup) {
-        let claim = self.topology.current();
-        let ours = claim.timeline.fork().and_then(|fork| fork.cluster.as_ref());
-        let is_foreign = |id: &str| ours.is_some_and(|ours| *ours != derived_id(id).to_string());
-
-        let announcing = async { backup.open()?.announce(claim, is_foreign).await };
-        let limit = self.sites.timing.limits.answer;
-        if !matches!(
-            tokio::time::timeout(limit, Box::pin(announcing)).await,
-            Ok(Ok(()))
-        ) {
-            tracing::warn!(
-                "{} has not recorded the new timeline; `driftless run` and `driftless backup` do that",
-                backup.location
-            );
-        }
     }
 
     /// Adds `receipts` to those of a site that is the primary already.

@@ -140,6 +140,16 @@ impl ClusterSites {
         &self.pair.pipeline
     }
 
+    /// Returns the addresses that the file names, that of `first` first.
+    pub(crate) fn addresses(&self, first: Site) -> Vec<String> {
+        let named = [first, first.other()]
+            .into_iter()
+            .filter(|site| self.backends[*site].is_some());
+        named
+            .map(|site| self.pair.addresses[site].clone())
+            .collect()
+    }
+
     pub(crate) fn backend(&self, site: Site) -> Result<&SiteBackend> {
         self.backends[site].as_ref().ok_or_else(|| {
             Error::config(format!(

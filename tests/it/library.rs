@@ -128,10 +128,7 @@ fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
         1
     );
     std::fs::create_dir(folder.path().join("state/alone")).unwrap();
-    assert_eq!(
-        runtime.block_on(replicator.resume()).unwrap(),
-        [("alone".to_owned(), None)]
-    );
+    assert_eq!(runtime.block_on(replicator.resume()).unwrap(), []);
 }
 
 #[test]

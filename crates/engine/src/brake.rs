@@ -219,6 +219,20 @@ impl Brake {
         backlog.through.merge(&reach(batch));
     }
 
+    /// Returns how many items without expiry each class has.
+    pub fn class_sizes(&self) -> BTreeMap<String, u64> {
+        let size = |class: &ClassCensus| class.items(class.keys.len());
+        self.classes
+            .iter()
+            .map(|(name, class)| (name.clone(), size(class)))
+            .collect()
+    }
+
+    /// Returns how many vital items there are.
+    pub fn vital_items(&self) -> usize {
+        self.vital.len()
+    }
+
     /// Returns a brake with the same threshold, for an empty replica.
     #[must_use]
     pub fn without_census(&self) -> Self {
@@ -396,7 +410,8 @@ fn reach(batch: &Batch) -> Checkpoint {
 }
 
 impl Threshold {
-    fn judge(self, class: &str, deleted: u64, of: u64) -> Option<Damage> {
+    /// Returns the damage, if `class` must not lose `deleted` `of` its items.
+    pub fn judge(self, class: &str, deleted: u64, of: u64) -> Option<Damage> {
         let trips = deleted >= self.min_items && deleted * 100 > of * u64::from(self.percent);
         trips.then(|| Damage::Deletions {
             class: class.to_owned(),

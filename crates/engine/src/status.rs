@@ -170,7 +170,11 @@ pub struct BackupStatus {
     pub has_replica: bool,
     /// The time up to which the backup has every change; `None` until this process knows one.
     pub complete: Option<jiff::Timestamp>,
-    /// Why the last attempt has failed, or has left a file out.
+    /// The time from which on it has them without a gap. It may also have earlier periods.
+    pub earliest: Option<jiff::Timestamp>,
+    /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
+    pub members: std::collections::BTreeMap<String, Option<jiff::Timestamp>>,
+    /// Why the last attempt has failed, or has left something out.
     pub error: Option<String>,
 }
 

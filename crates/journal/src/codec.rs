@@ -54,6 +54,7 @@ pub(crate) mod kind {
     pub(in super::super) const RELEASED: u8 = 7;
     pub(in super::super) const CONTINUED: u8 = 8;
     pub(in super::super) const COVERS: u8 = 9;
+    pub(in super::super) const OBSERVED: u8 = 10;
 }
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.

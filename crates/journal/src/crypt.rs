@@ -107,6 +107,8 @@ impl fmt::Debug for Key {
 pub struct Keys {
     current: Option<Key>,
     old: BTreeMap<u64, Key>,
+    /// Whether unencrypted segments are read although there is a key.
+    pub(crate) reads_plain: bool,
 }
 
 impl Keys {
@@ -116,6 +118,7 @@ impl Keys {
         Self {
             current: Some(current),
             old: BTreeMap::new(),
+            reads_plain: false,
         }
     }
 
@@ -123,6 +126,13 @@ impl Keys {
     #[must_use]
     pub fn with_old(mut self, key: Key) -> Self {
         self.old.insert(key.id, key);
+        self
+    }
+
+    /// Lets the segments from before the first key be read. Nothing then proves who wrote a segment.
+    #[must_use]
+    pub fn with_plain(mut self) -> Self {
+        self.reads_plain = true;
         self
     }
 

@@ -71,6 +71,8 @@ pub enum Note {
     },
     /// driftless allowed the source to discard its history up to these positions.
     Released(Checkpoint),
+    /// Comes right before a gap. Up to this time, the journal has every change.
+    Observed(Micros),
 }
 
 /// A summary of a journal up to some record: positions, latest commit time and snapshots.
@@ -126,7 +128,7 @@ impl JournalState {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
-            Note::Continued { .. } | Note::Covers(_) | Note::Released(_) => {}
+            Note::Continued { .. } | Note::Covers(_) | Note::Released(_) | Note::Observed(_) => {}
         }
     }
 
@@ -372,6 +374,7 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
             put_checkpoint(out, head);
         }
+        Note::Observed(until) => put(out, (kind::OBSERVED, until)),
         Note::Released(positions) => {
             put(out, kind::RELEASED);
             put_checkpoint(out, positions);
@@ -448,6 +451,7 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
                 head: take_checkpoint(rest)?,
             })
         }
+        kind::OBSERVED => Record::Note(Note::Observed(take(rest)?)),
         kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
         _ => return Err(Error::corrupt("a record has an unknown type")),
     };

@@ -76,7 +76,9 @@ impl Segment {
             return Ok(None);
         };
         // Only the key proves who wrote a segment: anybody can compute its checksums.
-        if head.key.is_none() && keys.and_then(Keys::current).is_some() {
+        if head.key.is_none()
+            && keys.is_some_and(|keys| keys.current().is_some() && !keys.reads_plain)
+        {
             return Err(damaged(
                 &name,
                 0,

@@ -11,7 +11,8 @@ pub(crate) const SUMMARY: &str = ".summary.json";
 pub(crate) const OVERWRITABLE: &str = "teleport-internal-overwritable";
 
 /// What a bucket or folder holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Layout {
     /// Session recordings: `<session>.tar`, and other files whose names begin with `<session>.`.
     #[default]
@@ -37,7 +38,10 @@ impl Layout {
         match self {
             // Recordings are never in a subfolder. Teleport uses subfolders for its unfinished uploads.
             Self::Recordings => false,
-            Self::Backup => matches!(name.split('/').next(), Some("log" | "snapshots")),
+            Self::Backup => matches!(
+                name.split('/').next(),
+                Some("log" | "snapshots" | "branches")
+            ),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
         }
     }
@@ -56,7 +60,7 @@ impl Layout {
     }
 
     /// Returns whether Teleport overwrites the object `name` in every kind of store.
-    pub(crate) fn is_summary(self, name: &str) -> bool {
+    pub fn is_summary(self, name: &str) -> bool {
         self == Self::Recordings && name.ends_with(SUMMARY)
     }
 
@@ -81,7 +85,7 @@ impl Layout {
 }
 
 /// Returns whether every store can hold an object of this name. A name such as `../a` could escape from a folder.
-pub(crate) fn is_portable(name: &str) -> bool {
+pub fn is_portable(name: &str) -> bool {
     let is_plain = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
     name.split('/').all(is_plain) && !name.contains(|c: char| c.is_control())
 }

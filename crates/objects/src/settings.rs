@@ -234,6 +234,38 @@ impl Settings {
         })
     }
 
+    /// Returns the subfolder `name` of a backup, which needs no escaping in a URI.
+    #[must_use]
+    pub fn child(&self, name: &str, layout: Layout) -> Self {
+        let mut child = Self {
+            layout,
+            ..self.clone()
+        };
+        match &mut child.location {
+            Location::Folder(path) => path.push(name),
+            _ => child.prefix += &format!("{name}/"),
+        }
+
+        let (base, options) = self.uri.split_once(['?', '#']).unwrap_or((&self.uri, ""));
+        let mut options: Vec<_> = options
+            .split(['&', '#'])
+            .filter(|pair| !pair.is_empty())
+            .map(str::to_owned)
+            .collect();
+        child.uri = base.to_owned();
+        match options.iter_mut().find(|pair| pair.starts_with("path=")) {
+            Some(path) => *path = format!("{}/{name}", path.trim_end_matches('/')),
+            None if matches!(self.location, Location::Azure { .. }) => {
+                options.push(format!("path={name}"))
+            }
+            None => child.uri = format!("{}/{name}", base.trim_end_matches('/')),
+        }
+        if !options.is_empty() {
+            child.uri += &format!("?{}", options.join("&"));
+        }
+        child
+    }
+
     /// Returns whether a listing of one side would include the objects of the other.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.contains(other) || other.contains(self)

@@ -90,7 +90,7 @@ pub struct Attributes {
 
 impl Attributes {
     /// Whether these belong to a summary that Teleport will still overwrite.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.metadata
             .get(OVERWRITABLE)
             .is_some_and(|value| value == "true")

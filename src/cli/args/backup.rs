@@ -36,6 +36,9 @@ pub(crate) struct Backup {
     /// Which configuration.
     #[command(flatten)]
     pub target: super::Target,
+    /// Declare this cluster production, although the backup knows it at other addresses; those become a branch
+    #[arg(long)]
+    pub production: bool,
     /// What to do instead.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,

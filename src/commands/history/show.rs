@@ -202,7 +202,12 @@ impl<'l> Moment<'l> {
         start: Option<Snapshot>,
         mut visit: impl FnMut(Record<'_>) -> Result<()>,
     ) -> Result<()> {
-        let RecoveryPoint { at, frame, .. } = &self.point;
+        let RecoveryPoint {
+            at,
+            frame,
+            has_more,
+            ..
+        } = &self.point;
         let last = self.base.map_or(*frame, |base| base.ended.max(*frame));
         let (mut reached, mut is_passed) = (Checkpoint::default(), false);
         read(self.log, start, self.through, |record, reader| {
@@ -219,7 +224,14 @@ impl<'l> Moment<'l> {
                     is_passed |= !counts;
                     counts
                 }
-                Record::Note(Note::Gap { .. }) if is_passed => return Ok(false),
+                Record::Note(Note::Gap { .. })
+                    if is_passed
+                        || (!has_more
+                            && reader.sequence() + 1 == *frame
+                            && *frame <= self.through) =>
+                {
+                    return Ok(false);
+                }
                 Record::Note(Note::Began { snapshot, .. }) => {
                     self.base.is_some_and(|base| *snapshot <= base.id)
                 }

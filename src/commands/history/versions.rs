@@ -275,6 +275,7 @@ impl<'i> Versions<'i> {
             | Note::Covers(_)
             | Note::Ended { .. }
             | Note::Forgot(_)
+            | Note::Observed(_)
             | Note::Released(_) => {}
         }
         Ok(())

@@ -46,10 +46,9 @@ impl Replica {
             let doubt =
                 "overwrites or deletions may have reached the replica before the brake tripped";
             match receipt.at {
-                Some(_) => receipt.replica_errors.push(format!(
-                    "{doubt}; only a journal of that time, or the backup with `--identity`, can undo them"
-                )),
-                None => receipt.warn(format!(
+                Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => receipt.replica_errors.push(format!("{doubt}, and this machine has no journal of that time; `--identity FILE` undoes them from the backup")),
+Some(_) => receipt.replica_errors.push(format!("{doubt}; only a history of that time can undo them")),
+None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
                 )),
             }
@@ -71,8 +70,7 @@ impl Replica {
         let applied = complete_until(observed).await?.0.and_then(commit_time);
         if applied < Some(earlier.at) && !self.options.accept_held {
             let source = Arc::clone(&earlier.scratch.pipeline.src);
-            let found =
-                judge::first_hold(earlier.log.clone(), None, source, threshold, applied).await;
+            let found = judge::first_hold(earlier.log.clone(), source, threshold, applied).await;
             // Every frame up to that time was just restored, so damage lies after it.
             self.hold = found.or_else(|error| {
                 if error.fault() == Fault::Corrupt {
@@ -230,7 +228,7 @@ pub(super) async fn earlier_state(
     };
     if hold.damage == Damage::Rewind {
         return Err(error.with(
-            "the replica is set back in part; if no journal has that time, add `--identity` to use the backup, \
+            "the replica is set back in part; if no journal has that time, add `--identity FILE` to use the backup, \
              or let `driftless resume` copy the source again",
         ));
     }

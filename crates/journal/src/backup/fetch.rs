@@ -12,10 +12,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use tempfile::TempDir;
 
-use super::format::{Entry, SavedFile, SnapshotInfo, entry_name, part_name, snapshot_of};
+use super::format::{
+    Entry, SavedFile, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+};
 use super::lines::Decoder;
 use super::plan::{Catalog, Plan, Window};
-use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before};
+use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before, unusable};
 use super::seal::Keyring;
 use crate::relay::{CapturePause, blocking};
 use crate::{
@@ -33,6 +35,8 @@ pub struct Download {
     pub disk: Arc<dyn Disk>,
     /// Its key.
     pub keys: Keys,
+    /// The time of its snapshot.
+    pub earliest: Timestamp,
     /// The last entry in it.
     pub last: Entry,
     /// The pauses of its capture.
@@ -55,6 +59,7 @@ pub(super) struct Search<'r> {
     headers: BTreeMap<u64, Header>,
     /// The hash of each entry, as it was read or as a later entry names it.
     hashes: BTreeMap<u64, String>,
+    unreadable: Vec<Object>,
     /// The log is read from this number on.
     start: u64,
 }
@@ -75,6 +80,7 @@ impl<'r> Search<'r> {
             catalog,
             headers,
             hashes,
+            unreadable: Vec::new(),
             start: u64::MAX,
         })
     }
@@ -151,11 +157,12 @@ impl<'r> Search<'r> {
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
                 Logged::Entry(entry, header, hash) => (*entry, *header, hash),
-                Logged::Foreign(name) => {
-                    tracing::warn!(
-                        name,
-                        "ignoring an object that is forged, destroyed, or for other recipients"
-                    );
+                Logged::Foreign(what) => {
+                    tracing::warn!("ignoring an object: {what}");
+                    continue;
+                }
+                Logged::Unreadable(object) => {
+                    self.unreadable.push(object);
                     continue;
                 }
             };
@@ -188,12 +195,26 @@ impl<'r> Search<'r> {
     }
 
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
-    async fn plan(&self) -> Result<Plan<'_>> {
+    async fn plan(&self, takes_nearest: bool) -> Result<Plan<'_>> {
         const DAMAGED: &str = "objects are missing or damaged, as `driftless backup verify` shows";
-        let has_end = self.orphan().await?.is_none();
+        let last = self.catalog.entries.values().next_back();
+        let is_end_needed = last.is_some_and(|last| {
+            self.window
+                .until
+                .is_none_or(|until| last.complete < Some(until))
+        });
+        let is_end_unreadable = self
+            .unreadable
+            .iter()
+            .any(|object| entry_number(&object.name) == last.map(|last| last.number + 1));
+        let has_end = self.orphan().await?.is_none() && !(is_end_needed && is_end_unreadable);
         let error = match (self.catalog.plan(self.window), self.earliest()) {
             (Some(plan), _) if !plan.falls_short && has_end => {
-                match self.catalog.gap(&plan, self.window) {
+                match self
+                    .catalog
+                    .gap(&plan, self.window)
+                    .filter(|_| !takes_nearest)
+                {
                     None => return Ok(plan),
                     Some([from, to]) => Error::config(format!(
                         "it has nothing between {from} and {to}; give one of these times"
@@ -228,6 +249,22 @@ impl<'r> Search<'r> {
             (None, _) => {
                 Error::corrupt("it has no whole snapshot; `driftless backup verify` says more")
             }
+        };
+
+        let parts = self
+            .catalog
+            .damaged_snapshots
+            .iter()
+            .filter_map(|name| self.parts.get(name))
+            .flatten();
+        let unreadable = self
+            .unreadable
+            .iter()
+            .chain(parts)
+            .find(|object| object.obstacle.is_some());
+        let error = match unreadable {
+            Some(object) => error.about(unusable(object)),
+            None => error,
         };
         Err(error.during(format!("read the backup in {}", self.repository.settings)))
     }
@@ -294,7 +331,7 @@ impl<'r> Search<'r> {
             .find(|entry| entry.snapshot.as_ref() == Some(snapshot))
             .unwrap_or(last)
             .number;
-        let (mut download, writer) = begin(last, consistent, now)?;
+        let (mut download, writer) = begin(last, consistent, snapshot.time)?;
         writer.front().note(
             &Note::Covers(Coverage {
                 differences: snapshot.tables.clone(),
@@ -359,8 +396,8 @@ impl<'r> Search<'r> {
 }
 
 impl Repository {
-    /// Downloads the series of `timeline`, or of any, that goes furthest into `window`. With `may_begin_later`, a window
-    /// from before the first snapshot begins there.
+    /// Downloads the series of `timeline`, or of any, that goes furthest into `window`. With `takes_nearest`, a window
+    /// from before the first snapshot begins there, and a moment between two series gets the earlier one.
     ///
     /// # Errors
     /// Corrupt, if objects within the window are missing or damaged; the error names the last moment before them.
@@ -369,16 +406,16 @@ impl Repository {
         &self,
         timeline: Option<TimelineId>,
         window: Window,
-        may_begin_later: bool,
+        takes_nearest: bool,
     ) -> Result<Download> {
         let mut search = Search::new(self, window).await?;
         search.catalog.timeline = timeline;
         loop {
             search.read().await?;
-            if may_begin_later {
+            if takes_nearest {
                 search.window.since = window.since.and(window.since.max(search.earliest()));
             }
-            let plan = search.plan().await?;
+            let plan = search.plan(takes_nearest).await?;
             if let Some(download) = Box::pin(search.download(&plan)).await? {
                 return Ok(download);
             }
@@ -400,7 +437,8 @@ fn snapshot_position(number: u64) -> (PartitionId, Position) {
 
 /// Creates a journal, and begins its snapshot. That has the number `id` of its entry, so that an interrupted restore
 /// never continues with another one.
-fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
+fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer)> {
+    let now = earliest.as_microsecond();
     let failed = |error| {
         Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error)
     };
@@ -440,6 +478,7 @@ fn begin(last: &Entry, id: u64, now: Micros) -> Result<(Download, Writer)> {
             folder,
             disk,
             keys,
+            earliest,
             last: last.clone(),
             continues: None,
             pauses: Vec::new(),

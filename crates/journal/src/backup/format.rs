@@ -1,9 +1,11 @@
 //! The names and the manifests of a backup's objects. `docs/reference/encodings.md` describes them. Pure.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use driftless_core::model::{Dataset, Hold};
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
+use driftless_objects::layout::Layout;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,7 @@ use crate::relay::CapturePause;
 
 pub(super) const LOG: &str = "log/";
 pub(super) const SNAPSHOTS: &str = "snapshots/";
+pub(super) const BRANCHES: &str = "branches/";
 const ENDING: &str = ".jsonl.zst.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
@@ -51,6 +54,8 @@ pub struct Entry {
     pub snapshot: Option<SnapshotInfo>,
     /// Up to this time, the series has every change of the source. `None` before its first snapshot.
     pub complete: Option<Timestamp>,
+    /// From this time on, it has.
+    pub earliest: Option<Timestamp>,
     /// The latest commit time in this entry.
     pub(super) latest: Option<Timestamp>,
     /// The pauses of the capture that have ended since the entry before.
@@ -60,6 +65,9 @@ pub struct Entry {
     pub brake: BrakeState,
     /// `None` if the series has not come from a journal.
     pub(super) resume: Option<Resume>,
+    /// For audit events: the digest of those that the series has of each week.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) weeks: BTreeMap<u8, u32>,
 }
 
 impl Entry {
@@ -98,11 +106,36 @@ pub struct Origin {
     pub backend: String,
     /// What the source holds.
     pub dataset: Dataset,
-    /// The threshold of its brake: the percentage, and the least number of items.
-    pub threshold: Option<(u8, u64)>,
+
     /// The timeline of its source. A pipeline without a second site knows none, and keeps that of
     /// the entry before.
     pub timeline: Option<Box<PrimaryClaim>>,
+    /// The addresses of the cluster's sites, that of the source first. Any other source is a branch.
+    pub sites: Vec<String>,
+    /// The audit logs and recordings that belong to this state, by the names of their pipelines.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<String, MemberKind>,
+}
+
+/// What a member of a cluster's backup holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberKind {
+    /// Audit events.
+    Events,
+    /// Recordings, or other objects.
+    Objects(Layout),
+}
+
+/// How many items a source had. With it, a writer without the earlier changes can tell what was lost since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Census {
+    /// When it had them.
+    pub at: Timestamp,
+    /// The items without expiry, by class.
+    pub classes: BTreeMap<String, u64>,
+    /// The items without which there is no cluster.
+    pub vital: usize,
 }
 
 /// What the brake of a pipeline has decided.
@@ -112,6 +145,8 @@ pub struct BrakeState {
     pub accepted: Option<Timestamp>,
     /// A hold that no operator has accepted.
     pub hold: Option<Hold>,
+    /// The last state that was judged.
+    pub census: Option<Census>,
 }
 
 /// A snapshot whose parts are all written.

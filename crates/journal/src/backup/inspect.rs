@@ -8,9 +8,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::fetch::Search;
-use super::format::{Entry, SnapshotInfo, entry_name, part_name, snapshot_of};
+use super::format::{
+    Entry, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+};
 use super::plan::Window;
-use super::repository::{HEADERS, Logged, Repository, before};
+use super::repository::{HEADERS, Logged, Repository, before, unusable};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.
 #[derive(Debug, Serialize)]
@@ -30,6 +32,8 @@ pub struct Report {
     pub entries: u64,
     /// Number of snapshots.
     pub snapshots: usize,
+    /// Number of entries or objects of each member.
+    pub members: BTreeMap<String, u64>,
     /// Whether the objects were decrypted.
     pub decrypted: bool,
     /// The last moment that a restore can prove.
@@ -102,6 +106,11 @@ impl Repository {
             let name = part_name(&snapshot.name, index);
             let harm = match search.part(snapshot, index) {
                 None => "missing",
+                Some(object) if object.obstacle.is_some() => {
+                    report.damage.push(unusable(&object));
+                    damaged.insert(snapshot.name.clone());
+                    continue;
+                }
                 Some(object) => {
                     report
                         .warnings
@@ -135,6 +144,25 @@ impl Repository {
                 .is_none()
                 .then(|| "no snapshot of the newest timeline can be restored".to_owned()),
         );
+
+        for (name, kind) in newest.iter().flat_map(|newest| &newest.origin.members) {
+            let member = self.member(name, *kind)?;
+            let found = match kind {
+                _ if !member.store.exists().await? => Report {
+                    damage: vec!["it is missing".to_owned()],
+                    ..Report::default()
+                },
+                MemberKind::Events => member.verify_events().await?,
+                MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
+            };
+
+            let named = |what| format!("members/{name}: {what}");
+            report.damage.extend(found.damage.into_iter().map(named));
+            report
+                .warnings
+                .extend(found.warnings.into_iter().map(named));
+            report.members.insert(name.clone(), found.entries);
+        }
         Ok(report)
     }
 
@@ -150,10 +178,13 @@ impl Repository {
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
                 Logged::Entry(entry, header, hash) => (entry, header, hash),
-                Logged::Foreign(name) => {
-                    report.warnings.push(format!(
-                        "{name} is forged, destroyed, or for other recipients"
-                    ));
+                Logged::Foreign(what) => {
+                    report.warnings.push(what);
+                    continue;
+                }
+                Logged::Unreadable(object) => {
+                    damaged.extend(entry_number(&object.name));
+                    report.damage.push(unusable(&object));
                     continue;
                 }
             };

@@ -234,7 +234,7 @@ impl Encoder {
     }
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
-    fn row(&mut self, row: Row<'_>, partition: Option<&PartitionId>) -> bool {
+    pub(super) fn row(&mut self, row: Row<'_>, partition: Option<&PartitionId>) -> bool {
         let (mut value, mut expires) = (None, None);
         if let (
             Some(Items {

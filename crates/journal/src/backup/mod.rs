@@ -3,6 +3,8 @@
 //! ```text
 //! log/000000000042.jsonl.zst.age                                     an entry: changes and files
 //! snapshots/000000000040-20260401T060008Z-5f3a9c01/000000.jsonl.zst.age    a part of a snapshot
+//! members/audit/, members/recordings/                                the rest of the cluster: `events`, `objects`
+//! branch-0c1f77aa/, named by branches/0c1f77aa                       the backup of a copy of the cluster
 //! ```
 //!
 //! The *entries* form one chain: each names the hash of the one before, and a writer gets a number only by creating its
@@ -14,22 +16,26 @@
 //!
 //! Start at `format` and `seal`. `ship` writes; `plan` and `fetch` read; `inspect` lists and verifies.
 
+mod events;
 mod fetch;
 mod format;
 mod inspect;
 mod lines;
+mod objects;
 mod plan;
 mod repository;
 mod seal;
 mod ship;
 mod upload;
 
+pub use self::events::{EventReader, EventShipper};
 pub use self::fetch::Download;
-pub use self::format::{BrakeState, Entry, Origin, SavedFile, SnapshotInfo};
+pub use self::format::{BrakeState, Census, Entry, MemberKind, Origin, SavedFile, SnapshotInfo};
 pub use self::inspect::{Listed, Report};
 pub use self::lines::Items;
+pub use self::objects::ObjectShipper;
 pub use self::plan::Window;
 pub use self::repository::Repository;
 pub use self::seal::Keyring;
-pub use self::ship::Shipper;
-pub use self::upload::Uploader;
+pub use self::ship::{Round, Shipped, Shipper};
+pub use self::upload::{Standing, Uploader};

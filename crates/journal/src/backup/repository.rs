@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_objects::settings::Settings;
-use driftless_objects::store::{Object, Objects};
+use driftless_objects::layout::Layout;
+use driftless_objects::settings::{Location, Settings};
+use driftless_objects::store::{Attributes, Object, Objects, Obstacle, find};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::format::{
-    Entry, LOG, Manifest, SNAPSHOTS, SnapshotInfo, entry_name, entry_number, snapshot_of,
+    BRANCHES, Entry, LOG, Manifest, MemberKind, SNAPSHOTS, SnapshotInfo, entry_name, entry_number,
+    snapshot_of,
 };
 use super::seal::{HEADER_BYTES, Keyring, hash};
 use crate::relay::blocking;
@@ -22,7 +24,7 @@ pub(super) const HEADERS: usize = 32;
 /// LIMIT: whole objects that are read or written at a time.
 pub(super) const OBJECTS: usize = 3;
 /// LIMIT: entries among which a writer looks for its own. If others have written more since, it begins a new series.
-const RECENT: usize = 32;
+pub(super) const RECENT: usize = 32;
 
 /// A backup, and the keys to it. Cheap to clone.
 #[derive(Clone)]
@@ -50,8 +52,10 @@ pub(super) struct Header {
 pub(super) enum Logged {
     /// An entry, with its hash unless it is damaged.
     Entry(Box<Entry>, Box<Header>, Option<String>),
-    /// The name of an object that no writer of this backup vouches for.
+    /// A sentence about an object that no writer of this backup vouches for.
     Foreign(String),
+    /// One that the store does not hand out, such as an archived one.
+    Unreadable(Object),
 }
 
 impl Repository {
@@ -67,6 +71,71 @@ impl Repository {
             settings: Arc::new(settings),
             keys: Arc::new(keys),
         })
+    }
+
+    /// Opens the backup in the subfolder `name`, with the same keys.
+    ///
+    /// # Errors
+    /// As [`Repository::open`].
+    pub fn child(&self, name: &str) -> Result<Self> {
+        Self::open(
+            self.settings.child(name, Layout::Backup),
+            Keyring::clone(&self.keys),
+        )
+    }
+
+    /// Opens one of [`super::Origin::members`].
+    ///
+    /// # Errors
+    /// As [`Repository::open`].
+    pub fn member(&self, name: &str, kind: MemberKind) -> Result<Self> {
+        let layout = match kind {
+            MemberKind::Events => Layout::Backup,
+            MemberKind::Objects(_) => Layout::Raw,
+        };
+        Self::open(
+            self.settings.child(&format!("members/{name}"), layout),
+            Keyring::clone(&self.keys),
+        )
+    }
+
+    pub(super) fn branch(&self, id: &str) -> Result<Self> {
+        self.child(&format!("branch-{id}"))
+    }
+
+    /// Returns the backups of the cluster's copies, each with its newest entry.
+    ///
+    /// # Errors
+    /// Those of the bucket.
+    pub async fn branches(&self) -> Result<Vec<(Self, Entry)>> {
+        let mut branches = Vec::new();
+        let mut markers = self.store.list(BRANCHES, "");
+        while let Some(marker) = markers.try_next().await? {
+            let branch = self.branch(&marker.name[BRANCHES.len()..])?;
+            if self.header(marker).await?.is_some()
+                && let Ok(Some(newest)) = Box::pin(branch.newest()).await
+            {
+                branches.push((branch, newest));
+            }
+        }
+        Ok(branches)
+    }
+
+    /// Creates an object. Returns false if readers would see another one under its name.
+    pub(super) async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
+        if !self
+            .store
+            .create(name, object.into(), &Attributes::default())
+            .await?
+        {
+            return Ok(false);
+        }
+
+        // In S3, a delete marker lets a taken name look free.
+        Ok(!matches!(self.settings.location, Location::S3(_))
+            || find(&*self.store, name)
+                .await?
+                .is_some_and(|oldest| !oldest.has_later_versions))
     }
 
     pub(super) async fn parts(&self) -> Result<Parts> {
@@ -148,10 +217,9 @@ impl Repository {
         id: Option<&'a str>,
         objects: BoxStream<'a, Result<Object>>,
     ) -> BoxStream<'a, Result<Logged>> {
-        let header = move |object: Object| async move {
-            Ok((object.name.clone(), self.header(object).await?))
-        };
-        let check = move |(name, mut header): (String, Option<Header>)| async move {
+        let header =
+            move |object: Object| async move { Ok((object.clone(), self.header(object).await?)) };
+        let check = move |(object, mut header): (Object, Option<Header>)| async move {
             let entry = header
                 .as_mut()
                 .and_then(|header| header.manifest.entry.take());
@@ -159,7 +227,10 @@ impl Repository {
                 .filter(|entry| id.is_none_or(|id| id == entry.backup))
                 .zip(header)
             else {
-                return Ok(Logged::Foreign(name));
+                return Ok(match object.obstacle {
+                    Some(_) => Logged::Unreadable(object),
+                    None => Logged::Foreign(unusable(&object)),
+                });
             };
             let hash = self.check(&header).await?;
             Ok(Logged::Entry(entry.into(), header.into(), hash))
@@ -178,14 +249,35 @@ impl Repository {
     /// Config, if the log has entries, and none for these keys.
     pub(super) async fn id(&self, parts: &Parts) -> Result<Option<String>> {
         let mut is_empty = true;
-        for after in starts(parts).into_iter().map(before) {
+        let mut unreadable = None;
+        let is_readable = |(_, parts): &(&String, &Vec<Object>)| parts[0].obstacle.is_none();
+        // A lifecycle rule may have archived a year of snapshots.
+        let readable = parts
+            .iter()
+            .filter(is_readable)
+            .filter_map(|(name, _)| Some(snapshot_of(name)?.0));
+        for number in readable.chain([1]).collect::<BTreeSet<_>>() {
+            let after = before(number);
             let mut first = self.entries(None, self.log(&after).take(4).boxed());
             while let Some(logged) = first.try_next().await? {
-                is_empty = false;
-                if let Logged::Entry(entry, ..) = logged {
-                    return Ok(Some(entry.backup));
+                match logged {
+                    Logged::Entry(entry, ..) => return Ok(Some(entry.backup)),
+                    Logged::Foreign(_) => is_empty = false,
+                    Logged::Unreadable(object) => unreadable = Some(object),
                 }
             }
+        }
+
+        if let Some(object) = unreadable {
+            let readable = self
+                .log("")
+                .try_filter(|object| ready(object.obstacle.is_none()))
+                .take(4);
+            return match self.entries(None, readable.boxed()).try_next().await? {
+                Some(Logged::Entry(entry, ..)) => Ok(Some(entry.backup)),
+                _ => Err(Error::config(unusable(&object))
+                    .during(format!("open the backup in {}", self.settings))),
+            };
         }
         let why = match self.keys.can_read() {
             _ if is_empty => return Ok(None),
@@ -200,8 +292,8 @@ impl Repository {
         )))
     }
 
-    /// Returns the last undamaged entries with their hashes, the newest first.
-    pub(super) async fn recent(&self, parts: &Parts) -> Result<Vec<(Entry, String)>> {
+    /// Returns the last `count` undamaged entries with their hashes, the newest first.
+    pub(super) async fn recent(&self, parts: &Parts, count: usize) -> Result<Vec<(Entry, String)>> {
         let (mut found, Some(id)) = (Vec::new(), self.id(parts).await?) else {
             return Ok(Vec::new());
         };
@@ -212,15 +304,15 @@ impl Repository {
                 .log_until(&after, std::mem::replace(&mut end, start))
                 .try_collect()
                 .await?;
-            let mut entries = self.entries(
-                Some(&id),
-                stream::iter(objects.into_iter().rev().map(Ok)).boxed(),
-            );
+            let newest_first = stream::iter(objects.into_iter().rev()).chunks(count);
+            let mut entries = newest_first
+                .flat_map(|some| self.entries(Some(&id), stream::iter(some).map(Ok).boxed()))
+                .boxed();
             while let Some(logged) = entries.try_next().await? {
                 if let Logged::Entry(entry, _, Some(hash)) = logged {
                     found.push((*entry, hash));
                 }
-                if found.len() == RECENT {
+                if found.len() == count {
                     return Ok(found);
                 }
             }
@@ -244,8 +336,11 @@ impl Repository {
     /// # Errors
     /// As [`Repository::newest`].
     pub async fn head(&self) -> Result<Option<Entry>> {
-        let recent = self.recent(&self.parts().await?).await?;
-        Ok(recent.into_iter().next().map(|(entry, _)| entry))
+        Ok(self.hashed_head().await?.map(|(entry, _)| entry))
+    }
+
+    pub(super) async fn hashed_head(&self) -> Result<Option<(Entry, String)>> {
+        Ok(self.recent(&self.parts().await?, 1).await?.pop())
     }
 
     /// Whether the bucket lists all parts of a series' `snapshot`, and the entries from there to the number `last`.
@@ -264,7 +359,7 @@ impl Repository {
     }
 
     /// Whether the log lists every entry from the number `first` to `last`, and has archived none.
-    async fn has_entries(&self, first: u64, last: u64) -> Result<bool> {
+    pub(super) async fn has_entries(&self, first: u64, last: u64) -> Result<bool> {
         let after = before(first);
         let mut listing = self.log_until(&after, last + 1);
         let mut next = first;
@@ -284,7 +379,7 @@ impl Repository {
     }
 
     pub(super) async fn newest_among(&self, parts: &Parts) -> Result<Option<Entry>> {
-        let recent = self.recent(parts).await?;
+        let recent = self.recent(parts, RECENT).await?;
         Ok(recent
             .into_iter()
             .map(|(entry, _)| entry)
@@ -315,4 +410,15 @@ fn starts(parts: &Parts) -> BTreeSet<u64> {
         .filter_map(|name| Some(snapshot_of(name)?.0))
         .chain([1])
         .collect()
+}
+
+/// Says why an object has no [`Header`].
+pub(super) fn unusable(object: &Object) -> String {
+    let what = match object.obstacle {
+        Some(Obstacle::Archived) => "is archived, and must first be restored in its bucket",
+        Some(Obstacle::Denied) => "may not be read by this user",
+        Some(_) => "is no ordinary file",
+        None => "is forged, destroyed, or for other recipients",
+    };
+    format!("{} {what}", object.name)
 }

@@ -15,17 +15,38 @@ use super::lines::Encoder;
 use super::upload::Uploader;
 use crate::past::Pages;
 use crate::relay::{CapturePause, Relay, blocking};
-use crate::{Coverage, Fetched, Note, Reader, Snapshot, snapshots};
+use crate::{Coverage, Disk, Fetched, Keys, Note, Reader, Snapshot, snapshots};
 
 /// LIMIT: rounds without a proof after which an empty entry shows a reader that nothing has happened.
 const IDLE_ROUNDS: u32 = 3;
-/// LIMIT: rounds after which the writer checks that the bucket still has what a restore needs: 5 minutes. That takes
-/// up to ten requests.
-const CHECK_ROUNDS: u32 = 30;
+/// LIMIT: rounds after which the writer checks that the bucket still has what a restore needs: a minute.
+const CHECK_ROUNDS: u32 = 6;
+
+/// What one round ships.
+pub struct Round<'a> {
+    /// The last frame that the brake has judged. By default, the journal's last one.
+    pub through: Option<u64>,
+    /// A time up to which these frames have every change.
+    pub complete: Option<Timestamp>,
+    /// The pauses of the capture.
+    pub pauses: &'a [CapturePause],
+    /// The cluster's files. Only those that have changed are shipped.
+    pub files: &'a [SavedFile],
+}
+
+/// A period of which a restore can prove every moment.
+#[derive(Clone, Copy)]
+pub struct Shipped {
+    /// Its first moment.
+    pub earliest: Timestamp,
+    /// Its last one.
+    pub complete: Timestamp,
+}
 
 /// Ships one journal.
 pub struct Shipper {
-    uploader: Uploader,
+    /// Writes its objects.
+    pub uploader: Uploader,
     relay: Arc<Relay>,
     session: Option<Box<ShipSession>>,
     /// A frame that could not be read. A new series begins with the next snapshot after it.
@@ -58,20 +79,21 @@ impl Shipper {
         }
     }
 
-    /// Does one round: ships what the journal has got since the last one, and `files` if they have changed. `complete`
-    /// is a time up to which the journal has every change, and `pauses` are those of its capture. `brake` updates what
-    /// the brake has decided. Returns the time up to which a restore can prove every change, or `None` while it waits
-    /// for a snapshot. Cancel-safe.
+    /// Ships what the journal has got since the last round. `brake` updates what the brake has decided. Returns `None`
+    /// while it waits for a snapshot. Cancel-safe.
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the journal and of the bucket.
     pub async fn ship(
         &mut self,
-        complete: Option<Timestamp>,
-        pauses: &[CapturePause],
-        files: &[SavedFile],
+        Round {
+            through,
+            complete,
+            pauses,
+            files,
+        }: Round<'_>,
         mut brake: impl FnMut(&mut BrakeState),
-    ) -> Result<Option<Timestamp>> {
+    ) -> Result<Option<Shipped>> {
         let mut open = self.session.take();
         if let Some(session) = &mut open
             && session.rounds.is_multiple_of(CHECK_ROUNDS)
@@ -89,6 +111,10 @@ impl Shipper {
             );
             open = None;
         }
+        // A branch may have become production.
+        open.take_if(|session| {
+            self.uploader.production_site().is_some() && session.rounds.is_multiple_of(CHECK_ROUNDS)
+        });
         let session = match open {
             None => Box::pin(self.connect()).await?,
             open => open,
@@ -96,7 +122,7 @@ impl Shipper {
         let Some(mut session) = session else {
             return Ok(None);
         };
-        let through = Reader::settled(&*session.reader.disk);
+        let through = through.unwrap_or_else(|| Reader::settled(&*session.reader.disk));
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
@@ -145,7 +171,7 @@ impl Shipper {
                 let is_new = |pause: &&CapturePause| commit_time(pause.until) > shipped_until;
                 entry.pauses = pauses.iter().filter(is_new).copied().collect();
                 if proven.is_some() {
-                    entry.complete = proven;
+                    entry.complete = proven.max(entry.earliest.min(Some(Timestamp::now())));
                     *proof_due = *rounds + IDLE_ROUNDS;
                 }
                 entry.resume = Some(resume.clone());
@@ -159,7 +185,8 @@ impl Shipper {
                 return if session.resume.is_refused {
                     Err(self.uploader.refusal())
                 } else {
-                    Ok(session.entry.complete)
+                    let period = session.entry.earliest.zip(session.entry.complete);
+                    Ok(period.map(|(earliest, complete)| Shipped { earliest, complete }))
                 };
             }
         }
@@ -217,32 +244,23 @@ impl Shipper {
         let ((disk, keys), first) = (journal, self.uploader.new_series());
         let recipients = self.uploader.repository.keys.digest();
         blocking("read the journal", move || {
-            let at = |frame| Reader::at_sequence(Arc::clone(&disk), keys.clone(), frame);
             let continued = recent.into_iter().find_map(|mut last| {
                 let resume = last
                     .resume
                     .take()
                     .filter(|resume| resume.recipients == recipients)?;
-                let mut reader = at(resume.frame).ok()?;
-                reader.skip_until(resume.frame, |_, _| false).ok()?;
-                let is_same =
-                    reader.sequence() == resume.frame && hex::encode(reader.salt()) == resume.salt;
-                is_same.then(|| {
-                    (
-                        reader,
-                        Entry {
-                            index: last.index + 1,
-                            brake: first.brake.clone(),
-                            ..last
-                        },
-                        resume,
-                    )
-                })
+                let reader = resume.reader(&disk, &keys)?;
+                let entry = Entry {
+                    index: last.index + 1,
+                    brake: first.brake.clone(),
+                    ..last
+                };
+                Some((reader, entry, resume))
             });
             let (reader, entry, resume) = match continued {
                 Some(continued) => continued,
                 None => (
-                    at(began)?,
+                    Reader::at_sequence(disk, keys, began)?,
                     first,
                     Resume {
                         recipients,
@@ -302,9 +320,21 @@ impl Shipper {
                 tables: coverage.differences,
                 ..uploader.snapshot(&pages, start, time).await?
             });
-            (entry.cluster, entry.complete) = (cluster, Some(time));
+            entry.cluster = cluster;
+            entry.earliest.get_or_insert(time);
+            entry.complete.get_or_insert(time);
         }
         Ok(())
+    }
+}
+
+impl Resume {
+    /// Returns a reader of the next frame, if this is the journal that was shipped. Blocks on the disk.
+    pub(super) fn reader(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Option<Reader> {
+        let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), self.frame).ok()?;
+        reader.skip_until(self.frame, |_, _| false).ok()?;
+        (reader.sequence() == self.frame && hex::encode(reader.salt()) == self.salt)
+            .then_some(reader)
     }
 }
 

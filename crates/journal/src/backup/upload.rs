@@ -1,5 +1,6 @@
 //! Adds snapshots and entries to a backup. Any number of writers may do that at once, and end at any moment.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
@@ -8,29 +9,42 @@ use driftless_core::pages::Pages;
 use driftless_core::pages::any_row;
 use driftless_core::store::Store;
 use driftless_lifecycle::{PrimaryClaim, Timeline};
-use driftless_objects::settings::Location;
-use driftless_objects::store::{Attributes, find};
+use driftless_objects::store::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::format::{
-    BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name, part_name,
-    snapshot_name,
+    BRANCHES, BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name,
+    part_name, snapshot_name,
 };
 use super::lines::{Encoder, Items};
-use super::repository::{Logged, OBJECTS, Repository};
+use super::repository::{Logged, OBJECTS, RECENT, Repository};
 use super::seal::hash;
 use crate::relay::blocking;
 
-/// LIMIT: for how long after the brake's last judgement a restore compares a snapshot on demand with that moment. Later,
-/// ordinary deletions and rotations would add up to a disaster, and nothing runs that could accept them.
-const JUDGED_FOR: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Why a source at an address that the backup has not recorded may be production all the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Nothing says so.
+    Unknown,
+    /// Its replica follows it. That counts if the replica is a recorded site.
+    Followed,
+    /// An operator says so.
+    Declared,
+}
 
 /// A writer of a backup.
 pub struct Uploader {
+    /// The backup that the configuration names.
+    production: Repository,
+    /// The same, or this writer's branch of it.
     pub(super) repository: Repository,
+    /// Set on a branch: the last entry of production.
+    trunk: Option<Box<Entry>>,
+    /// What is known of the source.
+    pub standing: Standing,
     pub(super) items: Option<Items>,
     origin: Origin,
     /// The newest entry that this writer knows of, and its hash.
@@ -41,14 +55,18 @@ impl Uploader {
     /// Creates a writer. `items` is `None` for other data than a cluster's state. Connects to nothing.
     pub fn new(repository: Repository, origin: Origin, items: Option<Items>) -> Self {
         Self {
+            production: repository.clone(),
             repository,
+            trunk: None,
+            standing: Standing::Unknown,
             items,
             origin,
             head: None,
         }
     }
 
-    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal.
+    /// Backs up `files` and the rows that `store` has now, as a series of their own. Needs no journal. `judge` gets the
+    /// time of the snapshot, once that is read.
     ///
     /// # Errors
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
@@ -56,6 +74,7 @@ impl Uploader {
         &mut self,
         store: &dyn Store,
         files: &[SavedFile],
+        judge: impl FnOnce(&mut BrakeState, Timestamp),
     ) -> Result<SnapshotInfo> {
         self.connect().await?;
         // A reader asks in whole microseconds.
@@ -63,10 +82,6 @@ impl Uploader {
         store.begin().await?;
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
-        let is_abandoned = |accepted| time.duration_since(accepted) > JUDGED_FOR;
-        if entry.brake.hold.is_none() && entry.brake.accepted.is_some_and(is_abandoned) {
-            entry.brake = BrakeState::default();
-        }
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store
@@ -90,19 +105,104 @@ impl Uploader {
             .await?;
         (entry.cluster, entry.snapshot, entry.complete) =
             (cluster, Some(snapshot.clone()), Some(time));
+        entry.earliest = Some(time);
+        judge(&mut entry.brake, time);
+
         let mut encoder = Encoder::default();
         files.iter().for_each(|file| encoder.file(file));
         self.append(entry, encoder.lines).await.map(|()| snapshot)
     }
 
-    /// Finds the end of the chain. Returns its last entries, the newest first.
+    /// Finds the end of this writer's chain. Returns its last entries, the newest first.
     pub(super) async fn connect(&mut self) -> Result<Vec<Entry>> {
+        self.repository = self.production.clone();
+        self.trunk = None;
+        let mut recent = self.read_end().await?;
+
+        if !self.is_production() {
+            if self.shares_a_site() {
+                return Err(Error::config(format!(
+                    "cannot add to {}: the source is at a new address, and the replica does not follow it yet; if it is production, run `driftless backup --production`",
+                    self.production.settings
+                )));
+            }
+
+            let sites = BTreeSet::from_iter(&self.origin.sites);
+            let id = &hash(format!("{sites:?}").as_bytes())[..8];
+            let marker = format!("{BRANCHES}{id}");
+            self.production
+                .create(&marker, self.production.keys.seal(&marker, None, &[])?)
+                .await?;
+
+            self.repository = self.production.branch(id)?;
+            self.trunk = self.head.take().map(|(head, _)| head.into());
+            recent = self.read_end().await?;
+        }
+        self.refuse_superseded()?;
+        Ok(recent)
+    }
+
+    async fn read_end(&mut self) -> Result<Vec<Entry>> {
         self.repository.store.make().await?;
         let parts = self.repository.parts().await?;
-        let recent = self.repository.recent(&parts).await?;
+        let recent = self.repository.recent(&parts, RECENT).await?;
         self.head = recent.first().cloned();
-        self.refuse_superseded()?;
         Ok(recent.into_iter().map(|(entry, _)| entry).collect())
+    }
+
+    /// Whether the source is the cluster that the chain has followed so far, and no copy of it.
+    fn is_production(&self) -> bool {
+        let (Some((head, _)), Some(source)) = (&self.head, self.origin.sites.first()) else {
+            return true;
+        };
+        let begins_timeline = self
+            .origin
+            .timeline
+            .as_ref()
+            .is_some_and(|ours| !head.knows(ours.timeline.id()));
+
+        head.origin.sites.contains(source)
+            || self.standing == Standing::Declared
+            || (self.shares_a_site() && (begins_timeline || self.standing == Standing::Followed))
+    }
+
+    fn shares_a_site(&self) -> bool {
+        let mut recorded = self.head.iter().flat_map(|(head, _)| &head.origin.sites);
+        recorded.any(|site| self.origin.sites.contains(site))
+    }
+
+    /// Returns the backup to which the last entry went.
+    pub fn repository(&self) -> &Repository {
+        &self.repository
+    }
+
+    /// Returns the address of production, if that backup is only a branch.
+    pub fn production_site(&self) -> Option<&str> {
+        self.trunk
+            .as_ref()?
+            .origin
+            .sites
+            .first()
+            .map(String::as_str)
+    }
+
+    /// Returns the origin of the next entry. What this writer's file does not name stays as it was.
+    fn next_origin(&self) -> Origin {
+        let mut origin = self.origin.clone();
+        let Some(known) = self.head.as_ref().map(|(head, _)| head.origin.clone()) else {
+            return origin;
+        };
+
+        origin.timeline = origin.timeline.or(known.timeline);
+        origin.members = known.members.into_iter().chain(origin.members).collect();
+        if let [source] = &self.origin.sites[..]
+            && known.sites.contains(source)
+        {
+            origin
+                .sites
+                .extend(known.sites.into_iter().filter(|site| site != source));
+        }
+        origin
     }
 
     /// Returns the first entry of a new series. What the brake has decided holds across series, until
@@ -182,9 +282,9 @@ impl Uploader {
 
     /// Whether a snapshot of `cluster` belongs here. That of a wiped or reinstalled source must not become the newest.
     pub(super) fn takes(&self, cluster: &Option<String>) -> bool {
-        self.head
-            .as_ref()
-            .is_none_or(|(head, _)| match head.cluster {
+        let head = self.head.as_ref().map(|(head, _)| head);
+        head.or(self.trunk.as_deref())
+            .is_none_or(|head| match head.cluster {
                 Some(_) => head.cluster == *cluster,
                 None => head.origin.pipeline == self.origin.pipeline,
             })
@@ -245,39 +345,27 @@ impl Uploader {
                 self.repository.settings
             ))
         };
-        self.create(&name, object)
+        self.repository
+            .create(&name, object)
             .await?
             .then_some((items, bytes))
             .ok_or_else(is_taken)
     }
 
-    /// Creates an object. Returns false if readers would see another one under its name.
-    async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
-        let Repository {
-            store, settings, ..
-        } = &self.repository;
-        // In S3, a delete marker lets a taken name look free.
-        Ok(store
-            .create(name, object.into(), &Attributes::default())
-            .await?
-            && (!matches!(settings.location, Location::S3(_))
-                || find(&**store, name)
-                    .await?
-                    .is_some_and(|oldest| !oldest.has_later_versions)))
-    }
-
     /// Writes `entry` under the next free number.
     pub(super) async fn append(&mut self, mut entry: Entry, lines: Vec<u8>) -> Result<()> {
         let lines = Arc::new(lines);
-        (entry.number, entry.origin) = (self.next_number(), self.origin.clone());
+        entry.number = self.next_number();
         loop {
             self.refuse_superseded()?;
-            if self.origin.timeline.is_none() {
-                entry.origin.timeline = self
-                    .head
-                    .as_ref()
-                    .and_then(|(head, _)| head.origin.timeline.clone());
+            if !self.is_production() {
+                return Err(Error::transient(format!(
+                    "cannot add to {}: production has moved to another site",
+                    self.repository.settings
+                )));
             }
+
+            entry.origin = self.next_origin();
             if let Some(ours) = &entry.origin.timeline {
                 entry.rivals = self.rivals_of(&ours.timeline);
             }
@@ -302,7 +390,7 @@ impl Uploader {
             })
             .await?;
             let (name, hash) = (entry_name(entry.number), hash(&object));
-            if self.create(&name, object).await? {
+            if self.repository.create(&name, object).await? {
                 self.head = Some((entry, hash));
                 return Ok(());
             }
@@ -340,31 +428,38 @@ impl Uploader {
 
 impl Repository {
     /// Records that a timeline has begun, in an entry without changes. From then on a restore follows its ancestry, and
-    /// no writer of an earlier timeline can add to the backup. Does nothing if the backup is empty, knows the timeline
-    /// already, or holds a cluster whose id `is_foreign`.
+    /// no writer of an earlier timeline can add to the backup. Returns false if the backup is empty, knows the timeline
+    /// already, has recorded none of its `sites`, or holds a cluster whose id `is_foreign`.
     ///
     /// # Errors
     /// Config, if the backup is for other keys. Those of the bucket.
     pub async fn announce(
         &self,
         claim: &PrimaryClaim,
+        sites: Vec<String>,
         is_foreign: impl Fn(&str) -> bool,
-    ) -> Result<()> {
-        let recent = self.recent(&self.parts().await?).await?;
-        let Some((head, hash)) = recent.into_iter().next() else {
-            return Ok(());
+    ) -> Result<bool> {
+        let Some((head, hash)) = self.hashed_head().await? else {
+            return Ok(false);
         };
         if head.cluster.as_deref().is_some_and(is_foreign) || head.knows(claim.timeline.id()) {
-            return Ok(());
+            return Ok(false);
         }
 
         let origin = Origin {
             timeline: Some(Box::new(claim.clone())),
+            sites,
             ..head.origin.clone()
         };
         let mut uploader = Uploader::new(self.clone(), origin, None);
         uploader.head = Some((head, hash));
-        uploader.append(uploader.new_series(), Vec::new()).await
+        if !uploader.is_production() {
+            return Ok(false);
+        }
+        uploader
+            .append(uploader.new_series(), Vec::new())
+            .await
+            .map(|()| true)
     }
 }
 
@@ -428,7 +523,10 @@ mod tests {
             (claim(2, &[0]), vec![3, 1]),
             (claim(4, &[0, 1, 2, 3]), vec![4]),
         ] {
-            repository.announce(&announced, |_| false).await.unwrap();
+            repository
+                .announce(&announced, Vec::new(), |_| false)
+                .await
+                .unwrap();
             let head = repository.head().await.unwrap().unwrap();
             let ids: Vec<_> = head.claims().map(|claim| claim.timeline.id().0).collect();
             assert_eq!(ids, tips);

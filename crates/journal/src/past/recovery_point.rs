@@ -138,7 +138,7 @@ pub fn find_point(
 /// commit stood in its way. That is the moment before a migration of a quiet source. `all` are the segments up to there.
 ///
 /// # Errors
-/// Config, unless the capture has continued where it was: the gap may hold earlier commits.
+/// Config, unless the capture has observed that time, or continued where it was: the gap may hold earlier commits.
 fn before_gap(
     disk: &Arc<dyn Disk>,
     keys: &Keys,
@@ -167,7 +167,9 @@ fn before_gap(
         return Ok(None);
     };
     let (first, continued) = (all[index], continued_at(disk, keys, all[index]));
-    if index > 0 && !continued.is_empty() {
+    let is_observed = index > 0
+        && observed_before(disk, keys, first).is_some_and(|until| time <= until.max(state.latest));
+    if is_observed || (index > 0 && !continued.is_empty()) {
         let before = seek(
             at_segment(all[index - 1]),
             &Bound::Time(time),
@@ -175,11 +177,29 @@ fn before_gap(
             0,
             first - 1,
         )?;
-        if before.at.covers(&continued) {
+        if is_observed || before.at.covers(&continued) {
             return Ok(Some(before));
         }
     }
     refuse_gap(disk, first, &state, time).map(|()| None)
+}
+
+/// Returns up to when the journal was complete before the gap that the segment `first` follows, if it says so.
+fn observed_before(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Option<Micros> {
+    let mut reader = Reader::at_sequence(
+        Arc::clone(disk),
+        keys.clone(),
+        first.saturating_sub(2).max(1),
+    )
+    .ok()?;
+    let mut observed = None;
+    let reading = reader.skip_until(first - 1, |fetched, _| {
+        if let Fetched::Note(Note::Observed(until)) = fetched {
+            observed = Some(*until);
+        }
+        false
+    });
+    reading.ok().and(observed)
 }
 
 /// Fails if `time` lies in a gap just before the segment `first`: the source's state at that time is unknown. `state`

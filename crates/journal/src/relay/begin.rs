@@ -11,7 +11,8 @@ use driftless_core::source::{Fut, Tail};
 
 use super::hub::copy_of;
 use super::{Relay, Running, blocking};
-use crate::{Snapshot, Writer};
+use crate::recover::ASIDE;
+use crate::{Note, Snapshot, Writer};
 
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
@@ -102,12 +103,33 @@ impl Relay {
             if !is_short {
                 self.invalidate_readers(sink).await?;
             }
+            // A journal that has lost its end has observed more than it still has.
+            if !is_short
+                && let Some(until) = self
+                    .settings
+                    .observations
+                    .as_ref()
+                    .and_then(|log| log.complete())
+                && self.is_undamaged()?
+            {
+                writer
+                    .front()
+                    .note(&Note::Observed(until), (self.settings.now)())?;
+            }
             writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
             snapshot = None;
         }
         self.write_positions(&writer, from, false).await?;
         self.begin(writer, snapshot, tail)
+    }
+
+    /// Whether no part of the journal was ever set aside.
+    fn is_undamaged(&self) -> Result<bool> {
+        Ok(self
+            .disk()?
+            .names()
+            .is_ok_and(|names| names.iter().all(|name| !name.ends_with(ASIDE))))
     }
 
     /// Starts a capture of `tail`, which begins where the journal ends. Records a gap if it has other tables.

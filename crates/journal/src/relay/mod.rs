@@ -65,7 +65,7 @@ use self::hub::Hub;
 use self::invalidation::ValidStarts;
 use self::left_out::LeftOut;
 use self::observer::Observer;
-pub use self::observer::{CapturePause, Observation, OnObserved};
+pub use self::observer::{CapturePause, Observation, ObservationLog};
 pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
@@ -96,7 +96,7 @@ pub struct RelaySettings {
     /// Whether the capture goes on without the tables that an error [blames](Error::in_tables), and takes them back later.
     pub isolates_tables: bool,
     /// Learns up to when the journal is complete. With it, the source is asked about every `Periods::backup`.
-    pub on_observed: Option<OnObserved>,
+    pub observations: Option<Arc<dyn ObservationLog>>,
     /// Returns the time, in microseconds since 1970.
     pub now: fn() -> Micros,
     /// How often the relay tidies the journal, checks the source and retries.
@@ -193,6 +193,19 @@ impl Relay {
     pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
         let hub = self.ensure(Requester::Journal).await?;
         hub.wait(|_| None).await
+    }
+
+    /// Starts such a capture in the background, unless one runs.
+    ///
+    /// # Errors
+    /// If the journal or the source's stream cannot be opened.
+    pub async fn start(self: &Arc<Self>) -> Result<()> {
+        self.ensure(Requester::Journal).await.map(drop)
+    }
+
+    /// Whether the source is being read.
+    pub fn is_capturing(&self) -> bool {
+        self.last_hub().as_ref().is_some_and(|hub| !hub.has_ended())
     }
 
     /// Waits until the journal durably has every change that the source has now.

@@ -17,8 +17,14 @@ use tokio::task::JoinHandle;
 use super::RelaySettings;
 use super::hub::Hub;
 
-/// Takes each observation. They may come in any order.
-pub type OnObserved = Arc<dyn Fn(Observation) + Send + Sync>;
+/// Keeps the observations of a journal, also across restarts.
+pub trait ObservationLog: Send + Sync {
+    /// Takes each observation. They may come in any order.
+    fn note(&self, observation: Observation);
+
+    /// Returns the latest [`Observation::complete`].
+    fn complete(&self) -> Option<Micros>;
+}
 
 /// The news that a journal has reached a head of its source.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +49,7 @@ pub(super) struct Observer {
     source: Arc<dyn Source>,
     /// The newest head that the journal may not have reached, and when it was asked for.
     heads: watch::Sender<Option<(Micros, Checkpoint)>>,
-    on_observed: OnObserved,
+    log: Arc<dyn ObservationLog>,
     /// The last time that the running capture has observed.
     last: Mutex<Option<Micros>>,
     now: fn() -> Micros,
@@ -56,7 +62,7 @@ impl Observer {
             source: Arc::clone(source),
             heads: watch::Sender::default(),
             last: Mutex::default(),
-            on_observed: settings.on_observed.clone()?,
+            log: settings.observations.clone()?,
             now: settings.now,
             patience: settings.periods.backup + settings.periods.tick,
         }))
@@ -118,7 +124,7 @@ impl Observer {
 
         // Under the lock, so that no later observation overtakes the one that ends a pause.
         let mut last = self.last.lock();
-        (self.on_observed)(Observation {
+        self.log.note(Observation {
             complete,
             ends_pause: last.is_none_or(is_long_ago),
         });

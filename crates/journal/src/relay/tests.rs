@@ -181,7 +181,7 @@ pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     RelaySettings {
         isolates_tables: false,
-        on_observed: None,
+        observations: None,
         name: "numbers".into(),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         ack,

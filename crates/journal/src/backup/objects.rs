@@ -1,0 +1,407 @@
+//! Backs up recordings and other objects, each in sealed parts.
+//!
+//! ```text
+//! 0b5d….tar/9437184-1c0a55e2-5f3a9c01-000001.zst.age    name / size - recipients - upload - part
+//! ```
+//!
+//! The names say all, so a writer needs only two listings. An upload counts once it has all its parts. An object whose
+//! size changes is uploaded again, and a restore takes the version that Teleport would read.
+
+use std::collections::{BTreeMap, HashSet};
+use std::future::ready;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+
+use driftless_core::error::{Error, Fault, Result};
+use driftless_objects::layout::{Layout, is_portable};
+use driftless_objects::store::{Attributes, Object, Objects, Obstacle, Upload};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use uuid::Uuid;
+
+use super::inspect::Report;
+use super::repository::{Repository, unusable};
+use super::seal::Keyring;
+use crate::relay::blocking;
+
+/// LIMIT: bytes of a part before it is sealed. S3 takes 10 000 parts of at least 5 MiB.
+const PART_BYTES: u64 = 8 << 20;
+/// LIMIT: objects in flight. Together they have the bytes of one part, each in up to four forms.
+const CONCURRENCY: usize = 16;
+const ENDING: &str = ".zst.age";
+
+/// One upload of an object.
+struct SavedVersion {
+    size: u64,
+    /// The beginning of the digest of its recipients.
+    recipients: String,
+    parts: Vec<Object>,
+}
+
+impl SavedVersion {
+    fn is_whole(&self) -> bool {
+        self.parts.len() as u64 == part_count(self.size)
+    }
+}
+
+/// The uploads of one object, by their ids.
+struct SavedObject {
+    name: String,
+    versions: BTreeMap<String, SavedVersion>,
+}
+
+impl SavedObject {
+    /// Adds a listed part, unless its name is not ours.
+    fn add(&mut self, part: Object) {
+        let file = part
+            .name
+            .rsplit('/')
+            .next()
+            .and_then(|file| file.strip_suffix(ENDING));
+        let fields: Vec<_> = file.unwrap_or_default().split('-').collect();
+        if let [size, recipients, upload, _] = fields[..]
+            && let Ok(size) = size.parse()
+        {
+            let empty = SavedVersion {
+                size,
+                recipients: recipients.to_owned(),
+                parts: Vec::new(),
+            };
+            self.versions
+                .entry(upload.to_owned())
+                .or_insert(empty)
+                .parts
+                .push(part);
+        }
+    }
+
+    /// Returns the whole uploads, the best first: the oldest that is not empty, or of a summary the newest.
+    fn candidates(&self, layout: Layout) -> Vec<&SavedVersion> {
+        let mut whole: Vec<_> = self
+            .versions
+            .values()
+            .filter(|version| version.is_whole())
+            .collect();
+        whole.sort_by_key(|version| version.parts[0].modified);
+        if layout.is_summary(&self.name) {
+            whole.reverse();
+        }
+        whole.sort_by_key(|version| version.size == 0);
+        whole
+    }
+}
+
+fn part_count(size: u64) -> u64 {
+    size.div_ceil(PART_BYTES).max(1)
+}
+
+/// Keeps the objects in flight within one part's bytes.
+struct MemoryBudget(Semaphore);
+
+impl MemoryBudget {
+    fn new() -> Self {
+        Self(Semaphore::new(PART_BYTES as usize))
+    }
+
+    async fn reserve(&self, size: u64) -> SemaphorePermit<'_> {
+        let permit = self.0.acquire_many(size.min(PART_BYTES) as u32).await;
+        permit.expect("the semaphore is never closed")
+    }
+}
+
+/// Ships the objects of one bucket or folder.
+pub struct ObjectShipper {
+    repository: Repository,
+    hasher: RandomState,
+    /// The hash of the name and the size of each saved object. A million take 20 MB.
+    saved: HashSet<u64>,
+}
+
+impl ObjectShipper {
+    /// Lists what a member has. With `is_suspect`, also reads each part.
+    ///
+    /// # Errors
+    /// Those of the bucket.
+    pub async fn connect(repository: Repository, is_suspect: bool) -> Result<Self> {
+        repository.store.make().await?;
+        let recipients = repository.keys.digest();
+        let hasher = RandomState::new();
+
+        let mut saved = HashSet::new();
+        let mut listing = repository.saved_objects();
+        while let Some(object) = listing.try_next().await? {
+            for version in object.versions.values() {
+                if version.is_whole()
+                    && recipients.starts_with(&version.recipients)
+                    && (!is_suspect || repository.damage_of(version).await?.is_none())
+                {
+                    saved.insert(hasher.hash_one((&object.name, version.size)));
+                }
+            }
+        }
+        drop(listing);
+        Ok(Self {
+            repository,
+            hasher,
+            saved,
+        })
+    }
+
+    /// Returns how many objects the member has.
+    pub fn count(&self) -> usize {
+        self.saved.len()
+    }
+
+    /// Ships the finished objects of `source` that the member lacks. One that fails does not stop the others.
+    ///
+    /// # Errors
+    /// That of the first object that has failed, or of the listing.
+    pub async fn ship(&mut self, source: &dyn Objects) -> Result<()> {
+        // Teleport creates it with the first recording.
+        if self.saved.is_empty() && !source.exists().await? {
+            return Ok(());
+        }
+
+        let this = &*self;
+        let budget = &MemoryBudget::new();
+        let hash = |object: &Object| this.hasher.hash_one((&object.name, object.size));
+        let mut uploads = source
+            .list("", "")
+            .try_filter(|object| {
+                ready(
+                    object.obstacle != Some(Obstacle::Unfinished)
+                        && !this.saved.contains(&hash(object)),
+                )
+            })
+            .map_ok(|object| async move {
+                let _reserved = budget.reserve(object.size).await;
+                Ok(this.upload(source, &object).await?.then(|| hash(&object)))
+            })
+            .try_buffer_unordered(CONCURRENCY)
+            .boxed();
+
+        let mut added = Vec::new();
+        let mut result = Ok(());
+        while let Some(uploaded) = uploads.next().await {
+            result = result.and(uploaded.map(|hash| added.extend(hash)));
+        }
+        drop(uploads);
+        self.saved.extend(added);
+        result
+    }
+
+    /// Returns false for an object that Teleport will still replace.
+    async fn upload(&self, source: &dyn Objects, object: &Object) -> Result<bool> {
+        let Object { name, size, .. } = object;
+        if let Some(why) = object
+            .obstacle
+            .or((!is_portable(name)).then_some(Obstacle::Name))
+        {
+            return Err(Error::config(format!(
+                "cannot back up objects such as {name:?}, because {why}"
+            )));
+        }
+
+        let recipients = &self.repository.keys.digest()[..8];
+        let upload = Uuid::new_v4().as_fields().0;
+        for index in 0..part_count(*size) {
+            let range = index * PART_BYTES..((index + 1) * PART_BYTES).min(*size);
+            let bytes = if index == 0 {
+                let (bytes, attributes) = source.open(object, range.end).await?;
+                if attributes.is_pending() {
+                    return Ok(false);
+                }
+                bytes
+            } else {
+                source.read(object, range).await?
+            };
+
+            let part = format!("{name}/{size}-{recipients}-{upload:08x}-{index:06}{ENDING}");
+            let keys = Arc::clone(&self.repository.keys);
+            let own = part.clone();
+            let sealed = blocking("write a backup", move || keys.seal(&own, None, &bytes)).await?;
+            if !self
+                .repository
+                .store
+                .create(&part, sealed.into(), &Attributes::default())
+                .await?
+            {
+                return Err(Error::transient(format!("cannot create {part}: it exists")));
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Repository {
+    fn saved_objects(&self) -> BoxStream<'_, Result<SavedObject>> {
+        let start = (self.store.list("", "").fuse(), None::<Object>);
+        let objects = stream::try_unfold(start, |(mut listing, mut next)| async move {
+            let mut object = None;
+            loop {
+                let part = match next.take() {
+                    None => listing.try_next().await?,
+                    held => held,
+                };
+                let Some(part) = part else { break };
+                let Some((name, _)) = part.name.rsplit_once('/') else {
+                    continue;
+                };
+
+                let object = object.get_or_insert_with(|| SavedObject {
+                    name: name.to_owned(),
+                    versions: BTreeMap::new(),
+                });
+                if object.name != name {
+                    next = Some(part);
+                    break;
+                }
+                object.add(part);
+            }
+            Ok(object.map(|object| (object, (listing, next))))
+        });
+        objects
+            .try_filter(|object| ready(!object.versions.is_empty() && is_portable(&object.name)))
+            .boxed()
+    }
+
+    /// Says what is wrong with the first part of `version` that is not sound.
+    async fn damage_of(&self, version: &SavedVersion) -> Result<Option<String>> {
+        for part in &version.parts {
+            match self.header(part.clone()).await? {
+                Some(header) if self.check(&header).await?.is_some() => {}
+                Some(_) => return Ok(Some(format!("{} is damaged", part.name))),
+                None => return Ok(Some(unusable(part))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Checks the objects of a member that were saved after `since`.
+    pub(super) async fn verify_objects(
+        &self,
+        layout: Layout,
+        since: Option<jiff::Timestamp>,
+    ) -> Result<Report> {
+        let mut report = Report {
+            decrypted: self.keys.can_read(),
+            ..Report::default()
+        };
+        let mut listing = self.saved_objects();
+        while let Some(object) = listing.try_next().await? {
+            let candidates = object.candidates(layout);
+            if candidates.is_empty() {
+                report.warnings.push(unfinished(&object));
+            }
+
+            let mut damage = None;
+            for version in candidates
+                .into_iter()
+                .filter(|version| version.parts[0].modified >= since)
+            {
+                damage = self.damage_of(version).await?;
+                if damage.is_none() {
+                    report.entries += 1;
+                    break;
+                }
+            }
+            report.damage.extend(damage);
+        }
+        Ok(report)
+    }
+
+    /// Creates the objects of a member in `to`, unless their names exist there. The report counts those that it has
+    /// created, and names those that are damaged.
+    ///
+    /// # Errors
+    /// Those of both stores.
+    pub async fn restore_objects(&self, to: &dyn Objects, layout: Layout) -> Result<Report> {
+        to.make().await?;
+        let hasher = RandomState::new();
+        let present: HashSet<_> = to
+            .list("", "")
+            .map_ok(|object| hasher.hash_one(&object.name))
+            .try_collect()
+            .await?;
+
+        let budget = &MemoryBudget::new();
+        let mut restores = self
+            .saved_objects()
+            .try_filter(|object| ready(!present.contains(&hasher.hash_one(&object.name))))
+            .map_ok(|object| async move {
+                let mut damage = unfinished(&object);
+                for version in object.candidates(layout) {
+                    let _reserved = budget.reserve(version.size).await;
+                    match self.restore_object(&object.name, version, to).await {
+                        Err(error) if error.fault() == Fault::Corrupt => damage = error.to_string(),
+                        restored => return restored.map(|()| None),
+                    }
+                }
+                Ok(Some(damage))
+            })
+            .try_buffer_unordered(CONCURRENCY)
+            .boxed();
+
+        let mut report = Report {
+            decrypted: true,
+            ..Report::default()
+        };
+        while let Some(damage) = restores.try_next().await? {
+            report.entries += u64::from(damage.is_none());
+            report.damage.extend(damage);
+        }
+        Ok(report)
+    }
+
+    async fn restore_object(
+        &self,
+        name: &str,
+        version: &SavedVersion,
+        to: &dyn Objects,
+    ) -> Result<()> {
+        let attributes = Attributes::default();
+        if let [part] = &version.parts[..] {
+            return to
+                .create(name, self.contents(part).await?.into(), &attributes)
+                .await
+                .map(drop);
+        }
+
+        let upload = Upload {
+            name: name.to_owned(),
+            id: to.begin(name, &attributes).await?,
+            attributes,
+        };
+        let writing = async {
+            let mut ids = Vec::new();
+            for (index, part) in version.parts.iter().enumerate() {
+                let bytes = self.contents(part).await?.into();
+                ids.push(
+                    to.put_part(&upload, index, index as u64 * PART_BYTES, bytes)
+                        .await?,
+                );
+            }
+            to.complete(&upload, ids).await
+        };
+        let written = writing.await;
+        if !matches!(written, Ok(true)) {
+            // Parts that stay are no object.
+            drop(to.abort(&upload).await);
+        }
+        written.map(drop)
+    }
+
+    async fn contents(&self, part: &Object) -> Result<Vec<u8>> {
+        let header = self
+            .header(part.clone())
+            .await?
+            .ok_or_else(|| Error::corrupt(unusable(part)))?;
+        let contents = self.read(&header, Keyring::open).await?;
+        contents.ok_or_else(|| Error::corrupt(format!("{} is damaged", part.name)))
+    }
+}
+
+fn unfinished(object: &SavedObject) -> String {
+    format!("{} lacks some of its parts", object.name)
+}
