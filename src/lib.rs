@@ -34,6 +34,7 @@ pub use driftless_engine::admit::Permissions;
 pub use driftless_engine::reason::Reason;
 pub use driftless_engine::status::BackupStatus;
 pub use driftless_lifecycle::TimelineName;
+pub use driftless_teleport::rewind::{Choice, Consequences, RewindChoices};
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::BackedUp;

@@ -2,11 +2,12 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
-use std::path::{Component, Path, PathBuf};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
 use driftless_journal::backup::SavedFile;
+use driftless_teleport::init::below;
 use tempfile::NamedTempFile;
 
 /// LIMIT: bytes of a file. Each is read every few seconds; configurations, licenses and keys are far smaller.
@@ -38,42 +39,62 @@ pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
     (files, errors)
 }
 
-/// Writes `file` below `folder`, and returns its path there. Follows no link, and replaces nothing.
+/// Returns the mode with which `file` is restored. Whoever can forge a backup must not get a program run.
+pub(crate) fn restored_mode(file: &SavedFile) -> u32 {
+    file.mode & 0o644
+}
+
+/// Writes `file` to its place below `root`. If it `replaces` another one, that stays beside it as `NAME.replaced`.
 ///
 /// # Errors
-/// Config, if something else is in its place.
-pub(crate) fn restore(file: &SavedFile, folder: &Path) -> Result<PathBuf> {
-    let mut path = folder.to_owned();
-    let mut write = || {
-        for part in file
-            .path
-            .components()
-            .filter(|part| matches!(part, Component::Normal(_)))
+/// Config, if something else is in its place, or if a link leads out of `root` or belongs to another user.
+pub(crate) fn restore(file: &SavedFile, root: &Path, replaces: bool) -> Result<()> {
+    let path = below(root, &file.path);
+    let write = || {
+        let folder = path.parent().unwrap_or(root);
+        make_folder(root, folder)?;
+
+        if let Ok(found) = path.symlink_metadata() {
+            if path.is_file() && fs::read(&path)? == file.contents {
+                return Ok(());
+            }
+            if !replaces || found.is_dir() {
+                return Err(io::Error::other(
+                    "another file is there, which only `--force` replaces",
+                ));
+            }
+            fs::rename(&path, path.with_added_extension("replaced"))?;
+        }
+
+        let mut new = NamedTempFile::new_in(folder)?;
+        new.write_all(&file.contents)?;
+        new.as_file()
+            .set_permissions(Permissions::from_mode(restored_mode(file)))?;
+        new.persist_noclobber(&path)?.sync_all()
+    };
+    write().map_err(|error| Error::config(format!("cannot restore {}: {error}", path.display())))
+}
+
+/// Creates `folder`, which is below `root`. Follows a link such as Debian's `/lib`.
+fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
+    let steps: Vec<_> = folder
+        .ancestors()
+        .take_while(|step| step.starts_with(root))
+        .collect();
+    for step in steps.into_iter().rev() {
+        if step != root
+            && let Ok(link) = step.symlink_metadata()
+            && link.is_symlink()
         {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&path)?;
-            path.push(part);
-            if path.is_symlink() {
-                return Err(io::Error::other("it is a symbolic link"));
+            let is_trusted = [0, rustix::process::geteuid().as_raw()].contains(&link.uid());
+            if !is_trusted || !step.canonicalize()?.starts_with(root.canonicalize()?) {
+                return Err(io::Error::other(format!(
+                    "{} is a symbolic link that leads elsewhere",
+                    step.display()
+                )));
             }
         }
-        if !(path.is_file() && fs::read(&path)? == file.contents) {
-            let mut new = NamedTempFile::new_in(path.parent().unwrap_or(folder))?;
-            new.write_all(&file.contents)?;
-            new.as_file()
-                .set_permissions(Permissions::from_mode(file.mode & 0o777))?;
-            new.persist_noclobber(&path)?.sync_all()?;
-        }
-        Ok(())
-    };
-    let written = write();
-    written.map_err(|error| {
-        Error::config(format!(
-            "cannot restore {}: {error}; give `--files-to` a new folder",
-            path.display()
-        ))
-    })?;
-    Ok(path)
+        DirBuilder::new().recursive(true).mode(0o700).create(step)?;
+    }
+    Ok(())
 }

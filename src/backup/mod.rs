@@ -7,6 +7,8 @@ pub(crate) mod members;
 pub(crate) mod read;
 pub(crate) mod ship;
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
@@ -14,21 +16,25 @@ use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Finding, Hold, Layout, Slice};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{BrakeState, Items, Origin, SnapshotInfo, Standing, Uploader};
+use driftless_journal::backup::{
+    BrakeState, Items, MemberKind, Origin, SnapshotInfo, Standing, Uploader,
+};
 use driftless_lifecycle::{Action, Command, PrimaryClaim, Site};
+use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::derived_id;
 use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::init::SavedConfig;
 use jiff::Timestamp;
 
 use crate::backup::judge::SnapshotCensus;
 use crate::backup::members::MemberShipping;
-use crate::config::{AnyPipeline, Backup, Config, Threshold};
-use crate::pipeline::shared::Log;
+use crate::config::{AnyPipeline, Backup, Config, Member, Threshold};
+use crate::pipeline::shared::{self, Log};
 use crate::recovery::direction;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter};
-use crate::state_dir::StateDir;
+use crate::state_dir::{StateDir, unusable};
 
 /// Returns the pipelines that have a backup.
 ///
@@ -377,13 +383,45 @@ pub(crate) fn report_damage(config: &Config, backup: &Backup) {
 }
 
 /// Checks a backup's bucket and files. Changes nothing.
-pub(crate) async fn findings(backup: &Backup) -> Vec<Finding> {
-    let mut found: Vec<_> = files::read(&backup.files)
-        .await
-        .1
+pub(crate) async fn findings(backup: &Backup, layout: Layout) -> Vec<Finding> {
+    let (files, unread) = files::read(&backup.files).await;
+    let mut found: Vec<_> = unread.iter().map(Finding::of_error).collect();
+    if layout == Layout::Cluster {
+        let teleport = files
+            .iter()
+            .find_map(|file| SavedConfig::parse(&file.contents));
+        let kinds: Vec<_> = backup.members.iter().map(Member::kind).collect();
+        for part in uncovered(&kinds, teleport.is_some()) {
+            found.push(Finding::warning(
+                format!("the backup lacks {part}"),
+                "`driftless init --backup-to` writes a file that has all of a cluster",
+            ));
+        }
+
+        let named = teleport.iter().flat_map(SavedConfig::files);
+        for file in named.filter(|file| file.is_file() && !backup.files.contains(file)) {
+            found.push(Finding::warning(
+                format!(
+                    "the backup lacks {}, which the cluster uses",
+                    file.display()
+                ),
+                "add it to `files`",
+            ));
+        }
+    }
+
+    if let Some(file) = backup
+        .recipient_files
         .iter()
-        .map(Finding::of_error)
-        .collect();
+        .find(|file| is_world_readable(file))
+    {
+        let file = file.display();
+        found.push(Finding::warning(
+            format!("every user can read the recipient in {file}, and can forge a backup with it"),
+            format!("chmod o-r {file}"),
+        ));
+    }
+
     let asked = async {
         let repository = backup.open()?;
         if repository.store.exists().await? {
@@ -394,4 +432,98 @@ pub(crate) async fn findings(backup: &Backup) -> Vec<Finding> {
     let asked = waiting(format!("{} to answer", backup.location), asked).await;
     found.extend(asked.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
     found
+}
+
+/// Names the parts of a cluster that a backup with members of these `kinds` lacks.
+pub(crate) fn uncovered(kinds: &[MemberKind], has_config: bool) -> Vec<&'static str> {
+    let has_events = kinds.contains(&MemberKind::Events)
+        || kinds.contains(&MemberKind::Objects(ObjectLayout::Athena));
+    let parts = [
+        (has_events, "the audit events"),
+        (
+            kinds.contains(&MemberKind::Objects(ObjectLayout::Recordings)),
+            "the recordings",
+        ),
+        (has_config, "teleport.yaml"),
+    ];
+    parts
+        .into_iter()
+        .filter(|(is_there, _)| !is_there)
+        .map(|(_, part)| part)
+        .collect()
+}
+
+fn is_world_readable(file: &Path) -> bool {
+    let allows = |path: &Path, bits| path.metadata().is_ok_and(|found| found.mode() & bits != 0);
+    file.canonicalize().is_ok_and(|file| {
+        file.is_file()
+            && allows(&file, 0o004)
+            && file.ancestors().skip(1).all(|folder| allows(folder, 0o001))
+    })
+}
+
+/// Saves the items of `site`, which a restore is about to replace, as a backup of their own: beside `backup`, or else in the
+/// folder `local`. Returns its URI.
+pub(crate) async fn save_replaced(
+    config: &Config,
+    site: &AnyPipeline,
+    backup: &Backup,
+    local: &Path,
+) -> Result<String> {
+    let name = format!(
+        "replaced-{}",
+        Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")
+    );
+    let source = config.open_source(site)?;
+    let save = async |parent: &Backup| {
+        let own = Backup {
+            location: parent.location.child(&name, ObjectLayout::Backup),
+            members: Vec::new(),
+            ..parent.clone()
+        };
+        let answer =
+            tokio::time::timeout(config.timing.limits.answer, own.open()?.store.exists()).await;
+        answer.map_err(|_| Error::transient("the bucket does not answer"))??;
+
+        let mut uploader = uploader(site, &own, vec![source.place.clone()], None)?;
+        Box::pin(uploader.back_up(&*source.store, &[], |_, _| {}))
+            .await
+            .map(|_| own.location.uri)
+    };
+
+    match save(backup).await {
+        Err(error) => tracing::warn!(%error, "saving the replaced items on this machine instead"),
+        saved => return saved,
+    }
+    let folder = std::path::absolute(local)
+        .map_err(|error| Error::config("cannot find the current folder").because(error))?;
+    save(&Backup::new(
+        &format!("file://{}/", folder.display()),
+        backup.keys.clone(),
+    )?)
+    .await
+}
+
+/// Lets the history of a pipeline without a replica begin anew, with the state that a restore has given its source.
+pub(crate) async fn begin_after_restore(
+    config: &Config,
+    pipeline: &AnyPipeline,
+    backup: &Backup,
+) -> Result<()> {
+    // It would bring back the undone changes. The backup has the earlier times.
+    let journal = shared::folder(config, pipeline);
+    if journal.is_dir() {
+        std::fs::remove_dir_all(&journal).map_err(|error| unusable("remove", &journal, error))?;
+    }
+    accept(
+        &StateDir::new(&config.state_dir, &pipeline.name),
+        Timestamp::now(),
+    )?;
+
+    let mut uploader = uploader(pipeline, backup, site_addresses(config, pipeline)?, None)?;
+    uploader.standing = Standing::Restored;
+
+    Box::pin(take_snapshot(config, pipeline, backup, &mut uploader))
+        .await
+        .map(drop)
 }

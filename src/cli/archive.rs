@@ -15,7 +15,7 @@ use crate::cli::args::{ArchiveArgs, Target, TimelineArg};
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::BackupHistory;
+use crate::pitr::resolver::{BackupHistory, JournalHistory, point_at};
 
 /// What the options of such a command name.
 pub(super) struct Archive {
@@ -115,6 +115,63 @@ impl Archive {
         BackupHistory::open(&self.config, backup, timeline.chosen)
             .await
             .map(Some)
+    }
+
+    /// Whether this machine's journal proves `time`, for a command whose configured backup does not.
+    async fn journal_has(&self, time: Option<Timestamp>, timeline: TimelineArg) -> bool {
+        let written = self.one_source().ok().and_then(|mut all| all.pop());
+        let Some(written) = written.filter(|_| self.from.is_none() && time.is_some()) else {
+            return false;
+        };
+        let Ok(history) = JournalHistory::open(&self.config, &written, timeline.chosen) else {
+            return false;
+        };
+
+        // The backup may know of a timeline that this machine has missed.
+        let own = history
+            .timelines
+            .span_at(time)
+            .ok()
+            .map(|span| span.timeline);
+        if let Ok(Some(backup)) = self.backup_history(timeline).await
+            && backup
+                .timelines
+                .span_at(time)
+                .ok()
+                .map(|span| span.timeline)
+                != own
+        {
+            return false;
+        }
+        match (history.at(time).await, time) {
+            (Ok((_, log)), Some(time)) => {
+                matches!(point_at(&log, time.as_microsecond()).await, Ok(Some(_)))
+            }
+            _ => false,
+        }
+    }
+
+    /// Downloads the moment `at`. Returns `None` if the command reads the journal: without an identity, or because only
+    /// the journal has that time.
+    pub(super) async fn download_at(
+        &self,
+        at: Option<&Bound>,
+        timeline: TimelineArg,
+    ) -> Result<Option<(BackupHistory, Arc<Download>)>> {
+        let downloading = async {
+            let Some(history) = self.backup_history(timeline).await? else {
+                return Ok(None);
+            };
+            let download = history.download(window(at, at)?).await?;
+            Ok::<_, Error>(Some((history, download)))
+        };
+        match Box::pin(downloading).await {
+            Err(error) if Box::pin(self.journal_has(at.and_then(Bound::time), timeline)).await => {
+                tracing::warn!(%error, "reading this machine's journal instead");
+                Ok(None)
+            }
+            downloaded => downloaded,
+        }
     }
 
     fn unlocked(&self, backup: Backup) -> Backup {

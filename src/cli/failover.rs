@@ -58,7 +58,9 @@ pub(super) async fn promote(
         identity,
         planned,
         accept_held,
+        choices: options.choices.into(),
     };
+    signals::exit_without_scratch()?;
     let mut failover = replicator.prepare_failover(wanted.clone()).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
     if options.dry_run {
@@ -382,29 +384,47 @@ pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) async fn drill(config: &Config, options: &Drill, printer: Printer) -> Result<Exit> {
-    let oriented = Replicator::new(config.clone())?.oriented().await?;
-    let config = oriented.config();
+pub(super) async fn drill(
+    archive: &super::Archive,
+    options: &Drill,
+    printer: Printer,
+) -> Result<Exit> {
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
     let program = Program {
         teleport: &options.teleport,
         license: options.license.as_deref(),
     };
     let mut exit = Exit::Done;
-    // Skip audit pipelines, unless there is no other: an auth server needs no old audit events to start.
-    for slices in config
-        .replicas()
-        .into_iter()
-        .filter(|slices| !slices[0].is_audit() || config.replicas().len() == 1)
-    {
-        let rehearsal = tokio::select! {
-            done = Box::pin(drill::drill(config, slices, program, stopped.clone())) => done?,
-            _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
-        };
+    let mut report = |rehearsal: Rehearsal| {
         if !rehearsal.passed {
             exit = Exit::Failed;
         }
-        printer.event("drill", &rehearsal, &drill_text(&rehearsal))?;
+        printer.event("drill", &rehearsal, &drill_text(&rehearsal))
+    };
+
+    let rehearsing = async {
+        if let Some(backup) = archive.backup()? {
+            return report(
+                Box::pin(drill::of_backup(&archive.config, backup, program, stopped)).await?,
+            );
+        }
+
+        let written = super::require_rows(archive.config.without_captures()?)?;
+        let oriented = Replicator::new(written)?.oriented().await?;
+        let config = oriented.config();
+        // Skip audit pipelines, unless there is no other: an auth server needs no old audit events to start.
+        for slices in config
+            .replicas()
+            .into_iter()
+            .filter(|slices| !slices[0].is_audit() || config.replicas().len() == 1)
+        {
+            report(Box::pin(drill::drill(config, slices, program, stopped.clone())).await?)?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+    done = Box::pin(rehearsing) => done?,
+    _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
     }
     Ok(exit)
 }

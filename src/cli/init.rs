@@ -30,10 +30,12 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         .backup_to
         .as_deref()
         .map(|uri| (uri, Keyring::generate()));
+    let journal_key = driftless_journal::Key::generate()?;
     let request = Request {
         backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest {
             uri,
             recipient: recipient.reveal(),
+            journal_key: journal_key.reveal(),
         }),
         input,
         to: options.to.as_deref(),

@@ -19,6 +19,7 @@ mod past;
 mod print;
 mod progress;
 mod receipt;
+mod restore;
 mod signals;
 mod telemetry;
 mod test_cluster;
@@ -177,11 +178,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             printer,
         )),
         #[cfg(feature = "sqlite")]
-        Command::Drill(options) => block_on(failover::drill(
-            &require_rows(load(&options.target)?.without_captures()?)?,
+        Command::Drill(options) => block_on(Box::pin(failover::drill(
+            &Archive::load(&options.archive, load)?,
             options,
             printer,
-        )),
+        ))),
         #[cfg(not(feature = "sqlite"))]
         Command::Drill(_) => Err(Error::config(
             "cannot run a drill: this build lacks the feature `sqlite`",
@@ -214,7 +215,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             options,
             printer,
         ))),
-        Command::Restore(options) => block_on(Box::pin(past::restore(
+        Command::Restore(options) => block_on(Box::pin(restore::run(
             load_for_history(&options.archive, options.overwrite)?,
             options,
             printer,

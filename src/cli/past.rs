@@ -1,37 +1,31 @@
-//! `replay` and `restore`: handles signals, shows progress and prints the last line of output.
+//! `replay`, and what `restore` shares with it: opens the histories, shows progress and prints the last line of output.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Hold, Layout, commit_time};
+use driftless_core::model::Layout;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Download;
 use driftless_lifecycle::{TimelineName, TimelineTree};
-use driftless_teleport::cluster::read_authorities;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::Permissions;
-use crate::backup::files;
 use crate::cli::archive::{Archive, window};
-use crate::cli::args::{Replay, Restore};
+use crate::cli::args::Replay;
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, columns, line, number, reach};
-use crate::cli::{progress, receipt, signals, test_cluster};
-use crate::commands::restore_site::{RestoreSource, RestoredSite, SiteRestore};
+use crate::cli::print::{Printer, columns, number};
+use crate::cli::{progress, signals, test_cluster};
+use crate::commands::restore_site::RestoreSource;
 use crate::config::{AnyPipeline, Config, Pipeline, aimed, destination};
-use crate::pipeline::outcome::{PlannedChanges, Replayed, Restored};
+use crate::pipeline::outcome::{PlannedChanges, Replayed};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
-use crate::pitr::resolver::{DefaultPoint, JournalHistory, prove_in_journal};
-use crate::pitr::restore;
-use crate::registry::codec;
+use crate::pitr::resolver::{JournalHistory, prove_in_journal};
 
 pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
@@ -139,186 +133,14 @@ fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<
     }
 }
 
-pub(super) async fn restore(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
-    let (mut at, download) = match (
-        options.at.as_deref().map(str::parse).transpose()?,
-        archive.backup_history(options.timeline).await?,
-    ) {
-        (at, None) => (at.unwrap_or(Bound::End), None),
-        (Some(at), Some(history)) => {
-            let download = history.download(window(Some(&at), Some(&at))?).await?;
-            (at, Some(download))
-        }
-        (None, Some(history)) => {
-            let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
-            report_hold(hold.as_ref(), download.last.complete, printer)?;
-            (Bound::from(at), Some(download))
-        }
-    };
-    if let Some(download) = &download {
-        restore_files(download, options.files_to.as_deref(), printer)?;
-        if options.files_to.is_some() && options.to.is_none() {
-            return Ok(Exit::Done);
-        }
-        let complete = download.last.complete;
-        if !matches!(at, Bound::Time(at) if commit_time(at) <= complete) {
-            printer.event(
-                "backup",
-                &json!({ "complete": complete }),
-                &line(format!("the backup {}", reach(complete))),
-            )?;
-        }
-    }
-    let stop = signals::listen()?;
-    let mut copies = Vec::new();
-    for (source, dst) in histories(
-        &archive,
-        download,
-        options.to.as_deref(),
-        options.timeline.chosen,
-        at.time(),
-        false,
-    )
-    .await?
-    {
-        if options.at.is_none() && source.backup.is_none() {
-            let hold = source.unaccepted_damage(&archive.config).await?;
-            report_hold(hold.as_ref(), None, printer)?;
-            at = Bound::from(hold.and_then(|hold| hold.before));
-        }
-
-        let is_named = matches!(options.to.as_deref(), Some("src" | "dst"));
-        let Some(site) =
-            Box::pin(SiteRestore::find(&archive.config, &source, &dst, is_named)).await?
-        else {
-            copies.push((source, dst));
-            continue;
-        };
-
-        let config = Config {
-            pipelines: vec![site.pipeline.clone()],
-            ..archive.config.clone()
-        };
-        let logs = Logs::from([(site.pipeline.name.clone(), source.log.clone())]);
-        let allowed = Permissions {
-            force: options.force,
-            servers_stopped: options.servers_stopped,
-            ..Permissions::default()
-        };
-        each(
-            &config,
-            &logs,
-            "restore",
-            printer,
-            restored_site,
-            async |pipeline, _, status| {
-                let restored =
-                    Box::pin(site.run(&source, &at, allowed, status, stop.clone())).await?;
-                if restored.is_some() {
-                    describe_cluster(&config, pipeline, printer).await?;
-                }
-                Ok(restored)
-            },
-        )
-        .await?;
-    }
-
-    let (config, logs) = aim(&archive, copies)?;
-    each(
-        &config,
-        &logs,
-        "restore",
-        printer,
-        restored,
-        async |pipeline, log, status| {
-            let restored = Box::pin(restore::restore(
-                &config,
-                pipeline,
-                log,
-                &at,
-                options.force,
-                status,
-                stop.clone(),
-            ))
-            .await?;
-            if restored.is_some()
-                && log.download.is_some()
-                && pipeline.dst.layout() == Layout::Cluster
-                && pipeline.rules.is_empty()
-            {
-                describe_cluster(&config, pipeline, printer).await?;
-            }
-            Ok(restored)
-        },
-    )
-    .await
-}
-
-/// Says that a restore stops before the damage of `hold`, if there is one.
-fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printer) -> Result<()> {
-    let Some(hold) = hold else {
-        return Ok(());
-    };
-    let text = format!(
-        "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
-         `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
-        hold.damage,
-        hold.before.or(complete).unwrap_or(hold.since)
-    );
-    printer.event("held", hold, &line(text))
-}
-
-fn restore_files(download: &Download, folder: Option<&Path>, printer: Printer) -> Result<()> {
-    for file in download.files.values() {
-        let Some(folder) = folder else {
-            tracing::info!(
-                "the backup also has {}; `--files-to DIR` restores it",
-                file.path.display()
-            );
-            continue;
-        };
-        let path = files::restore(file, folder)?.display().to_string();
-        printer.event(
-            "file",
-            &json!({ "path": path }),
-            &line(format!("restored {path}, mode {:o}", file.mode)),
-        )?;
-    }
-    Ok(())
-}
-
-/// Prints which cluster the destination holds now, or why no auth server may start there.
-async fn describe_cluster(config: &Config, pipeline: &Pipeline, printer: Printer) -> Result<()> {
-    let found = read_authorities(
-        &*config.open_sink(pipeline)?.store,
-        &*codec(&*pipeline.dst)?,
-    )
-    .await?;
-    if let Some(why) = found.refusals().first() {
-        tracing::warn!("{why}; if this was a cluster, restore an earlier time with `--at`");
-        return Ok(());
-    }
-    let pins: Vec<_> = found
-        .own()
-        .filter(|one| one.kind == "host")
-        .flat_map(|one| one.pins.clone())
-        .collect();
-    let text = format!("cluster {}, CA pin {}", found.cluster, pins.join(" "));
-    printer.event(
-        "cluster",
-        &json!({ "cluster": found.cluster, "pins": pins }),
-        &line(text),
-    )
-}
-
 /// The history of each pipeline, by its name.
-type Logs = BTreeMap<String, Log>;
+pub(super) type Logs = BTreeMap<String, Log>;
 
 /// Each history, with the destination that it is written to.
-type Histories = Vec<(RestoreSource, Arc<dyn Settings>)>;
+pub(super) type Histories = Vec<(RestoreSource, Arc<dyn Settings>)>;
 
 /// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
-async fn histories(
+pub(super) async fn histories(
     archive: &Archive,
     download: Option<Arc<Download>>,
     to: Option<&str>,
@@ -378,13 +200,13 @@ fn aim(archive: &Archive, histories: Histories) -> Result<(Config, Logs)> {
 }
 
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
-async fn each<T: Serialize>(
+pub(super) async fn each<T: Serialize>(
     config: &Config,
     logs: &Logs,
     verb: &str,
     printer: Printer,
-    to_text: fn(&T, f64) -> String,
-    work: impl AsyncFn(&Pipeline, &Log, StatusHandle) -> Result<Option<T>>,
+    to_text: impl Fn(&T, f64) -> String,
+    mut work: impl AsyncFnMut(&Pipeline, &Log, StatusHandle) -> Result<Option<T>>,
 ) -> Result<Exit> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
@@ -429,60 +251,6 @@ fn replayed(done: &Replayed, seconds: f64) -> String {
     format!(
         "{name}: replayed {changes} changes {span}, from {from} to {until}, in {seconds:.1} s\n"
     )
-}
-
-fn restored(done: &Restored, seconds: f64) -> String {
-    let Restored {
-        name,
-        at,
-        snapshot,
-        snapshot_ended,
-        items,
-        changes,
-        place,
-        ..
-    } = done;
-    let (items, changes, ended) = (
-        number(*items),
-        number(*changes),
-        snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()),
-    );
-    let place = if place.is_empty() {
-        String::new()
-    } else {
-        format!(" ({place})")
-    };
-    let warning = |tables: &[String], what| match tables {
-        [] => String::new(),
-        _ => format!("warning: {what}: {}\n", tables.join(", ")),
-    };
-    let left_out = warning(
-        &done.left_out,
-        "these tables are missing, because the source did not stream them",
-    );
-    let dropped = warning(
-        &done.dropped,
-        "the source had dropped these tables; an earlier `--at` has them",
-    );
-    let altered = warning(
-        &done.altered,
-        "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
-    );
-    format!(
-        "{name}: restored the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
-         and {changes} changes, in {seconds:.1} s\n{left_out}{dropped}{altered}"
-    )
-}
-
-fn restored_site(done: &RestoredSite, seconds: f64) -> String {
-    let RestoredSite {
-        primary, timeline, ..
-    } = done;
-    let mut text = restored(&done.restored, seconds);
-    text.extend(receipt::rewind_lines(&done.rewind).iter().map(line));
-    text + &line(format!(
-        "{primary} is the primary now, on timeline {timeline}. Run auth servers only there."
-    )) + "\n  Make the other side its replica    driftless failback\n"
 }
 
 fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {

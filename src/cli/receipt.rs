@@ -327,7 +327,11 @@ pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
     let Consequences {
         revived,
         kept_locks,
+        kept_keys,
+        dropped,
         bots,
+        version,
+        later_version,
     } = consequences;
     let mut lines = Vec::new();
     for (label, names, advice) in [
@@ -337,6 +341,8 @@ pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
             "; remove again what was removed on purpose",
         ),
         ("newer locks", kept_locks, "; they are kept"),
+        ("newer keys", kept_keys, "; they are kept"),
+        ("DROPPED", dropped, "; their later versions are left out"),
         (
             "BOTS",
             bots,
@@ -354,5 +360,13 @@ pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
             (!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))),
         );
     }
+
+    lines.extend(version.as_ref().map(|version| match later_version {
+        Some(later) => format!(
+            "  {:15} this state is of Teleport {version}; {later} ran later",
+            "VERSION"
+        ),
+        None => format!("  {:15} Teleport {version}", "version"),
+    }));
     lines
 }

@@ -8,6 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::exit::Exit;
+use crate::pipeline::scratch;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
 pub(crate) fn listen() -> Result<CancellationToken> {
@@ -30,6 +31,18 @@ pub(crate) fn hangup() -> Result<tokio::signal::unix::Signal> {
         .map_err(|error| Error::bug("cannot listen for signals").because(error))
 }
 
+/// Lets the first signal end the process as it would anyway, but without its copies of the private keys.
+pub(crate) fn exit_without_scratch() -> Result<()> {
+    let stop = listen_quietly()?;
+    tokio::spawn(async move {
+        stop.cancelled().await;
+        scratch::remove_all();
+        tracing::error!("interrupted; run the same command again to finish it");
+        std::process::exit(i32::from(Exit::Failed as u8));
+    });
+    Ok(())
+}
+
 fn start(say: fn()) -> Result<CancellationToken> {
     let failed = |error| Error::bug("cannot listen for signals").because(error);
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
@@ -47,6 +60,7 @@ fn start(say: fn()) -> Result<CancellationToken> {
                 tracing::warn!(
                     "stopped at once; the next start continues from the last checkpoint"
                 );
+                scratch::remove_all();
                 std::process::exit(i32::from(Exit::Failed as u8));
             }
             again = true;

@@ -282,7 +282,8 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     block_on(async {
         let find = |logs: &[_]| find(logs, at.as_ref(), options);
         let time = at.as_ref().and_then(Bound::time);
-        let Some(history) = archive.backup_history(options.timeline).await? else {
+        let Some((history, download)) = archive.download_at(at.as_ref(), options.timeline).await?
+        else {
             let mut logs = Vec::new();
             for written in archive.one_source()? {
                 let history =
@@ -296,7 +297,7 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
             return print_items(&find(&logs)?, options, printer);
         };
         let window = window(at.as_ref(), at.as_ref())?;
-        let mut found = find(&[archive.reader_of(history.download(window).await?)?])?;
+        let mut found = find(&[archive.reader_of(download)?])?;
         let timeline = history.timelines.span_at(time)?.timeline;
         if found.items.is_empty()
             && found.deleted.is_none()

@@ -130,6 +130,13 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
                 iam::policy(&backup.location, iam::User::Shipper),
                 None,
             ]);
+            for member in &backup.members {
+                if let crate::config::Member::Objects(sides) = member
+                    && sides.dst.is_none()
+                {
+                    all.push([iam::policy(&sides.src, iam::User::Reader), None, None]);
+                }
+            }
         }
         #[cfg(feature = "buckets")]
         all.extend(config.object_pipelines.iter().map(objects::check::policies));
@@ -174,7 +181,10 @@ impl Findings {
     ) -> Vec<CheckResult> {
         self.add_all("journal", shared::findings(config, pipeline));
         if let Some(backup) = &pipeline.backup {
-            self.add_all("backup", Box::pin(backup::findings(backup)).await);
+            self.add_all(
+                "backup",
+                Box::pin(backup::findings(backup, pipeline.src.layout())).await,
+            );
         }
         self.list
     }

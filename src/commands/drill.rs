@@ -18,6 +18,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
@@ -25,18 +26,22 @@ use driftless_engine::status::StatusHandle;
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::guard::ClusterGuard;
+use driftless_teleport::init::below;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
+use crate::backup::files;
 use crate::commands::promote::{self, Receipt};
+use crate::commands::review::{EncodedLog, scratch_route};
 use crate::commands::standby::isolated;
-use crate::config::{Config, Pipeline};
+use crate::config::{Backup, Config, Pipeline};
 use crate::pipeline::copy::copy;
 use crate::pipeline::pins;
-use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
+use crate::pitr::resolver::BackupHistory;
+use crate::pitr::restore::{WriteOptions, restore};
 use crate::state_dir::{self, StateDir};
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
@@ -59,6 +64,14 @@ pub(crate) struct Program<'p> {
     pub teleport: &'p Path,
     /// The license file, which Teleport Enterprise needs.
     pub license: Option<&'p Path>,
+}
+
+impl Program<'_> {
+    /// Says why it does not start.
+    fn require(self) -> Result<(), String> {
+        let version = isolated(self.teleport).arg("version").output();
+        version.map(drop).map_err(|error| format!("{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`", self.teleport.display(), error.kind()))
+    }
 }
 
 /// Result of a rehearsal. Field names are stable: scripts read them.
@@ -106,14 +119,7 @@ pub(crate) async fn drill(
                 .to_owned(),
         ));
     }
-    let version = isolated(program.teleport).arg("version").output();
-    version.map_err(|error| {
-        refused(format!(
-            "{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`",
-            program.teleport.display(),
-            error.kind()
-        ))
-    })?;
+    program.require().map_err(refused)?;
     let Receipt {
         pipeline: name,
         contents,
@@ -167,21 +173,119 @@ pub(crate) async fn drill(
     Ok(rehearsal)
 }
 
+/// Rehearses the loss of everything: starts an auth server on the state that a plain restore of `backup` gives.
+///
+/// # Errors
+/// As [`drill`], and those of the backup.
+pub(crate) async fn of_backup(
+    config: &Config,
+    backup: Backup,
+    program: Program<'_>,
+    stop: CancellationToken,
+) -> Result<Rehearsal> {
+    let begun = Instant::now();
+    let refused = |why: String| Error::config(why).during("rehearse a restore");
+    program.require().map_err(refused)?;
+
+    let point = Box::pin(
+        BackupHistory::open(config, backup, None)
+            .await?
+            .default_point(),
+    )
+    .await?;
+    let name = point.download.last.origin.pipeline.clone();
+    let saved_license = point
+        .download
+        .files
+        .values()
+        .find(|file| file.path.ends_with("license.pem"))
+        .cloned();
+    let EncodedLog { log, source } = EncodedLog::of_download(point.download)?;
+    if source.layout() != Layout::Cluster {
+        return Err(refused("the backup holds no Teleport cluster".to_owned()));
+    }
+
+    let busy =
+        || refused("another `drill` of this pipeline is running; wait until it ends".to_owned());
+    let scratch =
+        Scratch::new(&StateDir::new(&config.state_dir, &name), "drill")?.ok_or_else(busy)?;
+    let filling = scratch.filling(source)?;
+    let at = point.at.into();
+    let restoring = restore(
+        &filling,
+        &filling.pipelines[0],
+        &log,
+        &at,
+        WriteOptions::default(),
+        StatusHandle::new(&name),
+        stop.clone(),
+    );
+    Box::pin(restoring)
+        .with_subscriber(NoSubscriber::default())
+        .await?
+        .ok_or_else(stopped)?;
+
+    let route = scratch_route(&filling, &filling.pipelines[0])?;
+    let contents = cluster::read(&*route.whole_sink, &*route.codecs()?[1]).await?;
+    let mut rehearsal = Rehearsal {
+        pipeline: format!("the backup of {name}"),
+        passed: false,
+        problems: contents
+            .refusals()
+            .into_iter()
+            .chain(unusable(&contents))
+            .collect(),
+        warnings: Vec::from_iter(
+            point
+                .hold
+                .map(|hold| format!("a restore stops early, because {}", hold.damage)),
+        ),
+        contents,
+        start_seconds: 0.0,
+        seconds: 0.0,
+    };
+
+    if rehearsal.problems.is_empty() {
+        let license = saved_license
+            .map(|file| {
+                files::restore(&file, &scratch.dir, false).map(|()| below(&scratch.dir, &file.path))
+            })
+            .transpose()?;
+        let program = Program {
+            license: program.license.or(license.as_deref()),
+            ..program
+        };
+        let rehearsing = Box::pin(scratch.rehearse(&filling, program, &mut rehearsal));
+        stop.run_until_cancelled(rehearsing)
+            .await
+            .ok_or_else(stopped)??;
+    }
+    scratch.remove()?;
+
+    rehearsal.passed = rehearsal.problems.is_empty();
+    rehearsal.seconds = begun.elapsed().as_secs_f64();
+    Ok(rehearsal)
+}
+
 fn stopped() -> Error {
     Error::transient("the drill was stopped before its end; its files are removed")
 }
 
 impl Scratch {
-    /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
-    async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
-        let config = |one| Config {
-            state_dir: self.dir.join("state"),
-            ..Config::new([one])
-        };
-        let mut fill = Pipeline::new("drill", Arc::clone(&pipeline.dst), self.backend()?);
+    /// Returns a configuration that copies `source` here.
+    fn filling(&self, source: Arc<dyn Settings>) -> Result<Config> {
+        let mut fill = Pipeline::new("drill", source, self.backend()?);
         // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
         fill.rules.drop = vec![Class::Presence, Class::Integrations];
-        let filling = config(fill);
+        Ok(Config {
+            state_dir: self.dir.join("state"),
+            ..Config::new([fill])
+        })
+    }
+
+    /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
+    async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
+        let filling = self.filling(Arc::clone(&pipeline.dst))?;
         let copying = copy(
             &filling,
             &filling.pipelines[0],
@@ -201,7 +305,7 @@ impl Scratch {
         program: Program<'_>,
         rehearsal: &mut Rehearsal,
     ) -> Result<()> {
-        let route = Route::open(config, &config.pipelines[0])?;
+        let route = scratch_route(config, &config.pipelines[0])?;
         let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster::read(&**store, &*bodies).await?;

@@ -4,6 +4,7 @@
 //! The state is first restored into a scratch backend and checked there. So a damaged history or a
 //! wrong time is refused before the site changes.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{Settings, Side};
@@ -20,24 +21,24 @@ use driftless_lifecycle::{
     Action, Command, Fork, Refusal, Role, Site, TimelineId, TimelineName, TimelineTree,
 };
 use driftless_teleport::cluster::read_authorities;
-use driftless_teleport::rewind::Consequences;
+use driftless_teleport::rewind::{Consequences, Review, RewindChoices};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{self, judge, read};
-use crate::commands::promote::rewind;
+use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
 use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
 use crate::daemon::command_lock::CommandLock;
-use crate::owner;
+use crate::owner::{self, Ownership};
 use crate::pipeline::outcome::Restored;
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::{self, Log};
 use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup};
-use crate::pitr::restore::restore;
+use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup, refuse_outrun};
+use crate::pitr::restore::{WriteOptions, restore};
 use crate::recovery::direction;
 use crate::recovery::execute::release;
 use crate::recovery::guard::WritePermit;
@@ -58,6 +59,8 @@ pub struct RestoreOptions {
     pub identity: Option<Keyring>,
     /// A site that is not empty needs [`Permissions::force`], and a primary also [`Permissions::servers_stopped`].
     pub permissions: Permissions,
+    /// What the state keeps from later.
+    pub choices: RewindChoices,
 }
 
 /// A site that a restore has made the primary. Field names are stable: scripts read them.
@@ -68,10 +71,20 @@ pub struct RestoredSite {
     pub restored: Restored,
     /// Its backend and address.
     pub primary: String,
-    /// The number of the new timeline.
+    /// The number of the new timeline. A cluster without a replica stays on 1.
     pub timeline: u64,
     /// What it means to have gone back.
     pub rewind: Consequences,
+    /// The URI of a backup of what was replaced, if the cluster has a backup.
+    pub replaced: Option<String>,
+}
+
+/// What the operator has said about a restore.
+#[derive(Clone, Copy)]
+pub(crate) struct RestoreConsent {
+    pub permissions: Permissions,
+    pub choices: RewindChoices,
+    pub dry_run: bool,
 }
 
 /// The history that a restore reads.
@@ -141,6 +154,83 @@ impl RestoreSource {
             )),
             found => Ok(found),
         }
+    }
+
+    fn encoded(&self) -> EncodedLog {
+        EncodedLog {
+            log: self.log.clone(),
+            source: Arc::clone(&self.reader.src),
+        }
+    }
+
+    /// Opens the end of the history, which may be on a later timeline.
+    async fn newest(&self, config: &Config) -> Result<EncodedLog> {
+        if let Some(backup) = self.backup.clone() {
+            return EncodedLog::of_download(
+                BackupHistory::open(config, backup, self.chosen)
+                    .await?
+                    .end()
+                    .await?,
+            );
+        }
+
+        let written = config.sources().find(|one| one.name == self.reader.name);
+        Ok(Self::journal(
+            config,
+            written.as_ref().unwrap_or(&self.reader),
+            self.chosen,
+            None,
+        )
+        .await?
+        .encoded())
+    }
+
+    /// Reviews the state `at` for a destination that has no later one.
+    pub(crate) async fn review_copy(
+        &self,
+        config: &Config,
+        at: &Bound,
+        choices: RewindChoices,
+    ) -> Result<Review> {
+        let reviewer = Reviewer::of_history(self.encoded(), at.clone()).await?;
+        self.finish_review(config, reviewer, at, choices).await
+    }
+
+    /// Shows `reviewer` what followed `at`. Fails if the operator must choose.
+    async fn finish_review(
+        &self,
+        config: &Config,
+        mut reviewer: Reviewer,
+        at: &Bound,
+        choices: RewindChoices,
+    ) -> Result<Review> {
+        let since = at.time().map_or_else(wall_clock, Timestamp::as_microsecond);
+        if !self.is_end(at) {
+            let newest = Box::pin(self.newest(config)).await;
+            reviewer = reviewer
+                .with_later(self.encoded(), since, Some(newest))
+                .await?;
+        }
+
+        let (review, warning) = reviewer.decide(choices);
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
+        if review.questions.is_empty() {
+            return Ok(review);
+        }
+        Err(Error::config(review.questions.join("; and "))
+            .during(format!("restore {}", self.reader.name)))
+    }
+
+    /// Whether the history has nothing after `at`.
+    pub(crate) fn is_end(&self, at: &Bound) -> bool {
+        matches!(at, Bound::End)
+            && self
+                .log
+                .download
+                .as_ref()
+                .is_none_or(|download| download.continues.is_none())
     }
 
     fn timeline(&self) -> TimelineId {
@@ -221,7 +311,11 @@ pub(crate) async fn restore_cluster(
     let restoring = site.run(
         &source,
         &at,
-        options.permissions,
+        RestoreConsent {
+            permissions: options.permissions,
+            choices: options.choices,
+            dry_run: false,
+        },
         StatusHandle::new(&pipeline.name),
         CancellationToken::new(),
     );
@@ -231,8 +325,9 @@ pub(crate) async fn restore_cluster(
 /// A restore whose destination is a site of the cluster.
 pub(crate) struct SiteRestore<'c> {
     config: &'c Config,
-    sites: ClusterSites,
-    to: Site,
+    /// `None` for a cluster without a replica. Its only site has no record.
+    sites: Option<ClusterSites>,
+    pub to: Site,
     /// Leads from the history to the site.
     pub pipeline: Pipeline,
 }
@@ -303,13 +398,29 @@ impl<'c> SiteRestore<'c> {
                      use their file, with `--to src` or `--to dst`"
                 )));
             }
-            _ => return Ok(None),
+            _ => {
+                let is_own = written
+                    .backup_pipelines
+                    .iter()
+                    .any(|one| one.name == reader.name && one.src.same_store(&**dst).is_some());
+                let is_recorded = source
+                    .log
+                    .download
+                    .as_ref()
+                    .is_some_and(|download| download.last.origin.sites == [address]);
+                return Ok((is_own || is_recorded).then_some(Self {
+                    config: written,
+                    sites: None,
+                    to: Site::Src,
+                    pipeline,
+                }));
+            }
         };
         sites.backup = source.backup.clone().or(sites.backup);
         pipeline.name = sites.name().to_owned();
         Ok(Some(Self {
             config: written,
-            sites,
+            sites: Some(sites),
             to,
             pipeline,
         }))
@@ -324,41 +435,44 @@ impl<'c> SiteRestore<'c> {
         &self,
         source: &RestoreSource,
         at: &Bound,
-        allowed: Permissions,
+        consent: RestoreConsent,
         status: StatusHandle,
         stop: CancellationToken,
     ) -> Result<Option<RestoredSite>> {
         let Self {
             config,
-            sites,
             to,
             pipeline,
+            ..
         } = self;
-        let mut view = sites.observe().await;
-        view.insist_on(*to).await;
-        view.require_answer(*to)?;
-        // The sites may know of a rewind that this machine and the backup have missed.
-        if let (Some(time), None) = (at.time(), source.chosen) {
-            TimelineTree::new(std::slice::from_ref(view.topology.timeline()), None)?
-                .span_at(Some(time))?;
-        }
+        let mut view = self.observe(source, at).await?;
+        let local = StateDir::new(&config.state_dir, &pipeline.name);
 
         let busy =
             || Error::transient("another restore of this cluster is running on this machine");
-        let folder = Scratch::new(&sites.state_dir, "restore")?.ok_or_else(busy)?;
+        let folder = Scratch::new(&local, "restore")?.ok_or_else(busy)?;
         let fill = Pipeline {
             dst: folder.backend()?,
             ..pipeline.clone()
         };
+        if let Some(database) = config
+            .open_sink(pipeline)?
+            .database
+            .filter(|_| view.is_none() && !consent.dry_run)
+        {
+            database.create().await?;
+        }
         let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
-        self.admit(&view, &route, allowed).await?;
+        let replaces = self
+            .admit(view.as_ref(), &route, consent.permissions)
+            .await?;
 
         let reading = restore(
             config,
             &fill,
             &source.log,
             at,
-            false,
+            WriteOptions::default(),
             status.clone(),
             stop.clone(),
         );
@@ -370,16 +484,21 @@ impl<'c> SiteRestore<'c> {
             }
             Err(error) => return Err(error),
         };
-        if source.backup.is_none() {
-            self.refuse_stale_journal(&view, source, at, restored.later)
-                .await?;
+        match (&source.backup, &view) {
+            (None, Some(view)) => {
+                self.refuse_stale_journal(view, source, at, restored.later)
+                    .await?
+            }
+            (None, None) if source.is_end(at) => {
+                Box::pin(refuse_outrun(config, &source.reader, &source.log)).await?
+            }
+            _ => {}
         }
-        let scratch = rewind::scratch_route(config, &fill)?;
+
+        let scratch = scratch_route(config, &fill)?;
         let contents = read_authorities(&*scratch.whole_sink, &*scratch.codecs()?[1]).await?;
         if let Some(why) = contents.refusals().first() {
-            return Err(self.refusal(format!(
-                "at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup with `--identity FILE`"
-            )));
+            return Err(self.refusal(format!("at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup with `--identity FILE`")));
         }
 
         let time = match at {
@@ -387,77 +506,179 @@ impl<'c> SiteRestore<'c> {
             Bound::Position(..) => restored.last.or(restored.snapshot_ended),
             Bound::End => None,
         };
-        let since = time.map_or_else(wall_clock, Timestamp::as_microsecond);
-        let (review, locks, _) =
-            rewind::compare(source.log.clone(), &route, &scratch, since, false).await?;
-        if let Some(kind) = review.rotated.as_ref().filter(|_| !allowed.force) {
-            return Err(self.refusal(format!(
-                "the {kind} authority was rotated since, and agents trust its new keys; \
-                 choose a later time, or add `--force`"
-            )));
-        }
-        rewind::add(&scratch, &locks).await?;
-
-        let facts = CommandFacts {
-            cluster: contents.id,
-            ..CommandFacts::default()
-        };
-        let actions = view
-            .decide_with(
-                Command::Restore {
-                    to: *to,
-                    at: time,
-                    from: source.timeline(),
-                },
-                facts,
-            )
+        let reviewer = Reviewer::of_site(&scratch, &route, false).await?;
+        let review = source
+            .finish_review(config, reviewer, &time.into(), consent.choices)
             .await?;
-        let members = config
-            .all_pipelines()
-            .filter(|one| one.cluster_name() == sites.name())
-            .cloned()
-            .collect();
-        let _lock = CommandLock::take(&Config {
-            pipelines: members,
-            ..Config::clone(config)
-        })
-        .await?;
-        let owner = owner::identify(&sites.state_dir)?;
+        add_kept(&scratch, &review).await?;
 
-        // The site now gets heartbeats of the past, and `Restoring` keeps its gate shut.
-        route.permit = WritePermit::Granted;
-        route.overwrites = true;
-        for action in &actions {
-            match action {
-                Action::Restore(_) => {
+        let mut actions = vec![Action::Restore(*to)];
+        if let Some(view) = &view {
+            let facts = CommandFacts {
+                cluster: contents.id,
+                ..CommandFacts::default()
+            };
+            actions = view
+                .decide_with(
+                    Command::Restore {
+                        to: *to,
+                        at: time,
+                        from: source.timeline(),
+                    },
+                    facts,
+                )
+                .await?;
+        }
+
+        let mut done = RestoredSite {
+            restored,
+            primary: route.sink.place.clone(),
+            timeline: 1,
+            rewind: review.consequences,
+            replaced: None,
+        };
+        if !consent.dry_run {
+            let _lock = self.make_way().await?;
+            if replaces {
+                done.replaced = self.save_replaced(source, &local).await?;
+            }
+
+            // The site now gets heartbeats of the past, and `Restoring` keeps its gate shut.
+            route.permit = WritePermit::Granted;
+            route.overwrites = true;
+            let owner = owner::identify(&local)?;
+            for action in &actions {
+                if let Action::Restore(_) = action {
                     if !Box::pin(self.write(&route, &owner, &status, &stop)).await? {
                         return Ok(None);
                     }
+                } else if let Some(view) = &mut view {
+                    view.execute(std::slice::from_ref(action), &owner).await?;
                 }
-                other => view.execute(std::slice::from_ref(other), &owner).await?,
             }
+            Box::pin(self.tell_backup(view.as_ref())).await;
         }
 
-        Box::pin(backup::begin_timeline(config, &view)).await;
+        if let Some(view) = view {
+            done.timeline = view.topology.timeline().number() + u64::from(consent.dry_run);
+        }
+        Ok(Some(done))
+    }
 
-        Ok(Some(RestoredSite {
-            restored,
-            primary: route.sink.place,
-            timeline: view.topology.timeline().number(),
-            rewind: review.consequences(),
-        }))
+    /// Whether the cluster has a second site.
+    pub(crate) fn has_peer(&self) -> bool {
+        self.sites.is_some()
+    }
+
+    async fn observe(&self, source: &RestoreSource, at: &Bound) -> Result<Option<ClusterView>> {
+        let Some(sites) = &self.sites else {
+            return Ok(None);
+        };
+        let mut view = sites.observe().await;
+        view.insist_on(self.to).await;
+        view.require_answer(self.to)?;
+
+        // The sites may know of a rewind that this machine and the backup have missed.
+        if let (Some(time), None) = (at.time(), source.chosen) {
+            TimelineTree::new(std::slice::from_ref(view.topology.timeline()), None)?
+                .span_at(Some(time))?;
+        }
+        Ok(Some(view))
+    }
+
+    /// Keeps this machine's `run` from the cluster, until the result is dropped.
+    async fn make_way(&self) -> Result<(CommandLock, Option<Ownership>)> {
+        let name = &self.pipeline.name;
+        let members = self
+            .config
+            .all_pipelines()
+            .filter(|one| one.cluster_name() == name);
+        let lock = CommandLock::take(&Config {
+            pipelines: members.cloned().collect(),
+            ..self.config.clone()
+        })
+        .await?;
+        if self.has_peer() {
+            return Ok((lock, None));
+        }
+
+        let running = || {
+            self.refusal("its backup would get a half-written state; stop `driftless run`, and start it again afterwards".to_owned())
+        };
+        let ownership =
+            owner::acquire(&StateDir::new(&self.config.state_dir, name))?.ok_or_else(running)?;
+        Ok((lock, Some(ownership)))
+    }
+
+    /// Returns the pipeline that reads the site.
+    fn reader(&self) -> AnyPipeline {
+        Pipeline {
+            src: Arc::clone(&self.pipeline.dst),
+            ..self.pipeline.clone()
+        }
+        .with_dst(None)
+    }
+
+    async fn save_replaced(
+        &self,
+        source: &RestoreSource,
+        local: &StateDir,
+    ) -> Result<Option<String>> {
+        let Some(backup) = source.reader.backup.as_ref().or(source.backup.as_ref()) else {
+            return Ok(None);
+        };
+
+        // Without a file, `state_dir` is a temporary one.
+        let folder = if self.config.names().is_empty() {
+            Path::new(".")
+        } else {
+            local.dir()
+        };
+        let uri = Box::pin(backup::save_replaced(
+            self.config,
+            &self.reader(),
+            backup,
+            folder,
+        ))
+        .await?;
+        tracing::info!("saved the items that will be replaced in {uri}");
+        Ok(Some(uri))
+    }
+
+    /// Only the file has all recipients, so without one the next `run` does this.
+    async fn tell_backup(&self, view: Option<&ClusterView>) {
+        if let Some(view) = view {
+            return backup::begin_timeline(self.config, view).await;
+        }
+
+        if let Some(written) = self
+            .config
+            .backup_pipelines
+            .iter()
+            .find(|one| one.src.same_store(&*self.pipeline.dst).is_some())
+            && let Some(backup) = &written.backup
+            && let Err(error) = backup::begin_after_restore(self.config, written, backup).await
+        {
+            tracing::warn!(%error, "the backup lacks the restored state; `driftless run` and `driftless backup` add it");
+        }
     }
 
     /// Fails if the site has items or auth servers of which the operator has said nothing.
-    async fn admit(&self, view: &ClusterView, route: &Route, allowed: Permissions) -> Result<()> {
-        let record = view.topology.reading(self.to).record();
+    /// Returns whether it has items that no earlier attempt has written.
+    async fn admit(
+        &self,
+        view: Option<&ClusterView>,
+        route: &Route,
+        allowed: Permissions,
+    ) -> Result<bool> {
+        let record = view.and_then(|view| view.topology.reading(self.to).record());
         let is_repeated =
             record.is_some_and(|record| matches!(record.role(), Role::Restoring { .. }));
         if is_repeated || !any_row(&*route.whole_sink, |_| Ok(true)).await? {
-            return Ok(());
+            return Ok(false);
         }
 
-        let is_replica = view.topology.is_replica(self.to);
+        let is_replica = view.is_some_and(|view| view.topology.is_replica(self.to));
         let role = if is_replica {
             "the replica of pipeline"
         } else {
@@ -469,18 +690,16 @@ impl<'c> SiteRestore<'c> {
                 "{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
                  stop all auth servers, and add `--force --servers-stopped`",
                 route.sink.place,
-                self.sites.name()
+                self.pipeline.name
             )));
         }
 
-        match route.heartbeats().filter(|_| !are_stopped) {
-            Some(servers) => {
-                servers
-                    .before_claim(probe::inspect(route).await?.as_ref())
-                    .await
-            }
-            None => Ok(()),
+        if let Some(servers) = route.heartbeats().filter(|_| !are_stopped) {
+            servers
+                .before_claim(probe::inspect(route).await?.as_ref())
+                .await?;
         }
+        Ok(true)
     }
 
     /// Fails if the end of this machine's journal is not the cluster's last good state.
@@ -578,12 +797,7 @@ impl<'c> SiteRestore<'c> {
         release(&route.sink, &route.id, owner, None).await?;
 
         // A slot of the old timeline would bring the new one the disaster that was just undone.
-        let reader = Pipeline {
-            src: Arc::clone(&self.pipeline.dst),
-            ..self.pipeline.clone()
-        }
-        .with_dst(None::<Arc<dyn Settings>>);
-        if let Some(slot) = self.config.open_source(&reader)?.slot
+        if let Some(slot) = self.config.open_source(&self.reader())?.slot
             && let Err(error) = slot.remove().await
         {
             tracing::warn!(%error, "cannot remove the slot of the earlier timeline");
@@ -592,7 +806,7 @@ impl<'c> SiteRestore<'c> {
     }
 
     fn refusal(&self, why: String) -> Error {
-        Error::config(why).during(format!("restore {}", self.sites.name()))
+        Error::config(why).during(format!("restore {}", self.pipeline.name))
     }
 }
 

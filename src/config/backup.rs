@@ -25,6 +25,8 @@ pub struct Backup {
     pub files: Vec<PathBuf>,
     /// The rest of the cluster, if the pipeline has its state.
     pub(crate) members: Vec<Member>,
+    /// The files in which the recipients stand.
+    pub(crate) recipient_files: Vec<PathBuf>,
 }
 
 /// Audit events or objects that go into the backup of their cluster's state.
@@ -173,6 +175,7 @@ impl Backup {
             keys,
             files: Vec::new(),
             members: Vec::new(),
+            recipient_files: Vec::new(),
         })
     }
 }
@@ -202,9 +205,30 @@ pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
         return Err(section.wrong("files", "must be absolute paths without `..`"));
     }
     Ok(Some(Backup {
+        recipient_files: recipient_files(&section),
         location: Settings::read_location(section, Layout::Backup)?,
         keys,
         files,
         members: Vec::new(),
     }))
+}
+
+fn recipient_files(section: &Section<'_>) -> Vec<PathBuf> {
+    let written = section
+        .own("recipients")
+        .map(|node| node.value.json())
+        .unwrap_or_default();
+    let texts = written
+        .as_array()
+        .map_or(std::slice::from_ref(&written), Vec::as_slice);
+    let file = |text: &str| match text.strip_prefix("${") {
+        Some(reference) => Some(PathBuf::from(
+            reference.strip_prefix("file:")?.strip_suffix('}')?,
+        )),
+        None => Some(PathBuf::from(section.context.file)),
+    };
+    texts
+        .iter()
+        .filter_map(|text| file(text.as_str()?))
+        .collect()
 }

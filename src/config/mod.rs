@@ -478,15 +478,23 @@ pub(crate) fn destination(
         Some(uri) => {
             let tree = driftless_teleport::init::side_of(uri, written.src.dataset())
                 .map_err(|error| error.during("read `--to`"))?;
-            let context = generated("the destination of `--to`", timing);
-            side::read(
-                &Section::new(&context, "", &tree)?,
-                Side::Sink,
-                &Registry::default(),
-                false,
-            )
+            generated_destination(&tree, timing)
         }
     }
+}
+
+/// Reads the `dst` in keys that driftless has made from an option.
+pub(crate) fn generated_destination(
+    keys: &tree::Node,
+    timing: Timing,
+) -> Result<Arc<dyn Settings>> {
+    let context = generated("the destination of `--to`", timing);
+    side::read(
+        &Section::new(&context, "", keys)?,
+        Side::Sink,
+        &Registry::default(),
+        false,
+    )
 }
 
 /// Returns `pipeline` with the destination `dst`, if both sides fit together.

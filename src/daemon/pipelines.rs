@@ -38,7 +38,7 @@ use crate::pipeline::route::{Followed, Route};
 use crate::pipeline::shared::{self, reader};
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::work::{self, Stops, halt_on};
-use crate::pipeline::{hold, pair, pins, remote_head};
+use crate::pipeline::{hold, pair, pins, remote_head, scratch};
 use crate::state_dir::StateDir;
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
@@ -535,6 +535,7 @@ async fn run_pipeline(
     };
     route.local.save_end_reason("");
     shared::remove_old_journals(config, &route.pipeline);
+    scratch::remove_abandoned(&route.local);
 
     let halt = stops.term.child_token();
     let (requests, mut repairs) = mpsc::channel(1);

@@ -3,6 +3,7 @@
 pub(crate) mod control;
 pub(crate) mod copy;
 pub(crate) mod hold;
+pub(crate) mod lane_writer;
 mod mismatch;
 pub(crate) mod outcome;
 pub(crate) mod overview;

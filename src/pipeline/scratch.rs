@@ -7,9 +7,32 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
+use parking_lot::Mutex;
 
 use crate::owner::{self, Ownership};
 use crate::state_dir::StateDir;
+
+/// The scratch folders of this process.
+static IN_USE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Removes them, before a signal ends the process.
+pub(crate) fn remove_all() {
+    for dir in IN_USE.lock().iter() {
+        // A running copy can create no file under the old name.
+        let doomed = dir.with_extension("removed");
+        drop(fs::rename(dir, &doomed).and_then(|()| fs::remove_dir_all(doomed)));
+    }
+}
+
+/// Removes what killed commands have left in the folder of a `pipeline`.
+pub(crate) fn remove_abandoned(pipeline: &StateDir) {
+    for name in ["rewind", "restore"]
+        .into_iter()
+        .filter(|name| pipeline.file(name).join("scratch").is_dir())
+    {
+        drop(Scratch::new(pipeline, name));
+    }
+}
 
 /// The folder. Removed when this value is dropped.
 pub(crate) struct Scratch {
@@ -33,6 +56,7 @@ impl Scratch {
             fs::remove_dir_all(&dir).map_err(failed)?;
         }
         fs::create_dir(&dir).map_err(failed)?;
+        IN_USE.lock().push(dir.clone());
         Ok(Some(Self { dir, _lock }))
     }
 
@@ -65,5 +89,6 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         // If this fails, the next run of the command or `forget` removes the folder.
         drop(self.remove());
+        IN_USE.lock().retain(|dir| *dir != self.dir);
     }
 }

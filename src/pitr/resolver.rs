@@ -78,7 +78,7 @@ impl<'c> JournalHistory<'c> {
 pub(crate) struct BackupHistory {
     pub backup: Backup,
     pub timelines: TimelineTree,
-    head: Option<Entry>,
+    pub head: Option<Entry>,
 }
 
 /// The state that a restore takes unless it is given a time.
@@ -132,6 +132,11 @@ impl BackupHistory {
             refuse_in_pause(&log, &download.pauses, time).await?;
         }
         Ok(download)
+    }
+
+    /// Downloads the newest state, whatever the brake has made of it.
+    pub(crate) async fn end(&self) -> Result<Arc<Download>> {
+        Box::pin(self.download(Window::default())).await
     }
 
     /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
@@ -385,7 +390,7 @@ async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) ->
 }
 
 /// Returns `None` for a time before the beginning of `log`.
-async fn point_at(log: &Log, time: Micros) -> Result<Option<RecoveryPoint>> {
+pub(crate) async fn point_at(log: &Log, time: Micros) -> Result<Option<RecoveryPoint>> {
     let Log { disk, keys, .. } = log.clone();
     blocking("read the history", move || {
         seek(&Bound::Time(time), &disk, &keys, Reader::settled(&*disk))

@@ -3,10 +3,11 @@
 //! The command writes the newest snapshot that was complete at the requested moment, and then the changes after that
 //! snapshot. It stops just before the first transaction that was committed after the requested moment.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{HistoryRange, commit_time};
+use driftless_core::model::{HistoryRange, Item, commit_time};
 use driftless_core::store::Store as _;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, Survey, base, survey};
@@ -21,6 +22,17 @@ use crate::pipeline::view::positions;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::{PastRun, seek};
 
+/// How a state is written.
+#[derive(Default)]
+pub(crate) struct WriteOptions {
+    /// Write into a destination that is not empty.
+    pub force: bool,
+    /// Read and check everything, and write nothing.
+    pub dry_run: bool,
+    /// Later items to write over it.
+    pub kept: BTreeMap<Vec<u8>, Item>,
+}
+
 /// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
 /// stopped.
 ///
@@ -32,18 +44,27 @@ pub(crate) async fn restore(
     pipeline: &Pipeline,
     log: &Log,
     at: &Bound,
-    force: bool,
+    options: WriteOptions,
     status: StatusHandle,
     stop: CancellationToken,
 ) -> Result<Option<Restored>> {
-    let work = PastRun::new(config, pipeline, log, "restore", force)?;
+    let work = PastRun {
+        kept: options.kept,
+        ..PastRun::new(config, pipeline, log, "restore", options.force)?
+    };
     // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
     let end = log
         .complete()
         .filter(|_| matches!(at, Bound::End))
         .map(Bound::Time);
     let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
-    let (covers, begins) = match work.unfinished(&request).await? {
+    // With `force`, that may give up an unfinished restore.
+    let unfinished = if options.dry_run && options.force {
+        None
+    } else {
+        work.unfinished(&request).await?
+    };
+    let (covers, begins) = match unfinished {
         Some(covers) => (covers, false),
         None => (find(&work, at, request).await?, true),
     };
@@ -62,11 +83,16 @@ pub(crate) async fn restore(
         .download
         .as_ref()
         .map_or(next, |download| download.next_tables.clone());
-    work.admit(&route, &covers, begins).await?;
-    if work.may_hold_data {
-        tracing::warn!("the restore keeps items that only the destination has");
-    }
-    let done = work.run(route, &past, needs, status, stop).await?;
+    let done = if options.dry_run {
+        work.admit_dry_run(&route, &covers, begins).await?;
+        true
+    } else {
+        work.admit(&route, &covers, begins).await?;
+        if work.may_hold_data {
+            tracing::warn!("the restore keeps items that only the destination has");
+        }
+        work.run(route, &past, needs, status, stop).await?
+    };
     Ok(done.then(|| Restored {
         name: pipeline.name.clone(),
         at: at.to_string(),

@@ -1,5 +1,7 @@
 //! Reads the resource `cert_authority`: its pins, where its private keys are, and its rotation.
 
+use std::collections::BTreeSet;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -160,6 +162,30 @@ pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
         .into_iter()
         .filter_map(|kind| resource["spec"]["active_keys"][kind].as_array());
     pairs.flatten().filter_map(location).collect()
+}
+
+/// Returns a fingerprint of each key that an authority trusts: its pin, or the SHA-256 of its public part.
+pub(crate) fn trusted_keys(resource: &Value) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for set in ["active_keys", "additional_trusted_keys"] {
+        for usage in ["tls", "ssh", "jwt"] {
+            for pair in resource["spec"][set][usage]
+                .as_array()
+                .into_iter()
+                .flatten()
+            {
+                let public = pair["cert"].as_str().or(pair["public_key"].as_str());
+                let hashed = public.map(|text| {
+                    format!(
+                        "{usage}:{}",
+                        hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..8])
+                    )
+                });
+                all.extend(pins(&Value::Array(vec![pair.clone()])).pop().or(hashed));
+            }
+        }
+    }
+    all
 }
 
 /// Returns the pins of the certificates in `pairs`: the SHA-256 hash of each public key.

@@ -33,6 +33,8 @@ pub(crate) enum Secret {
 pub(crate) enum Access {
     Grants,
     Revokes,
+    /// Recordings cannot be played without it.
+    Decrypts,
 }
 
 /// Which parts of a key, after its prefix, may name a person. A last name may contain `/`.
@@ -100,6 +102,9 @@ pub(crate) const KINDS: &[Kind] = &[
     at("/auto_update_version").class(Class::Updates),
     at("/autoupdate_config").class(Class::Updates),
     at("/autoupdate_version").class(Class::Updates),
+    at("/backend_info/")
+        .named("backend_info", "backend-info")
+        .public(),
     at("/bot_instance/").class(Class::Bots),
     at("/cluster_configuration/").class(Class::Cluster),
     at("/cluster_configuration/audit").named("cluster_audit_config", ""),
@@ -173,6 +178,12 @@ pub(crate) const KINDS: &[Kind] = &[
         .class(Class::Presence)
         .named("proxy", "*")
         .public(),
+    at("/recording_encryption/")
+        .named("recording_encryption", "recording-encryption")
+        .access(Access::Decrypts),
+    at("/recording_encryption_rotated/")
+        .named("rotated_key", "*")
+        .access(Access::Decrypts),
     at("/relay_servers/").class(Class::Presence),
     at("/remoteClusters/")
         .class(Class::Clusters)
@@ -236,6 +247,10 @@ pub(crate) const KINDS: &[Kind] = &[
     at("/windowsDesktopServices/").class(Class::Presence),
     at("/windowsDesktops/").class(Class::Resources),
     at("/workload_identity/").class(Class::Bots),
+    at("/workload_identity_x509_revocation/")
+        .named("workload_identity_x509_revocation", "*")
+        .public()
+        .access(Access::Revokes),
 ];
 
 /// The components that can follow a user's name in a key, with their classes.

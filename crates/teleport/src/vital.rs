@@ -16,7 +16,7 @@ pub(crate) const NAME: &[u8] = b"/cluster_configuration/name";
 pub const NEEDED: [&str; 2] = ["host", "user"];
 
 /// Returns the type of the authority under `key`, such as `host`.
-fn authority_type(key: &[u8]) -> Option<&str> {
+pub(crate) fn authority_type(key: &[u8]) -> Option<&str> {
     Some(
         std::str::from_utf8(key.strip_prefix(b"/authorities/")?)
             .ok()?
@@ -109,13 +109,5 @@ impl Vitals {
         earlier.0.iter().find_map(|(key, old)| {
             loss(key.as_bytes(), old, self.0.get(key).unwrap_or(&Value::Null))
         })
-    }
-
-    /// Returns the type of the cluster's own authority under `key`, if a rotation lies between it and `later`.
-    pub(crate) fn rotated_by<'k>(&self, key: &'k [u8], later: &[u8]) -> Option<&'k str> {
-        let kind = authority_type(key)?;
-        let earlier = Authority::new(kind, "", self.0.get(std::str::from_utf8(key).ok()?)?);
-        let later = Authority::new(kind, "", &resource(later));
-        (later.has_rotated_since(&earlier) && !earlier.locations.is_empty()).then_some(kind)
     }
 }

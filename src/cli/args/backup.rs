@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use driftless_lifecycle::TimelineName;
+use driftless_teleport::rewind::{Choice, RewindChoices};
 
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]
@@ -12,10 +13,21 @@ pub(crate) struct ArchiveArgs {
     #[command(flatten)]
     pub target: super::Target,
     /// Read the backup at this URI, and need no configuration: s3://…, gs://…, azblob://… or file:///…
-    #[arg(long, value_name = "URI", requires = "identity")]
+    #[arg(
+        long,
+        value_name = "URI",
+        requires = "identity",
+        env = "DRIFTLESS_BACKUP"
+    )]
     pub from: Option<String>,
     /// The age identity that decrypts the backup; without --from, reads the backup of the configuration
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        env = "DRIFTLESS_IDENTITY",
+        hide_env_values = true
+    )]
     pub identity: Option<PathBuf>,
 }
 
@@ -25,6 +37,44 @@ pub(crate) struct TimelineArg {
     /// Read this timeline, such as an abandoned one, in place of the current one
     #[arg(id = "timeline", long = "timeline", value_name = "NUMBER")]
     pub chosen: Option<TimelineName>,
+}
+
+/// What an earlier state keeps from later.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct ChoiceArgs {
+    /// If the keys of an authority have changed since that time: which ones the cluster gets
+    #[arg(long, value_name = "earlier|later", value_parser = choice)]
+    ca_keys: Option<Choice>,
+    /// Which locks the cluster gets; by default the later ones too, unless they shut out every administrator
+    #[arg(long, value_name = "earlier|later", value_parser = choice)]
+    locks: Option<Choice>,
+    /// Keep nothing from after that time, as a downgrade needs
+    #[arg(long, conflicts_with_all = ["ca_keys", "locks"])]
+    exact: bool,
+}
+
+impl From<ChoiceArgs> for RewindChoices {
+    fn from(
+        ChoiceArgs {
+            ca_keys,
+            locks,
+            exact,
+        }: ChoiceArgs,
+    ) -> Self {
+        Self {
+            ca_keys,
+            locks,
+            exact,
+        }
+    }
+}
+
+fn choice(text: &str) -> Result<Choice, &'static str> {
+    match text {
+        "earlier" => Ok(Choice::Earlier),
+        "later" => Ok(Choice::Later),
+        _ => Err("it must be `earlier` or `later`"),
+    }
 }
 
 /// Options of `backup`.

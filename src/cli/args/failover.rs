@@ -29,8 +29,17 @@ pub(crate) struct Promote {
     #[arg(long, value_name = "TIME", value_parser = moment)]
     pub at: Option<Timestamp>,
     /// Take that state from the backup, which this age identity decrypts, and not from the journal
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(
+        short,
+        long,
+        value_name = "FILE",
+        env = "DRIFTLESS_IDENTITY",
+        hide_env_values = true
+    )]
     pub identity: Option<PathBuf>,
+    /// What that state keeps from later.
+    #[command(flatten)]
+    pub choices: super::backup::ChoiceArgs,
     /// Apply the changes that the brake holds; with --at, those up to that time
     #[arg(long)]
     pub accept_held: bool,
@@ -106,9 +115,9 @@ pub(crate) struct Reverse {
 /// Options of `drill`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Drill {
-    /// Which configuration.
+    /// Which configuration, or which backup.
     #[command(flatten)]
-    pub target: Target,
+    pub archive: super::ArchiveArgs,
     /// The `teleport` program to start; the one in PATH by default
     #[arg(
         long,

@@ -448,6 +448,21 @@ pub(crate) struct Restore {
     /// Restore the backup's files below this folder
     #[arg(long, value_name = "DIR", requires = "identity")]
     pub files_to: Option<PathBuf>,
+    /// Restore its audit events there, as in `audit_events_uri`; once for each audit pipeline, by their names' order
+    #[arg(long, value_name = "URI", requires = "identity")]
+    pub to_audit: Vec<String>,
+    /// Restore its recordings there, as in `audit_sessions_uri`
+    #[arg(long, value_name = "URI", requires = "identity")]
+    pub to_recordings: Option<String>,
+    /// Restore all but the state, which is in --to already
+    #[arg(long, requires_all = ["identity", "to"])]
+    pub skip_state: bool,
+    /// What the state keeps from later.
+    #[command(flatten)]
+    pub choices: backup::ChoiceArgs,
+    /// Change nothing: read and review the state, and say what would be written where
+    #[arg(long)]
+    pub dry_run: bool,
     /// Write into a destination that is not empty; its other items stay, unless it is a site of the cluster
     #[arg(long)]
     pub force: bool,

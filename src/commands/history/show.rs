@@ -57,8 +57,9 @@ pub(crate) fn show(
 ) -> Result<Shown> {
     let items = Items::of(source)?;
     let selector = items.selector(what, Selector::Key)?;
+    let selects = |row: Row<'_>| items.selects(&selector, row);
     let moment = Moment::find(log, at)?;
-    let (versions, deleted) = moment.follow(moment.base, &items, &selector)?;
+    let (versions, deleted) = moment.follow(moment.base, &items, selects)?;
     if versions.has_overflowed() {
         return Err(Error::config(
             "cannot show that many items; name fewer, or use `restore`",
@@ -111,12 +112,39 @@ pub(crate) fn show(
                 .as_ref()
                 .is_none_or(|deleted| deleted.last.is_none());
         shown.deleted = if is_older {
-            moment.follow(None, &items, &selector)?.1
+            moment.follow(None, &items, selects)?.1
         } else {
             deleted
         };
     }
     Ok(shown)
+}
+
+/// Passes each item of a cluster whose key `is_wanted` to `visit`, as it was at `at`, or at the end of the journal.
+///
+/// # Errors
+/// Config if no snapshot reaches that moment, or if the items are too many. Corrupt if the journal is damaged.
+pub(crate) fn each_item(
+    log: &Log,
+    source: &dyn Settings,
+    at: Option<&Bound>,
+    is_wanted: fn(&[u8]) -> bool,
+    visit: impl FnMut(Row<'_>),
+) -> Result<()> {
+    let items = Items::of(source)?;
+    let moment = Moment::find(log, at)?;
+    let (versions, _) = moment.follow(moment.base, &items, |row| Ok(is_wanted(row.key)))?;
+    if !versions.is_complete || versions.has_overflowed() {
+        return Err(Error::config(
+            "cannot read that state: no snapshot reaches it, or it is too large",
+        ));
+    }
+
+    versions
+        .selected()
+        .filter_map(|(key, version)| version.whole(key))
+        .for_each(visit);
+    Ok(())
 }
 
 /// A recovery point, and the last snapshot that is consistent there.
@@ -158,19 +186,19 @@ impl<'l> Moment<'l> {
         &self,
         start: Option<Snapshot>,
         items: &'i Items,
-        selector: &Selector,
+        selects: impl Fn(Row<'_>) -> Result<bool>,
     ) -> Result<(Versions<'i>, Option<Deletion>)> {
         let (mut versions, mut deleted) = (Versions::new(items, true), None);
         self.read(start, |record| {
             if let Record::Change(row, ..) | Record::Page(row, _) = record {
-                versions.follow(row, items.selects(selector, row)?);
+                versions.follow(row, selects(row)?);
             }
             Ok(())
         })?;
         self.read(start, |record| {
             if let Record::Change(row, batch, index) = record
                 && matches!(row.op, Op::Delete | Op::Clear)
-                && items.selects(selector, row)?
+                && selects(row)?
             {
                 let before = versions.get(row.table, row.key);
                 let lost = match (row.op, &before) {

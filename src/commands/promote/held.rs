@@ -11,11 +11,11 @@ use driftless_lifecycle::Refusal;
 use jiff::Timestamp;
 
 use super::rewind::EarlierState;
-use super::{Replica, Source};
+use super::{FailoverOptions, Replica, Source};
 use crate::backup::judge;
 use crate::commands::promote::{Observed, complete_until};
 use crate::commands::resume::{self, Held};
-use crate::config::{Config, Keyring, Pipeline};
+use crate::config::{Config, Pipeline};
 use crate::pipeline::route::Route;
 use crate::pipeline::work;
 
@@ -213,10 +213,10 @@ pub(super) async fn earlier_state(
     config: &Config,
     slices: &[Pipeline],
     at: Timestamp,
-    identity: Option<&Keyring>,
+    options: &FailoverOptions,
 ) -> Result<Option<EarlierState>> {
     let route = Route::open(config, &slices[0])?;
-    let error = match Box::pin(EarlierState::restore(config, &route, at, identity)).await {
+    let error = match Box::pin(EarlierState::restore(config, &route, at, options)).await {
         Ok(earlier) => return Ok(Some(earlier)),
         Err(error) => error.during(format!(
             "set {} back to {at}",

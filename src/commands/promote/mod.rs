@@ -25,6 +25,7 @@ use driftless_engine::plan;
 use driftless_engine::reason::Reason;
 use driftless_lifecycle::{Action, Advice, Command, Overrides};
 use driftless_teleport::cluster::{self, Contents};
+use driftless_teleport::rewind::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
@@ -56,11 +57,11 @@ pub(crate) mod objects;
 mod planned;
 mod promoted;
 mod receipt;
-pub(crate) mod rewind;
+mod rewind;
 mod sample;
 pub(crate) mod seal;
 mod source;
-mod steps;
+pub(crate) mod steps;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str =
@@ -88,6 +89,8 @@ pub struct FailoverOptions {
     /// Apply the changes that the brake holds, up to `at`. Without it, `source_lost` chooses the
     /// moment before the damage.
     pub accept_held: bool,
+    /// What an earlier state keeps from later.
+    pub choices: RewindChoices,
 }
 
 impl FailoverOptions {
@@ -299,9 +302,7 @@ impl Replica {
         let at = self.recovery_point().filter(|_| source_lost);
         let observed = async {
             let earlier = match at {
-                Some(at) => {
-                    held::earlier_state(config, slices, at, self.options.identity.as_ref()).await?
-                }
+                Some(at) => held::earlier_state(config, slices, at, &self.options).await?,
                 None => None,
             };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
@@ -356,7 +357,7 @@ impl Replica {
         self.review_hold(config).await?;
         self.judge_unapplied(&observed).await?;
         Box::pin(self.judge_backed_up(config, &observed)).await?;
-        objections::check_contents(&route, &mut self.receipt);
+        objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
             Some(earlier) => (
@@ -506,7 +507,7 @@ async fn observe(
     if let Some(earlier) = earlier {
         receipt.rewind = Some(earlier.consequences.clone());
         receipt.warnings.extend(earlier.warning.clone());
-        receipt.refusals.extend(earlier.refusal.clone());
+        receipt.refusals.extend(earlier.questions.clone());
     }
     if route.is_cluster() {
         let remedy =

@@ -2,6 +2,7 @@
 
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
+use driftless_teleport::rewind::RewindChoices;
 use driftless_teleport::vital::NEEDED;
 
 use super::Receipt;
@@ -10,9 +11,9 @@ use crate::pipeline::pins;
 use crate::pipeline::route::Route;
 
 /// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
-pub(super) fn check_contents(route: &Route, receipt: &mut Receipt) {
+pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mut Receipt) {
     let known = pins::known(&route.local)
-        .filter(|_| !receipt.source_used)
+        .filter(|_| !receipt.source_used && (choices.ca_keys.is_none() || receipt.rewind.is_none()))
         .unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| NEEDED.contains(kind));

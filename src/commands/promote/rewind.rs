@@ -3,29 +3,26 @@
 //! The preview restores that state into a scratch backend, and adds the newer locks. So every frame has been read, and
 //! the result checked, before the replica changes. The promotion then copies the differences, as `clone` does.
 
-use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Damage, Hold, Micros, Op, Owner, Row,
+    Damage, Hold,
 };
-use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::Reader;
 use driftless_journal::backup::Window;
-use driftless_teleport::rewind::{Consequences, Rewind};
+use driftless_teleport::rewind::Consequences;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
 use crate::backup::read;
-use crate::config::{Backup, Config, Keyring, Pipeline};
+use crate::commands::promote::FailoverOptions;
+use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
+use crate::config::{Backup, Config, Pipeline};
 use crate::daemon::command_lock::own;
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
@@ -33,7 +30,7 @@ use crate::pipeline::shared::Log;
 use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
 use crate::pitr::resolver::{BackupHistory, offer_backup, own_journal};
-use crate::pitr::restore::restore;
+use crate::pitr::restore::{WriteOptions, restore};
 
 /// An earlier state, ready to be written.
 pub(super) struct EarlierState {
@@ -41,8 +38,8 @@ pub(super) struct EarlierState {
     pub at: Timestamp,
     pub consequences: Consequences,
     pub warning: Option<String>,
-    /// Why a cluster must not go back to this state.
-    pub refusal: Option<String>,
+    /// The choices that the operator has yet to make.
+    pub questions: Vec<String>,
     /// Its destination is the scratch backend.
     pub scratch: Route,
     /// The history that it came from.
@@ -50,18 +47,16 @@ pub(super) struct EarlierState {
     _folder: Scratch,
 }
 
-/// Items that stay although the earlier state lacks them, as bodies of the scratch backend.
-type Kept = BTreeMap<Vec<u8>, Vec<u8>>;
-
 impl EarlierState {
-    /// Restores the state that the source of `route` had at the time `at`: with an `identity` from its backup, and
-    /// else from its journal. Changes neither side.
+    /// Restores the state that the source of `route` had at the time `at`: with an identity from its backup, and
+    /// from its journal if that cannot help. Changes neither side.
     pub(super) async fn restore(
         config: &Config,
         route: &Route,
         at: Timestamp,
-        identity: Option<&Keyring>,
+        options: &FailoverOptions,
     ) -> Result<Self> {
+        let identity = options.identity.as_ref();
         if !route.is_cluster() || route.source.topic.is_some() {
             return Err(Error::config(
                 "that works only for a cluster's state, without a topic; use `restore --at` with an empty destination",
@@ -73,18 +68,27 @@ impl EarlierState {
             dst: folder.backend()?,
             ..route.pipeline.clone()
         };
+        let reader = route.pipeline.to_any();
+        let mut newest = None;
         let log = match fill.backup.clone().zip(identity.cloned()) {
-            None => Box::pin(own_journal(config, &route.pipeline.to_any(), at)).await?,
+            None => Box::pin(own_journal(config, &reader, at)).await?,
             Some((backup, keys)) => {
-                let history = BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
-                let download = history
-                    .download(Window {
-                        since: Some(at),
-                        until: None,
-                    })
-                    .await?;
-                fill.src = read::source(&download.last.origin, Some(&fill.src))?;
-                download.into()
+                let downloading = async {
+                    let history =
+                        BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
+                    let download = history.download(Window::at(at)).await?;
+                    newest = Some(history.end().await.and_then(EncodedLog::of_download));
+                    Ok::<_, Error>(download)
+                };
+                match Box::pin(downloading).await {
+                    Ok(download) => {
+                        fill.src = read::source(&download.last.origin, Some(&fill.src))?;
+                        download.into()
+                    }
+                    Err(error) => Box::pin(own_journal(config, &reader, at))
+                        .await
+                        .map_err(|_| error)?,
+                }
             }
         };
         let (bound, status) = (
@@ -96,7 +100,7 @@ impl EarlierState {
             &fill,
             &log,
             &bound,
-            false,
+            WriteOptions::default(),
             status,
             CancellationToken::new(),
         ));
@@ -126,25 +130,21 @@ impl EarlierState {
         let keeps_foreign = record.as_ref().is_some_and(|one| one.foreign)
             && !(fill.prune || config.permissions.prune);
         let scratch = scratch_route(config, &fill)?;
-        let (rewind, kept, unread) = compare(
-            log.clone(),
-            route,
-            &scratch,
-            at.as_microsecond(),
-            keeps_foreign,
-        )
-        .await?;
-        let refusal = rewind.rotated.as_ref().map(|kind| {
-            format!("the {kind} authority was rotated since, and agents trust its new keys; choose a later time")
-        });
-        add(&scratch, &kept).await?;
-        let warning = unread.map(|why| format!("newer locks may be missing: {why}"));
-        let consequences = rewind.consequences();
+        let history = EncodedLog {
+            log: log.clone(),
+            source: Arc::clone(&fill.src),
+        };
+        let reviewer = Reviewer::of_site(&scratch, route, keeps_foreign).await?;
+        let reviewer = reviewer
+            .with_later(history, at.as_microsecond(), newest)
+            .await?;
+        let (review, warning) = reviewer.decide(options.choices);
+        add_kept(&scratch, &review).await?;
         Ok(Self {
             at,
-            consequences,
+            consequences: review.consequences,
             warning,
-            refusal,
+            questions: review.questions,
             scratch,
             log,
             _folder: folder,
@@ -187,94 +187,4 @@ impl EarlierState {
             .await
             .map(drop)
     }
-}
-
-/// Compares the state in `scratch` with the replica, and with the changes after the time `at`. Keeps the newer
-/// locks, and with `keeps_foreign` the items of the replica that are neither in that state nor among these changes.
-pub(crate) async fn compare(
-    log: Log,
-    route: &Route,
-    scratch: &Route,
-    at: Micros,
-    keeps_foreign: bool,
-) -> Result<(Rewind, Kept, Option<Error>)> {
-    let (mut found, [of_source, of_scratch]) =
-        (<(Rewind, Kept, Kept)>::default(), scratch.codecs()?.clone());
-    let (mut earlier, now) = (HashSet::new(), wall_clock());
-    let note = |row: Row<'_>| {
-        earlier.extend(keeps_foreign.then(|| row.key.to_vec()));
-        found.0.earlier(row, &*of_scratch);
-    };
-    each_row(&*scratch.whole_sink, note).await?;
-    let later = move |(rewind, locks, foreign): &mut (Rewind, Kept, Kept),
-                      row: Row<'_>,
-                      codec: &dyn Codec,
-                      stays| {
-        foreign.remove(row.key);
-        let has_expired = row.op == Op::Put && codec.expired(row, now).unwrap_or(true);
-        let (is_lock, mut body) = (!has_expired && rewind.later(row, codec), Vec::new());
-        if (is_lock || stays)
-            && codec
-                .item(row)
-                .and_then(|item| of_scratch.encode(row, &item, now, &mut body))
-                .is_ok()
-        {
-            if is_lock { locks } else { foreign }.insert(row.key.to_vec(), body);
-        }
-    };
-    let [_, of_sink] = route.codecs()?;
-    let is_foreign = |key: &[u8]| keeps_foreign && !earlier.contains(key);
-    each_row(&*route.sink.store, |row| {
-        later(&mut found, row, &**of_sink, is_foreign(row.key))
-    })
-    .await?;
-    let changes = move |found: &mut _, batch: &Batch| {
-        batch
-            .rows()
-            .filter(|row| row.at > at)
-            .for_each(|row| later(found, row, &*of_source, false))
-    };
-    let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
-    let ((rewind, locks, foreign), unread) = log.fold(open, found, changes).await?;
-    Ok((rewind, foreign.into_iter().chain(locks).collect(), unread))
-}
-
-pub(crate) async fn add(scratch: &Route, kept: &Kept) -> Result<()> {
-    let mut rows = Batch::unpooled();
-    let table = rows.table(&Arc::default());
-    kept.iter()
-        .for_each(|(key, body)| rows.push(Op::Put, false, table, key, body, 0));
-    let changes = Changes::of(&Arc::new(rows));
-    let (pipeline, owner, scope) = (
-        scratch.id.clone(),
-        Owner("promote".into()),
-        scratch.scope.clone(),
-    );
-    let claim = Claim {
-        pipeline,
-        lane: 0,
-        owner,
-        scope,
-        seen_epoch: None,
-        seen_commit: None,
-        foreign: true,
-    };
-    let (lane, mut writer) = scratch.sink.sink.claim(&claim).await?;
-    writer
-        .commit(Arc::new(Commit {
-            number: lane.number + 1,
-            changes,
-            forget: Vec::new(),
-            upto: Checkpoint::default(),
-        }))
-        .await
-}
-
-/// Opens the scratch backend that `fill` has filled from a history, whose source may have no address.
-pub(crate) fn scratch_route(config: &Config, fill: &Pipeline) -> Result<Route> {
-    let itself = Pipeline {
-        src: Arc::clone(&fill.dst),
-        ..fill.clone()
-    };
-    Route::between(config, fill, config.open_source(&itself)?)
 }

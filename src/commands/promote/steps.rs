@@ -1,7 +1,10 @@
-//! Decides what the operator must do after a promotion. Only steps that apply are listed. Pure.
+//! Decides what the operator must do after a promotion or a restore. Only steps that apply are listed. Pure.
+
+use std::path::Path;
 
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::authority::Authority;
+use driftless_teleport::cluster::Contents;
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::freeze::{WritingRole, shell_word, unlock};
 use serde::Serialize;
@@ -38,12 +41,7 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
             .as_str()
             .is_none_or(|mode| mode == "standalone")
     });
-    let remove_proc = keeps_proc.then(|| {
-        format!(
-            "rm -rf {}/proc",
-            shell_word(data_dir.unwrap_or("/var/lib/teleport"))
-        )
-    });
+    let remove_proc = keeps_proc.then(|| remove_proc_in(data_dir));
     if let Some(at) = host
         .filter(|host| keeps_proc && host.rotation.is_none())
         .and_then(|host| host.rotated_at)
@@ -70,16 +68,10 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
         [],
     ));
     if config.standby.on_promote.is_none() {
-        all.push(step(
-            "Point the cluster's public name, and its wildcard, to the new proxies.",
-            [],
-        ));
+        all.push(step(DNS, []));
     }
     if !receipt.source_used && receipt.contents.classes.contains_key(Class::Bots.name()) {
-        all.push(step(
-            "Teleport locks a bot whose last renewal was lost. Remove such a lock, and join the bot again:",
-            ["tctl get locks".to_owned()],
-        ));
+        all.push(bots());
     }
     all.extend(freeze(
         config.standby.operator_role.as_deref(),
@@ -91,6 +83,79 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
          file: `driftless failback`.",
         [],
     ));
+    all
+}
+
+const DNS: &str = "Point the cluster's public name, and its wildcard, to the new proxies.";
+
+fn remove_proc_in(data_dir: Option<&str>) -> String {
+    format!(
+        "rm -rf {}/proc",
+        shell_word(data_dir.unwrap_or("/var/lib/teleport"))
+    )
+}
+
+fn bots() -> Step {
+    step(
+        "Teleport locks a bot whose last renewal was lost. Remove such a lock, and join the bot again:",
+        ["tctl get locks".to_owned()],
+    )
+}
+
+/// What a restored backend is to its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RestoredRole {
+    /// One of two sites.
+    Primary,
+    /// The only site.
+    Alone,
+    /// No site that a record knows.
+    Copy,
+}
+
+/// Returns the steps after a restore of `contents`. `server` has the restored `teleport.yaml`, and its `data_dir`.
+pub(crate) fn after_restore(
+    contents: &Contents,
+    role: RestoredRole,
+    server: Option<(&Path, &Path)>,
+) -> Vec<Step> {
+    let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
+    let mut all = vec![step(
+        "Only on an auth server that has since run with an empty backend, or with other keys, remove `proc` in its `data_dir`:",
+        [remove_proc.clone()],
+    )];
+
+    all.push(match server {
+        Some((file, _)) => step(
+            "Start one auth server with the restored configuration, and then the proxies:",
+            [format!(
+                "teleport start -c {}",
+                shell_word(&file.display().to_string())
+            )],
+        ),
+        None => step(
+            "Start the auth servers with this backend in `storage:`, and then the proxies.",
+            [],
+        ),
+    });
+    let host = contents.own().find(|one| one.kind == "host");
+    all.extend(host.and_then(|host| rotation(host, Some(remove_proc))));
+    all.push(step(DNS, []));
+    all.push(step("A node is unknown until its agent announces it again, within ten minutes. Restart those that you need sooner.", []));
+    all.push(bots());
+
+    let (what, command) = match role {
+        RestoredRole::Primary => (
+            "Nothing replicates the cluster now. Make the other side its replica:",
+            "failback",
+        ),
+        RestoredRole::Alone => ("Back it up again:", "run"),
+        RestoredRole::Copy => (
+            "This is a copy, and a plain restore will not take its backups. If it replaces production, put its addresses into the file of driftless, and say so:",
+            "backup --production",
+        ),
+    };
+    all.push(step(what, [format!("driftless {command}")]));
     all
 }
 

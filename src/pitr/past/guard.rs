@@ -49,6 +49,30 @@ impl PastRun<'_> {
         admit(&self.attempt(), facts, permissions)
     }
 
+    /// Fails where a restore would before its first write. Creates nothing.
+    pub(crate) async fn admit_dry_run(
+        &self,
+        route: &Route,
+        covers: &HistoryRange,
+        begins: bool,
+    ) -> Result<()> {
+        if let Some(database) = &route.sink.database
+            && !database.exists().await?
+        {
+            return Ok(());
+        }
+
+        self.admit(route, covers, begins).await?;
+        self.refuse_live(route).await?;
+        if begins && !self.may_hold_data && pages::any_row(&*route.whole_sink, |_| Ok(true)).await?
+        {
+            return Err(
+                self.refusal("the destination is not empty; choose another one, or add `--force`")
+            );
+        }
+        Ok(())
+    }
+
     /// Whether the destination is the journal's source, or the configured pipeline's replica.
     pub(crate) async fn is_source_or_replica(
         &self,

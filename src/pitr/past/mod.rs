@@ -7,11 +7,12 @@
 
 mod guard;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{HistoryRange, PipelineId, Table};
+use driftless_core::model::{HistoryRange, Item, PipelineId, Table};
 use driftless_core::store::Store;
 use driftless_core::timing::wall_clock;
 use driftless_engine::mode::Mode;
@@ -24,10 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured};
 use crate::owner;
+use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::work::{self, halt_on};
 use crate::pitr::journal::Bound;
+use crate::recovery::execute::claims;
 use crate::state_dir::StateDir;
 
 /// A replay or restore of one pipeline.
@@ -42,6 +45,8 @@ pub(crate) struct PastRun<'c> {
     pub(crate) force: bool,
     /// Whether the destination may already hold data.
     pub(crate) may_hold_data: bool,
+    /// Later items to write at the end.
+    pub(crate) kept: BTreeMap<Vec<u8>, Item>,
 }
 
 impl<'c> PastRun<'c> {
@@ -77,6 +82,7 @@ impl<'c> PastRun<'c> {
             id: PipelineId::new(name),
             force,
             may_hold_data,
+            kept: BTreeMap::new(),
         })
     }
 
@@ -268,6 +274,15 @@ impl<'c> PastRun<'c> {
         }
         if !past.is_done() {
             return Ok(false);
+        }
+        // The record goes last, so that a repeated command does this too.
+        if !self.kept.is_empty()
+            && let Some(record) = sink.inspect(&self.id).await?
+            && record.owner == *ownership.owner()
+        {
+            let mut lane =
+                LaneWriter::claim(&*sink, &claims(&self.id, &record, ownership.owner())[0]).await?;
+            lane.put_items(&self.kept, &*route.codecs()?[1]).await?;
         }
         if let Some(record) = sink.inspect(&self.id).await? {
             if record.owner != *ownership.owner() {

@@ -691,6 +691,7 @@ fn a_program_backs_up_restores_and_forgets() {
     let replicator = Replicator::new(config).unwrap();
     let identity = std::fs::read_to_string(pod.folder().join("identity")).unwrap();
     let restore = RestoreOptions {
+        choices: Default::default(),
         to: Side::Sink,
         at: None,
         timeline: None,

@@ -21,7 +21,7 @@ use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before, unus
 use super::seal::Keyring;
 use crate::relay::{CapturePause, blocking};
 use crate::{
-    Coverage, Disk, Folder, KEY, Key, Keys, Note, Options, Pack, TableDifferences, Writer,
+    Coverage, Disk, Folder, Key, Keys, Note, Options, Pack, TableDifferences, Writer,
 };
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
@@ -442,14 +442,10 @@ fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer
     let failed = |error| {
         Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error)
     };
-    let (folder, mut key) = (
-        TempDir::with_prefix("driftless-").map_err(failed)?,
-        [0; KEY],
-    );
-    aws_lc_rs::rand::fill(&mut key).map_err(|_| Error::transient("cannot get random bytes"))?;
+    let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
     let (disk, keys): (Arc<dyn Disk>, _) = (
         Arc::new(Folder::temporary(&folder.path().join("journal"))?),
-        Keys::new(Key::new(&key)),
+        Keys::new(Key::parse(Key::generate()?.reveal())?),
     );
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = Writer::open(

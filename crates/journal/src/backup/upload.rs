@@ -33,6 +33,8 @@ pub enum Standing {
     Followed,
     /// An operator says so.
     Declared,
+    /// An operator has just restored it in place.
+    Restored,
 }
 
 /// A writer of a backup.
@@ -82,6 +84,16 @@ impl Uploader {
         store.begin().await?;
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
+        // What the brake has found at another site, or before a restore, says nothing about this state.
+        if self.standing == Standing::Restored
+            || self
+                .head
+                .as_ref()
+                .zip(self.origin.sites.first())
+                .is_some_and(|((head, _), source)| !head.origin.sites.contains(source))
+        {
+            entry.brake = BrakeState::default();
+        }
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store
@@ -162,7 +174,7 @@ impl Uploader {
             .is_some_and(|ours| !head.knows(ours.timeline.id()));
 
         head.origin.sites.contains(source)
-            || self.standing == Standing::Declared
+            || matches!(self.standing, Standing::Declared | Standing::Restored)
             || (self.shares_a_site() && (begins_timeline || self.standing == Standing::Followed))
     }
 

@@ -5,13 +5,20 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::init::uri::decode;
+
 /// What `init` must know to write the key `backup`.
 pub struct BackupRequest<'a> {
     /// The bucket or folder.
     pub uri: &'a str,
     /// The age recipient.
     pub recipient: &'a str,
+    /// The key that encrypts the journals.
+    pub journal_key: &'a str,
 }
+
+/// The keys whose paths Teleport writes or runs.
+const NO_INPUTS: [&str; 4] = ["log", "pid_file", "command", "module_path"];
 
 const UNITS: [&str; 3] = [
     "/etc/systemd/system/teleport.service",
@@ -19,7 +26,8 @@ const UNITS: [&str; 3] = [
     "/etc/default/teleport",
 ];
 
-/// Returns the files that a cluster with this `teleport.yaml` may have: its unit, its license, and its TLS keys.
+/// Returns the files that a cluster with this `teleport.yaml` may have: its unit, its license, its id, and
+/// every path in its settings.
 pub(super) fn candidates(config: &Value) -> BTreeSet<PathBuf> {
     let data = Path::new(
         config["teleport"]["data_dir"]
@@ -32,16 +40,30 @@ pub(super) fn candidates(config: &Value) -> BTreeSet<PathBuf> {
             .unwrap_or("license.pem"),
     );
     let (mut files, mut rest) = (BTreeSet::from(UNITS.map(PathBuf::from)), vec![config]);
-    files.insert(license);
+    files.extend([license, data.join("host_uuid")]);
     while let Some(value) = rest.pop() {
         rest.extend(value.as_array().into_iter().flatten());
-        for (key, value) in value.as_object().into_iter().flatten() {
-            let is_tls = ["key_file", "cert_file", "ca_file"]
-                .iter()
-                .any(|ending| key.ends_with(ending));
-            files.extend(value.as_str().filter(|_| is_tls).map(PathBuf::from));
-            rest.push(value);
-        }
+        let fields = value.as_object().into_iter().flatten();
+        rest.extend(
+            fields
+                .filter(|(key, _)| !NO_INPUTS.contains(&key.as_str()))
+                .map(|(_, value)| value),
+        );
+        files.extend(
+            value
+                .as_str()
+                .into_iter()
+                .flat_map(paths_in)
+                .map(|path| PathBuf::from(decode(path))),
+        );
     }
     files
+}
+
+/// Returns the absolute paths that a setting may name, as in `app:/etc/token` or `?sslrootcert=/etc/ca.pem`.
+pub(super) fn paths_in(setting: &str) -> impl Iterator<Item = &str> {
+    let parts = setting.split([':', '=', '&', '#', ' ', '\'']);
+    std::iter::once(setting)
+        .chain(parts)
+        .filter(|part| decode(part).starts_with('/') && !part.starts_with("//"))
 }

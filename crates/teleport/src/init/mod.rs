@@ -9,6 +9,7 @@ mod helm;
 pub(crate) mod keys;
 mod plan;
 mod region;
+mod restored;
 mod standby;
 pub(crate) mod store;
 #[cfg(test)]
@@ -21,11 +22,12 @@ use std::path::{Path, PathBuf};
 use cluster::Cluster;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::expand::read_text;
-use plan::{Pipeline, Plan, To};
+use plan::{BackedUp, Pipeline, Plan, To};
 
 pub use self::backup::BackupRequest;
+pub use self::restored::{RestoredStores, SavedConfig, below};
 pub use self::store::{ACTIVE_ACTIVE, NEW_TABLE};
-pub use self::text::side_of;
+pub use self::text::{default_log_of, side_of};
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +54,7 @@ pub struct Request<'a> {
     pub output: Option<&'a Path>,
     /// The container image of driftless, with which the standby's Helm values run `gate`.
     pub gate_image: Option<&'a str>,
-    /// Where to back up the cluster's state.
+    /// Where to back up the cluster.
     pub backup: Option<BackupRequest<'a>>,
 }
 
@@ -91,7 +93,9 @@ pub fn configuration(
             "cannot print the configuration: it holds a password; add `-o FILE` to write a file that only you can read",
         ));
     }
-    let enable_streams = plan.pipelines.iter().any(Pipeline::needs_stream) && may_enable_streams()?;
+    let needs_stream = plan.pipelines.iter().any(Pipeline::needs_stream)
+        || plan.backed_up.iter().any(BackedUp::needs_stream);
+    let enable_streams = needs_stream && may_enable_streams()?;
     let (files, unread) = if request.backup.is_some() {
         files(file, &cluster)
     } else {
@@ -103,6 +107,9 @@ pub fn configuration(
             .iter()
             .map(|file| format!("{} is not backed up: you cannot read it", file.display())),
     );
+    if request.backup.is_some() && cluster.chart.is_some() {
+        written.warnings.push("the Helm values and their secrets are not backed up; keep them in version control, or mount them into the pod of driftless and list them in `files`".to_owned());
+    }
     if !cluster.config["teleport"]["storage"]["audit_retention_period"].is_null() {
         written.warnings.push(
             "Teleport ignores `audit_retention_period`; its key is `retention_period`".to_owned(),
@@ -146,12 +153,12 @@ pub fn configuration(
 
 /// Returns the files of a cluster that this user can read on this machine, and the others that exist here.
 fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
-    // The paths in a chart are those of its pods.
-    let mut all = if cluster.chart.is_none() {
-        backup::candidates(&cluster.config)
-    } else {
-        Default::default()
-    };
+    // The paths in a chart are those of its pods, and its values are not where driftless will run.
+    if cluster.chart.is_some() {
+        return Default::default();
+    }
+
+    let mut all = backup::candidates(&cluster.config);
     all.extend(input.canonicalize());
     all.into_iter()
         .filter(|file| file.is_absolute() && file.is_file())

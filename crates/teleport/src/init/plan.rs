@@ -21,13 +21,29 @@ pub(super) enum To {
 /// The pipelines of the new configuration. There is at least one.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The store of the state, if that has a backup and no replica.
-    pub(super) backed_up: Option<Store>,
+    /// The stores that have a backup and no replica.
+    pub(super) backed_up: Vec<BackedUp>,
+    has_backup: bool,
     pub(super) pipelines: Vec<Pipeline>,
     /// One sentence for each store that no pipeline copies.
     pub(super) not_copied: Vec<String>,
     /// The value of `--to`, if it is a region.
     region: Option<String>,
+}
+
+/// A pipeline without a destination.
+pub(super) struct BackedUp {
+    pub(super) name: String,
+    pub(super) part: Part,
+    pub(super) layout: &'static str,
+    pub(super) src: Store,
+}
+
+impl BackedUp {
+    /// See [`Pipeline::needs_stream`].
+    pub(super) fn needs_stream(&self) -> bool {
+        self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
+    }
 }
 
 pub(super) struct Pipeline {
@@ -98,6 +114,7 @@ impl Plan {
         let option = |part, uri: &str| from_option(part, uri, &storage);
         let mut plan = Self {
             region,
+            has_backup: request.backup.is_some(),
             ..Self::default()
         };
 
@@ -109,13 +126,12 @@ impl Plan {
             .map(|dst| inherit(dst, &cluster.state))
             .or(standby.map(|standby| standby.state.clone()));
         plan.add("state", Part::State, "teleport", &cluster.state, state);
-        if request.backup.is_some() && plan.pipelines.is_empty() {
-            if let Store::Unsupported(name) = &cluster.state {
-                return Err(Error::config(format!(
-                    "cannot use `--backup-to`: driftless cannot read {name}"
-                )));
-            }
-            plan.backed_up = Some(cluster.state.clone());
+        if plan.has_backup
+            && let Store::Unsupported(name) = &cluster.state
+        {
+            return Err(Error::config(format!(
+                "cannot use `--backup-to`: driftless cannot read {name}"
+            )));
         }
 
         let audit = request
@@ -151,7 +167,7 @@ impl Plan {
         );
 
         plan.pipelines.iter().try_for_each(Pipeline::check_login)?;
-        if plan.pipelines.is_empty() && plan.backed_up.is_none() {
+        if plan.pipelines.is_empty() && plan.backed_up.is_empty() {
             return Err(Error::config(format!(
                 "cannot write a configuration: {}",
                 plan.not_copied.join("; ")
@@ -201,10 +217,10 @@ impl Plan {
             }) => [Some(events.clone()), large_events.clone()],
             _ => [None, None],
         };
-        let is_first = self
-            .pipelines
-            .iter()
-            .all(|pipeline| pipeline.layout != "raw");
+        let layouts = self.pipelines.iter().map(|one| one.layout);
+        let is_first = layouts
+            .chain(self.backed_up.iter().map(|one| one.layout))
+            .all(|layout| layout != "raw");
         let large = format!("{}-large-events", if is_first { "audit" } else { name });
         let pairs = locations(Some(src)).into_iter().zip(locations(dst));
         for ((name, layout), (src, dst)) in
@@ -287,9 +303,19 @@ impl Plan {
                 })
             }
             Err(why) => {
+                let mut lack = "not copied";
+                if self.has_backup {
+                    self.backed_up.push(BackedUp {
+                        name: name.to_owned(),
+                        part,
+                        layout,
+                        src: src.clone(),
+                    });
+                    lack = "only in the backup";
+                }
                 let (option, forms) = (part.option(), forms(layout));
                 self.not_copied.push(format!(
-                    "not copied: {what}, because {why}; add `{option}` with {forms}"
+                    "{lack}: {what}, because {why}; add `{option}` with {forms}"
                 ));
             }
         }
@@ -309,7 +335,7 @@ fn forms(layout: &str) -> &'static str {
 }
 
 /// Reads the value of `--to-state`, `--to-audit` or `--to-recordings`.
-fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
+pub(super) fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
         (Store::Unsupported(_), Part::State) => Err(Error::config(format!(
             "the URI must begin with {}",

@@ -11,7 +11,7 @@ use driftless_core::yaml::tree::{Node, Value};
 use driftless_core::yaml::write::{is_unprintable, line};
 
 use crate::init::keys::Keys;
-use crate::init::plan::{Pipeline, Plan};
+use crate::init::plan::{BackedUp, Pipeline, Plan};
 use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
 use crate::init::{BackupRequest, Request, Written};
 
@@ -55,6 +55,9 @@ const WIDTH: usize = 110;
 const NO_STREAM: &str = "`run` needs a stream on the source table, which Teleport does not turn on; if `check` finds \
                          none, add `manage: { stream: true }` to this pipeline, as `--enable-streams` does";
 
+const MANAGE_STREAM: &str =
+    "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
+
 const HEARTBEATS: &str = "Heartbeats are most of what this replica costs; `driftless check` says how much. The next line \
                           leaves them out, and keeps servers that were registered by hand. Use it if you can restart \
                           your agents after a failover, or wait up to ten minutes until they announce themselves.";
@@ -87,18 +90,40 @@ pub(super) fn write(
     } else {
         "state_dir: driftless-state\n"
     };
+    if let Some(backup) = &request.backup {
+        text += &format!(
+            "# Encrypts the journals. A restore from the backup does without it.\njournal:\n  key: \"{}\"\n",
+            backup.journal_key
+        );
+    }
     text += "\npipelines:";
     let backup = request
         .backup
         .as_ref()
         .map(|request| backup(request, &files))
         .unwrap_or_default();
-    if let Some(src) = &plan.backed_up {
+    for one @ BackedUp {
+        name,
+        part,
+        layout,
+        src,
+    } in &plan.backed_up
+    {
+        let mut side = keys(src, &[]);
+        if *part != Part::State {
+            side = side.set_text("layout", *layout);
+        }
         text += &format!(
-            "\n  - name: state\n{}{backup}",
-            section("src", &keys(src, &[]))
+            "\n  # Backs up {part}.\n  - name: {name}\n{}",
+            section("src", &side)
         );
+        text.extend((*part == Part::State).then_some(&*backup));
+        text.extend((one.needs_stream() && enable_streams).then_some(MANAGE_STREAM));
+
         warnings.extend(advice("src", src));
+        warnings.extend(
+            (one.needs_stream() && !enable_streams).then(|| format!("{name}: {NO_STREAM}")),
+        );
     }
     let announcer = plan
         .pipelines
@@ -141,7 +166,7 @@ pub(super) fn write(
             text += &(comment("    ", HEARTBEATS) + "    # drop: [presence]\n");
         }
         if pipeline.needs_stream() && enable_streams {
-            text += "    # Lets `run` turn on the stream of the source table.\n    manage: { stream: true }\n";
+            text += MANAGE_STREAM;
         }
         if let Some(audit) = announcer.filter(|_| *part == Part::Recordings) {
             text += &format!(
@@ -157,7 +182,7 @@ pub(super) fn write(
         pipelines: plan
             .backed_up
             .iter()
-            .map(|_| "state".to_owned())
+            .map(|one| one.name.clone())
             .chain(plan.pipelines.iter().map(|one| one.name.clone()))
             .collect(),
         files,
@@ -173,7 +198,7 @@ fn section(name: &str, keys: &Keys) -> String {
         })
 }
 
-fn backup(BackupRequest { uri, recipient }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
+fn backup(BackupRequest { uri, recipient, .. }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
     let keys = Keys::default()
         .set_text("uri", *uri)
         .set_texts("recipients", [(*recipient).to_owned()]);
@@ -209,19 +234,29 @@ pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
             "it must be {other}, postgresql://…, dynamodb://TABLE?region=… or firestore://COLLECTION?projectID=…"
         )));
     }
+    Ok(destination(&store, dataset))
+}
+
+/// The same for the audit log that an auth server keeps in its `data_dir`.
+pub fn default_log_of(data_dir: &Path) -> Node {
+    let keys = Keys::default().set_text("data_dir", data_dir.display().to_string());
+    destination(&Store::Files(keys), Dataset::Audit)
+}
+
+fn destination(store: &Store, dataset: Dataset) -> Node {
     let layout = match dataset {
         Dataset::Cluster => "teleport",
         Dataset::Audit => "audit",
         Dataset::Raw => "raw",
     };
     let dst = Keys::default().set_text("layout", layout);
-    let dst = keys(&store, NEW_TABLE)
+    let dst = keys(store, NEW_TABLE)
         .iter()
         .fold(dst, |dst, (key, value)| dst.set(key, literal(value)));
-    Ok(Node {
+    Node {
         line: 0,
         value: Keys::default().set("dst", dst.into_value()).into_value(),
-    })
+    }
 }
 
 /// Returns the section that names the standby's `file`.
@@ -240,7 +275,10 @@ pub(super) fn has_password(plan: &Plan) -> bool {
             .and_then(|(_, rest)| rest.rsplit_once('@'));
         text.contains("password") || user.is_some_and(|(user, _)| user.contains(':'))
     };
-    let backed_up = plan.backed_up.iter().map(|src| ("src", keys(src, &[])));
+    let backed_up = plan
+        .backed_up
+        .iter()
+        .map(|one| ("src", keys(&one.src, &[])));
     plan.pipelines
         .iter()
         .flat_map(sides)

@@ -1,0 +1,457 @@
+//! `restore`: chooses the moment, restores the state, and then the rest of the cluster. Nothing of the rest stops the state,
+//! and the cluster may start before the rest is there.
+
+mod rest;
+
+use std::sync::Arc;
+
+use driftless_core::endpoint::Settings;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Hold, Layout, commit_time};
+use driftless_journal::backup::Download;
+use driftless_teleport::cluster::{Contents, read_authorities};
+use driftless_teleport::rewind::{Consequences, Review};
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use self::rest::ClusterRest;
+use crate::Permissions;
+use crate::cli::archive::Archive;
+use crate::cli::args::Restore;
+use crate::cli::backup::branch_line;
+use crate::cli::exit::Exit;
+use crate::cli::past::{Logs, each, histories};
+use crate::cli::print::{Printer, line, number, reach};
+use crate::cli::{receipt, signals};
+use crate::commands::promote::steps::{RestoredRole, after_restore};
+use crate::commands::restore_site::{RestoreConsent, RestoreSource, RestoredSite, SiteRestore};
+use crate::config::{Config, Pipeline, aimed};
+use crate::pipeline::outcome::Restored;
+use crate::pitr::journal::Bound;
+use crate::pitr::resolver::{BackupHistory, DefaultPoint, refuse_outrun};
+use crate::pitr::restore::{WriteOptions, restore};
+use crate::registry::codec;
+
+/// One run of the command.
+struct Restoration<'a> {
+    archive: &'a Archive,
+    options: &'a Restore,
+    printer: Printer,
+    stop: CancellationToken,
+}
+
+/// A copy that a restore has written.
+#[derive(Serialize)]
+struct RestoredCopy {
+    #[serde(flatten)]
+    restored: Restored,
+    rewind: Consequences,
+}
+
+pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
+    let (at, backup) = Box::pin(choose_moment(&archive, options, printer)).await?;
+    let names_rest = options.files_to.is_some()
+        || options.to_recordings.is_some()
+        || !options.to_audit.is_empty();
+    if names_rest && backup.is_none() {
+        return Err(Error::config(
+            "cannot restore files, events or recordings: only the journal has that time; restore them without `--to` and `--at`",
+        ));
+    }
+
+    let download = backup.as_ref().map(|(_, download)| Arc::clone(download));
+    let mut rest = backup
+        .map(|(history, download)| {
+            ClusterRest::plan(&archive, &history, &download, options, printer)
+        })
+        .transpose()?;
+    let restoration = Restoration {
+        archive: &archive,
+        options,
+        printer,
+        stop: signals::listen()?,
+    };
+
+    let mut cluster = None;
+    if options.to.is_some() || !names_rest {
+        let all = histories(
+            &archive,
+            download,
+            options.to.as_deref(),
+            options.timeline.chosen,
+            at.time(),
+            false,
+        )
+        .await?;
+        let has_several = all.len() > 1;
+        for (source, dst) in all {
+            let restored =
+                Box::pin(restoration.restore_state(&source, dst, at.clone(), rest.as_mut())).await;
+            let only = |error: Error| {
+                if has_several && restoration.stop.is_cancelled() {
+                    error.with(format!("add `-p {}`", source.reader.name))
+                } else {
+                    error
+                }
+            };
+            cluster = restored.map_err(only)?.or(cluster);
+        }
+    }
+
+    if let Some(rest) = &mut rest {
+        rest.restore_files()?;
+    }
+    if let Some((contents, role)) = cluster {
+        let steps = after_restore(&contents, role, rest.as_ref().and_then(ClusterRest::server));
+        if !printer.json {
+            printer.text(&receipt::steps(&steps))?;
+        }
+    }
+    if let Some(rest) = rest {
+        Box::pin(rest.finish(&restoration.stop)).await?;
+    }
+
+    if options.dry_run && !printer.json {
+        printer.text("Dry run: nothing speaks against this restore, and nothing was changed.\n")?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns the moment to restore, and the backup if that is read.
+async fn choose_moment(
+    archive: &Archive,
+    options: &Restore,
+    printer: Printer,
+) -> Result<(Bound, Option<(BackupHistory, Arc<Download>)>)> {
+    let (at, backup) = if let Some(at) = &options.at {
+        let at = at.parse()?;
+        let backup = archive.download_at(Some(&at), options.timeline).await?;
+        (at, backup)
+    } else if let Some(history) = archive.backup_history(options.timeline).await? {
+        let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
+        report_hold(hold.as_ref(), download.last.complete, printer)?;
+        for branch in history.backup.open()?.branches().await? {
+            printer.event(
+                "branch",
+                &json!({ "uri": branch.0.settings.uri }),
+                &branch_line(&branch),
+            )?;
+        }
+        (Bound::from(at), Some((history, download)))
+    } else {
+        (Bound::End, None)
+    };
+
+    if let Some(complete) = backup.as_ref().map(|(_, download)| download.last.complete)
+        && !matches!(at, Bound::Time(at) if commit_time(at) <= complete)
+    {
+        printer.event(
+            "backup",
+            &json!({ "complete": complete }),
+            &line(format!("the backup {}", reach(complete))),
+        )?;
+    }
+    Ok((at, backup))
+}
+
+impl Restoration<'_> {
+    /// Restores one history. Returns the cluster that `dst` holds now, if auth servers are meant to start there.
+    async fn restore_state(
+        &self,
+        source: &RestoreSource,
+        dst: Arc<dyn Settings>,
+        mut at: Bound,
+        rest: Option<&mut ClusterRest<'_>>,
+    ) -> Result<Option<(Contents, RestoredRole)>> {
+        let Self {
+            options, printer, ..
+        } = *self;
+        let written = &self.archive.config;
+        let is_journal_default = options.at.is_none() && source.backup.is_none();
+        if is_journal_default {
+            let hold = source.unaccepted_damage(written).await?;
+            report_hold(hold.as_ref(), None, printer)?;
+            at = Bound::from(hold.and_then(|hold| hold.before));
+        }
+
+        let is_named = matches!(options.to.as_deref(), Some("src" | "dst"));
+        if let Some(site) = Box::pin(SiteRestore::find(written, source, &dst, is_named)).await? {
+            if let Some(rest) = rest {
+                rest.aim_at(site.to, source);
+            }
+            if options.skip_state {
+                return Ok(None);
+            }
+
+            let role = if site.has_peer() {
+                RestoredRole::Primary
+            } else {
+                RestoredRole::Alone
+            };
+            let contents = Box::pin(self.restore_site(&site, source, &at)).await?;
+            return Ok(contents.map(|contents| (contents, role)));
+        }
+
+        if options.skip_state {
+            return Ok(None);
+        }
+        if is_journal_default && source.is_end(&at) && source.chosen.is_none() {
+            Box::pin(refuse_outrun(written, &source.reader, &source.log)).await?;
+        }
+        let contents =
+            Box::pin(self.restore_copy(aimed(source.reader.clone(), dst)?, source, &at)).await?;
+        Ok(contents.map(|contents| (contents, RestoredRole::Copy)))
+    }
+
+    /// Returns the configuration that has only `pipeline`, and its history.
+    fn alone(&self, pipeline: Pipeline, source: &RestoreSource) -> (Config, Logs) {
+        let logs = Logs::from([(pipeline.name.clone(), source.log.clone())]);
+        (
+            Config {
+                pipelines: vec![pipeline],
+                ..self.archive.config.clone()
+            },
+            logs,
+        )
+    }
+
+    async fn restore_site(
+        &self,
+        site: &SiteRestore<'_>,
+        source: &RestoreSource,
+        at: &Bound,
+    ) -> Result<Option<Contents>> {
+        let Restore {
+            force,
+            servers_stopped,
+            choices,
+            dry_run,
+            ..
+        } = *self.options;
+        let consent = RestoreConsent {
+            permissions: Permissions {
+                force,
+                servers_stopped,
+                ..Permissions::default()
+            },
+            choices: choices.into(),
+            dry_run,
+        };
+
+        let (config, logs) = self.alone(site.pipeline.clone(), source);
+        let mut contents = None;
+        let text = |done: &RestoredSite, seconds| restored_site(done, seconds, dry_run);
+        each(
+            &config,
+            &logs,
+            "restore",
+            self.printer,
+            text,
+            async |pipeline, _, status| {
+                let restored =
+                    Box::pin(site.run(source, at, consent, status, self.stop.clone())).await?;
+                if restored.is_some() {
+                    contents = self.describe_cluster(pipeline).await?;
+                }
+                Ok(restored)
+            },
+        )
+        .await?;
+        Ok(contents)
+    }
+
+    async fn restore_copy(
+        &self,
+        pipeline: Pipeline,
+        source: &RestoreSource,
+        at: &Bound,
+    ) -> Result<Option<Contents>> {
+        let Restore {
+            force,
+            choices,
+            dry_run,
+            ..
+        } = *self.options;
+        let is_whole = pipeline.dst.layout() == Layout::Cluster
+            && pipeline.rules.is_empty()
+            && !pipeline.has_topic();
+        let (config, logs) = self.alone(pipeline, source);
+
+        let mut contents = None;
+        let text = |done: &RestoredCopy, seconds| {
+            restored(&done.restored, seconds, dry_run) + &review_text(&done.rewind)
+        };
+        each(
+            &config,
+            &logs,
+            "restore",
+            self.printer,
+            text,
+            async |pipeline, log, status| {
+                let write = async |options| {
+                    Box::pin(restore(
+                        &config,
+                        pipeline,
+                        log,
+                        at,
+                        options,
+                        status.clone(),
+                        self.stop.clone(),
+                    ))
+                    .await
+                };
+
+                let mut review = Review::default();
+                if is_whole && !source.is_end(at) {
+                    review = match source
+                        .review_copy(&self.archive.config, at, choices.into())
+                        .await
+                    {
+                        Ok(review) => review,
+                        // What is wrong with the time or the destination says more.
+                        Err(error) => {
+                            return write(WriteOptions {
+                                force,
+                                dry_run: true,
+                                ..WriteOptions::default()
+                            })
+                            .await
+                            .and(Err(error));
+                        }
+                    };
+                }
+
+                let restored = write(WriteOptions {
+                    force,
+                    dry_run,
+                    kept: review.kept,
+                })
+                .await?;
+                if restored.is_some() && is_whole && log.download.is_some() {
+                    contents = self.describe_cluster(pipeline).await?;
+                }
+                Ok(restored.map(|restored| RestoredCopy {
+                    restored,
+                    rewind: review.consequences,
+                }))
+            },
+        )
+        .await?;
+        Ok(contents)
+    }
+
+    /// Prints which cluster the destination holds now, or why no auth server may start there.
+    async fn describe_cluster(&self, pipeline: &Pipeline) -> Result<Option<Contents>> {
+        if self.options.dry_run {
+            return Ok(None);
+        }
+
+        let store = self.archive.config.open_sink(pipeline)?.store;
+        let found = read_authorities(&*store, &*codec(&*pipeline.dst)?).await?;
+        if let Some(why) = found.refusals().first() {
+            tracing::warn!("{why}; if this was a cluster, restore an earlier time with `--at`");
+            return Ok(None);
+        }
+
+        let pins: Vec<_> = found
+            .own()
+            .filter(|one| one.kind == "host")
+            .flat_map(|one| one.pins.clone())
+            .collect();
+        let text = format!("cluster {}, CA pin {}", found.cluster, pins.join(" "));
+        self.printer.event(
+            "cluster",
+            &json!({ "cluster": found.cluster, "pins": pins }),
+            &line(text),
+        )?;
+        Ok(Some(found))
+    }
+}
+
+/// Says that a restore stops before the damage of `hold`, if there is one.
+fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printer) -> Result<()> {
+    let Some(hold) = hold else {
+        return Ok(());
+    };
+    let text = format!(
+        "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
+         `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
+        hold.damage,
+        hold.before.or(complete).unwrap_or(hold.since)
+    );
+    printer.event("held", hold, &line(text))
+}
+
+fn restored(done: &Restored, seconds: f64, dry_run: bool) -> String {
+    let Restored {
+        name,
+        at,
+        snapshot,
+        snapshot_ended,
+        items,
+        changes,
+        place,
+        ..
+    } = done;
+    let (items, changes, ended) = (
+        number(*items),
+        number(*changes),
+        snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()),
+    );
+    let place = if place.is_empty() {
+        String::new()
+    } else {
+        format!(" ({place})")
+    };
+    let warning = |tables: &[String], what| match tables {
+        [] => String::new(),
+        _ => format!("warning: {what}: {}\n", tables.join(", ")),
+    };
+    let verb = if dry_run { "would restore" } else { "restored" };
+    let left_out = warning(
+        &done.left_out,
+        "these tables are missing, because the source did not stream them",
+    );
+    let dropped = warning(
+        &done.dropped,
+        "the source had dropped these tables; an earlier `--at` has them",
+    );
+    let altered = warning(
+        &done.altered,
+        "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
+    );
+    format!(
+        "{name}: {verb} the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
+         and {changes} changes, in {seconds:.1} s\n{left_out}{dropped}{altered}"
+    )
+}
+
+fn review_text(consequences: &Consequences) -> String {
+    receipt::rewind_lines(consequences)
+        .iter()
+        .map(line)
+        .collect()
+}
+
+fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> String {
+    let RestoredSite {
+        primary, timeline, ..
+    } = done;
+    let mut text = restored(&done.restored, seconds, dry_run) + &review_text(&done.rewind);
+    text.extend(done.replaced.iter().map(|uri| {
+        line(format!(
+            "  {:15} `restore --from {uri}` has the items from before",
+            "replaced"
+        ))
+    }));
+
+    text + &line(if dry_run {
+        format!("{primary} would be the primary, on timeline {timeline}.")
+    } else {
+        format!(
+            "{primary} is the primary now, on timeline {timeline}. Run auth servers only there."
+        )
+    })
+}

@@ -1,0 +1,235 @@
+//! Restores the audit events and the recordings of a backup. Both only add what their destination lacks, so auth servers
+//! may run there meanwhile, and the command may be repeated.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use driftless_core::convert::Events;
+use driftless_core::endpoint::{Settings, SinkEndpoint};
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Claim, Op, Owner, PipelineId, Row, Scope};
+use driftless_core::timing::wall_clock;
+use driftless_journal::backup::{MemberKind, Report, Repository};
+use driftless_objects::settings::Settings as ObjectSettings;
+use serde::Serialize;
+
+use crate::backup::read;
+use crate::config::{Config, Pipeline};
+use crate::pipeline::lane_writer::LaneWriter;
+use crate::pitr::past;
+use crate::recovery::execute::release;
+use crate::registry::events;
+
+/// LIMIT: events that are looked up at a time.
+const LOOKUPS: usize = 1_000;
+
+/// Where a member is restored.
+pub(crate) enum MemberDestination {
+    Events(Arc<dyn Settings>),
+    Objects(Box<ObjectSettings>),
+}
+
+/// What a restore has made of a member. Field names are stable: scripts read them.
+#[derive(Serialize)]
+pub(crate) struct RestoredMember {
+    /// The name of its pipeline.
+    pub name: String,
+    /// How many events or objects the destination lacked, and has now.
+    pub added: u64,
+    /// A sentence for each thing that it still lacks.
+    pub missing: Vec<String>,
+    /// A sentence for each harm that a later upload has made up for, as far as the source still had its events.
+    pub warnings: Vec<String>,
+}
+
+impl MemberDestination {
+    /// Returns its address, for messages.
+    pub(crate) fn place(&self, config: &Config) -> Result<String> {
+        match self {
+            Self::Objects(settings) => Ok(settings.to_string()),
+            Self::Events(dst) => Ok(open_log(config, "audit", dst)?.place),
+        }
+    }
+
+    /// Adds the member `name` of `backup` to this destination. A damaged object does not stop the others.
+    pub(crate) async fn restore(
+        &self,
+        config: &Config,
+        backup: &Repository,
+        name: &str,
+    ) -> Result<RestoredMember> {
+        let (
+            added,
+            Report {
+                damage, warnings, ..
+            },
+        ) = match self {
+            Self::Events(dst) => {
+                restore_events(config, &backup.member(name, MemberKind::Events)?, name, dst).await?
+            }
+            Self::Objects(to) => {
+                let member = backup.member(name, MemberKind::Objects(to.layout))?;
+                let report = member
+                    .restore_objects(&*driftless_objects::open(to)?, to.layout)
+                    .await?;
+                (report.entries, report)
+            }
+        };
+        Ok(RestoredMember {
+            name: name.to_owned(),
+            added,
+            missing: damage,
+            warnings,
+        })
+    }
+}
+
+fn open_log(config: &Config, name: &str, dst: &Arc<dyn Settings>) -> Result<SinkEndpoint> {
+    config.open_sink(&Pipeline::new(
+        name,
+        read::encoding_of(&**dst),
+        Arc::clone(dst),
+    ))
+}
+
+async fn restore_events(
+    config: &Config,
+    member: &Repository,
+    name: &str,
+    dst: &Arc<dyn Settings>,
+) -> Result<(u64, Report)> {
+    let mut log = EventWriter::open(config, &past::name(name, "restore"), dst).await?;
+    let mut reader = member.events();
+    while let Some((origin, batches)) = reader.next().await? {
+        let source = read::source(&origin, None)?;
+        let decoder = events(&*source)?;
+        for row in batches.iter().flat_map(Batch::rows) {
+            log.add(row, &*decoder, source.backend() == dst.backend());
+            if log.pending.len() >= LOOKUPS || log.pending_bytes > config.memory_of_one() / 8 {
+                log.flush().await?;
+            }
+        }
+    }
+    log.flush().await?;
+
+    let EventWriter {
+        endpoint,
+        claim,
+        lane,
+        added,
+        unstorable,
+        ..
+    } = log;
+    drop(lane);
+    release(&endpoint, &claim.pipeline, &claim.owner, None).await?;
+
+    let mut report = reader.finish();
+    if unstorable > 0 {
+        report.damage.push(format!(
+            "{} cannot hold {unstorable} of the events",
+            endpoint.place
+        ));
+    }
+    Ok((added, report))
+}
+
+/// Adds events to an audit log. The first version of each stays.
+struct EventWriter {
+    endpoint: SinkEndpoint,
+    encoder: Arc<dyn Events>,
+    claim: Claim,
+    lane: LaneWriter,
+    /// Bodies by their keys, in the log's encoding.
+    pending: BTreeMap<Vec<u8>, Vec<u8>>,
+    pending_bytes: usize,
+    added: u64,
+    unstorable: u64,
+}
+
+impl EventWriter {
+    async fn open(config: &Config, name: &str, dst: &Arc<dyn Settings>) -> Result<Self> {
+        let encoder = events(&**dst)?;
+        let tables = [Arc::clone(encoder.table())];
+        let mut endpoint = open_log(config, name, dst)?;
+        endpoint.limit_to_tables(&tables)?;
+        if let Some(database) = &endpoint.database {
+            database.create().await?;
+        }
+
+        let claim = Claim {
+            pipeline: PipelineId::new(name),
+            lane: 0,
+            owner: Owner("restore".into()),
+            scope: Scope {
+                layout: "audit events of a backup".to_owned(),
+                extent: String::new(),
+                lanes: 1,
+                history: None,
+            },
+            seen_epoch: None,
+            seen_commit: None,
+            foreign: true,
+        };
+        release(&endpoint, &claim.pipeline, &claim.owner, None).await?;
+        let lane = LaneWriter::claim(&*endpoint.sink, &claim).await?;
+        endpoint.sink.prepare(&tables, false).await?;
+        endpoint.sink.settle(&tables).await?;
+
+        Ok(Self {
+            endpoint,
+            encoder,
+            claim,
+            lane,
+            pending: BTreeMap::new(),
+            pending_bytes: 0,
+            added: 0,
+            unstorable: 0,
+        })
+    }
+
+    fn add(&mut self, row: Row<'_>, decoder: &dyn Events, is_same_backend: bool) {
+        let event = decoder.decode(row);
+        if event
+            .as_ref()
+            .and_then(|event| event.expires)
+            .is_some_and(|at| at <= wall_clock())
+        {
+            return;
+        }
+
+        let (key, body) = match event.map(|event| self.encoder.encode(&event)) {
+            // Teleport's own key must stay, or a log that still has the event would get it twice.
+            Some(Ok((key, _))) if is_same_backend && key != row.key => {
+                (row.key.to_vec(), row.body.to_vec())
+            }
+            Some(Ok(converted)) => converted,
+            _ => return self.unstorable += 1,
+        };
+        self.pending_bytes += body.len();
+        self.pending.entry(key).or_insert(body);
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let mut pending = std::mem::take(&mut self.pending);
+        self.pending_bytes = 0;
+
+        let keys: Vec<_> = pending.keys().map(Vec::as_slice).collect();
+        let present = self
+            .endpoint
+            .store
+            .get(self.encoder.table(), &keys, Batch::unpooled())
+            .await?;
+        for row in present.rows() {
+            pending.remove(row.key);
+        }
+
+        let mut rows = Batch::unpooled();
+        let table = rows.table(self.encoder.table());
+        for (key, body) in &pending {
+            rows.push(Op::Put, true, table, key, body, 0);
+        }
+        self.lane.put(&rows).await?;
+        self.added += pending.len() as u64;
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! Writes rows that come from no source into a destination: the items that a rewind keeps, or restored audit events.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use driftless_core::convert::Codec;
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Row};
+use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::timing::wall_clock;
+use driftless_engine::retry;
+
+/// LIMIT: attempts of one commit, and the longest pause between them. They add up to about a minute.
+const ATTEMPTS: u32 = 18;
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// One claimed lane.
+pub(crate) struct LaneWriter {
+    writer: Box<dyn Writer>,
+    /// The number of the last commit.
+    number: u64,
+    limits: Limits,
+}
+
+impl LaneWriter {
+    pub(crate) async fn claim(sink: &dyn Sink, claim: &Claim) -> Result<Self> {
+        let (lane, writer) = sink.claim(claim).await?;
+        Ok(Self {
+            writer,
+            number: lane.number,
+            limits: sink.limits(),
+        })
+    }
+
+    /// Writes a cluster's `items`, in the encoding of `codec`.
+    pub(crate) async fn put_items(
+        &mut self,
+        items: &BTreeMap<Vec<u8>, Item>,
+        codec: &dyn Codec,
+    ) -> Result<()> {
+        let table = &Arc::default();
+        let mut rows = Batch::unpooled();
+        for (key, item) in items {
+            let row = Row {
+                op: Op::Put,
+                fresh: false,
+                by_client: false,
+                table,
+                key,
+                body: &[],
+                from: None,
+                at: 0,
+            };
+            let mut body = Vec::new();
+            codec.encode(row, item, wall_clock(), &mut body)?;
+            rows.push_row(Row { body: &body, ..row });
+        }
+        self.put(&rows).await
+    }
+
+    /// Writes `rows`, which have different keys, in as many commits as the destination needs.
+    pub(crate) async fn put(&mut self, rows: &Batch) -> Result<()> {
+        let mut next = Batch::unpooled();
+        for row in rows.rows() {
+            if next.len() == self.limits.changes
+                || next.bytes() + row.key.len() + row.body.len() > self.limits.bytes
+            {
+                self.commit(std::mem::take(&mut next)).await?;
+            }
+            next.push_row(row);
+        }
+        self.commit(next).await
+    }
+
+    async fn commit(&mut self, rows: Batch) -> Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+
+        self.number += 1;
+        let commit = Arc::new(Commit {
+            number: self.number,
+            changes: Changes::of(&Arc::new(rows)),
+            forget: Vec::new(),
+            upto: Checkpoint::default(),
+        });
+        for attempt in 1..ATTEMPTS {
+            match self.writer.commit(Arc::clone(&commit)).await {
+                Err(error) if error.fault().is_transient() => {
+                    tokio::time::sleep(retry::pause(attempt, LONGEST_PAUSE)).await
+                }
+                committed => return committed,
+            }
+        }
+        self.writer.commit(commit).await
+    }
+}
