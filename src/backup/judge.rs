@@ -281,6 +281,13 @@ impl Judge {
 
     fn read_undamaged(&mut self, through: u64) -> Result<()> {
         loop {
+            if let Some(skipped) = self
+                .reader
+                .skip_heartbeats(through, |_| self.resync.is_none())
+            {
+                self.judged_until = self.judged_until.max(skipped.latest);
+            }
+
             let mut batch = Batch::unpooled();
             match (
                 self.reader.next(&mut batch, 1 << 20, through)?,

@@ -11,18 +11,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::convert::Largest;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Finding, Hold, Layout, Slice};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{
-    BrakeState, Items, MemberKind, Origin, SnapshotInfo, Standing, Uploader,
-};
+use driftless_journal::backup::{BrakeState, MemberKind, Origin, SnapshotInfo, Standing, Uploader};
 use driftless_lifecycle::{Action, Command, PrimaryClaim, Site};
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::derived_id;
-use driftless_teleport::filter::classes::{self, Class};
 use driftless_teleport::init::SavedConfig;
 use jiff::Timestamp;
 
@@ -33,7 +29,6 @@ use crate::pipeline::shared::{self, Log};
 use crate::recovery::direction;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
-use crate::registry::{codec, converter};
 use crate::state_dir::{StateDir, unusable};
 
 /// Returns the pipelines that have a backup.
@@ -142,7 +137,7 @@ fn uploader(
     sites: Vec<String>,
     timeline: Option<PrimaryClaim>,
 ) -> Result<Uploader> {
-    let (src, own) = (&*pipeline.src, pipeline.src.registration());
+    let src = &*pipeline.src;
     let origin = Origin {
         pipeline: pipeline.name.clone(),
         timeline: timeline.map(Box::new),
@@ -155,16 +150,7 @@ fn uploader(
             .map(|member| (member.name().to_owned(), member.kind()))
             .collect(),
     };
-    let items = match src.layout() {
-        Layout::Raw => None,
-        Layout::Cluster => Some(Items {
-            codec: codec(src)?,
-            converter: converter(own, own, Layout::Cluster, &Largest::default())?,
-            is_heartbeat: |key| {
-                classes::of(key).is_some_and(|found| found.class == Class::Presence)
-            },
-        }),
-    };
+    let items = shared::items(src)?;
     Ok(Uploader::new(backup.open()?, origin, items))
 }
 

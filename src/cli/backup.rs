@@ -1,8 +1,8 @@
-//! `backup`, `backup ls` and `backup verify`: prints their results.
+//! `backup` and its commands: prints their results.
 
 use std::time::Instant;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{Entry, Report, Repository, SnapshotInfo, Standing};
 use driftless_teleport::freeze::shell_word;
@@ -16,10 +16,14 @@ use crate::cli::args::{Backup, BackupCommand};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach, size};
 use crate::cli::{block_on, load};
+use crate::pitr::journal::Bound;
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
-    let Some(command @ (BackupCommand::Ls(args) | BackupCommand::Verify { archive: args, .. })) =
-        &options.command
+    let Some(
+        command @ (BackupCommand::Ls(args)
+        | BackupCommand::Verify { archive: args, .. }
+        | BackupCommand::Prune { archive: args, .. }),
+    ) = &options.command
     else {
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
@@ -38,6 +42,17 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
             let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
             match command {
                 BackupCommand::Ls(_) => waiting(what, Box::pin(list(&repository, printer))).await?,
+                BackupCommand::Prune {
+                    keep_within,
+                    dry_run,
+                    ..
+                } => {
+                    waiting(
+                        what,
+                        Box::pin(prune(&repository, keep_within, *dry_run, printer)),
+                    )
+                    .await?
+                }
                 BackupCommand::Verify { since, .. } => {
                     let since = since.as_deref().map(str::parse).transpose()?;
                     let since = window(since.as_ref(), None)?.since;
@@ -176,6 +191,39 @@ async fn verify(
     );
     text.extend(complete.map(|at| line(format!("a restore {}", reach(Some(at))))));
     printer.either(&report, &text).map(|()| damage.is_empty())
+}
+
+async fn prune(
+    repository: &Repository,
+    keep_within: &str,
+    is_dry_run: bool,
+    printer: Printer,
+) -> Result<()> {
+    let since = keep_within
+        .parse::<Bound>()
+        .ok()
+        .and_then(|bound| bound.time());
+    let Some(since) = since.filter(|since| *since <= Timestamp::now()) else {
+        return Err(Error::config(format!(
+            "cannot read --keep-within {keep_within:?}: write a period such as 30d"
+        )));
+    };
+
+    let pruned = repository.prune(since, is_dry_run).await?;
+    let text = format!(
+        "{}: {} {} objects with {} snapshots ({}); every recovery point since {} is kept and verified",
+        repository.settings,
+        if is_dry_run {
+            "would remove"
+        } else {
+            "removed"
+        },
+        number(pruned.objects),
+        pruned.snapshots,
+        size(pruned.bytes),
+        pruned.horizon
+    );
+    printer.either(&pruned, &line(text))
 }
 
 /// Names the backup of a copy of the cluster.

@@ -4,6 +4,7 @@
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_journal::backup::Window;
+use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
@@ -20,7 +21,6 @@ use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::past::time_range;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, refuse_outrun};
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {

@@ -151,7 +151,7 @@ async fn survey_journal(
         }
     };
     let ((_, backlog, refusal), unread) = log
-        .fold(open, (brake, Backlog::default(), None), judge)
+        .fold(open, |_| false, (brake, Backlog::default(), None), judge)
         .await?;
     Ok((backlog, refusal.or(unread)))
 }
@@ -237,7 +237,9 @@ pub(crate) async fn review(
         };
         let open = move |disk, keys| Reader::at_checkpoint(disk, keys, &start);
         // What cannot be read cannot be applied either.
-        let ((counted, after), _) = log.fold(open, (held, replica.clone()), count).await?;
+        let ((counted, after), _) = log
+            .fold(open, |_| false, (held, replica.clone()), count)
+            .await?;
         held = counted;
         if held.has_changes() {
             held.loss = after.loss_since(&replica);

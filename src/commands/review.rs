@@ -136,7 +136,7 @@ impl Reviewer {
         };
 
         let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
-        let (mut reviewer, unread) = log.fold(open, self, note).await?;
+        let (mut reviewer, unread) = log.fold(open, |_| true, self, note).await?;
         reviewer.unread = reviewer.unread.or(unread);
         Ok(reviewer)
     }

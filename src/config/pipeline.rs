@@ -330,7 +330,11 @@ impl<D: Destination> Pipeline<D> {
         let journal = Journal {
             enabled: Enabled::Auto,
             max_bytes: 50 << 30,
-            retain: Duration::from_secs(86_400),
+            retain: Duration::from_hours(if src.layout() == Layout::Cluster {
+                7 * 24
+            } else {
+                24
+            }),
             snapshot_every: (!is_expensive).then_some(Duration::from_secs(86_400)),
             key: None,
             old_keys: Vec::new(),

@@ -90,6 +90,7 @@ impl RecentChanges {
     pub(crate) fn read(&mut self) -> Result<VecDeque<Changed>> {
         let through = Reader::settled(&*self.log.disk);
         loop {
+            self.reader.skip_heartbeats(through, |_| true);
             let mut batch = Batch::unpooled();
             match self.reader.next(&mut batch, 256 << 10, through)? {
                 Fetched::Run => batch

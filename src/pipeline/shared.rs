@@ -9,9 +9,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use driftless_core::convert::Largest;
+use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
+use driftless_journal::Items;
+use driftless_journal::QuietStretch;
 use driftless_journal::backup::Download;
 use driftless_journal::relay::{
     Ack, Observation, ObservationLog, Relay, RelaySettings, Snapshots, blocking,
@@ -26,6 +30,7 @@ use jiff::Timestamp;
 use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Destination, Pipeline};
 use crate::pipeline::route::Followed;
+use crate::registry::{codec, converter};
 use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Returns the folder of a pipeline's journal.
@@ -52,10 +57,9 @@ impl SavedObservations {
         let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
         let is_lost = lacks_commit_times && observed(config, pipeline).complete.is_none();
         let began = || {
-            driftless_journal::list(&Log::of(config, pipeline).ok()?.disk)
-                .ok()?
-                .first()?
-                .made
+            let (made, _) =
+                driftless_journal::time_range(&Log::of(config, pipeline).ok()?.disk).ok()??;
+            Some(made)
         };
 
         Self {
@@ -110,6 +114,19 @@ pub(crate) fn memory_share(config: &Config) -> usize {
         .unwrap_or(usize::MAX)
 }
 
+/// Returns what reads the items of `src`, if that is a cluster's state.
+pub(crate) fn items(src: &dyn Settings) -> Result<Option<Items>> {
+    let own = src.registration();
+    Ok(match src.layout() {
+        Layout::Raw => None,
+        Layout::Cluster => Some(Items {
+            codec: codec(src)?,
+            converter: converter(own, own, Layout::Cluster, &Largest::default())?,
+            is_presence: classes::is_presence,
+        }),
+    })
+}
+
 /// Creates the reader of a pipeline's source. `name` is the name under which the source was opened. The reader takes
 /// its snapshots from the store in `source`. Connects to nothing and reads no file yet.
 ///
@@ -133,6 +150,7 @@ pub(crate) fn reader(
     // buffer may be twice as large as its contents, so the contents may take a quarter.
     let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
     let is_vital = (pipeline.src.layout() == Layout::Cluster).then_some(classes::is_authority as _);
+    let items = items(&*pipeline.src)?;
     let settings = RelaySettings {
         name: name.to_owned(),
         names: pipeline.shares.clone(),
@@ -146,6 +164,7 @@ pub(crate) fn reader(
             on_damage: OnDamage::Cut,
             segment_bytes,
             waiting_bytes,
+            items: items.clone(),
             ..Options::new(lineage.clone())
         }),
         keys,
@@ -273,6 +292,7 @@ impl Log {
     pub(crate) async fn fold<T: Send + 'static>(
         self,
         open: impl FnOnce(Arc<dyn Disk>, Keys) -> Result<Reader> + Send + 'static,
+        is_needless: fn(&QuietStretch) -> bool,
         mut state: T,
         visit: impl Fn(&mut T, &Batch) + Send + 'static,
     ) -> Result<(T, Option<Error>)> {
@@ -280,6 +300,7 @@ impl Log {
             let through = Reader::settled(&*self.disk);
             let mut reader = open(self.disk, self.keys)?;
             loop {
+                reader.skip_heartbeats(through, is_needless);
                 let mut batch = Batch::unpooled();
                 match reader.next(&mut batch, 1 << 20, through)? {
                     Fetched::Run => visit(state, &batch),
@@ -325,9 +346,11 @@ pub(crate) fn turned_off_ahead(
 }
 
 fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
-    if driftless_journal::list(disk)?
-        .iter()
-        .all(|segment| segment.last < segment.first)
+    // Only a journal without positions can be empty, and to list a long one takes time.
+    if driftless_journal::reached(disk, keys)?.is_empty()
+        && driftless_journal::list(disk)?
+            .iter()
+            .all(|segment| segment.last < segment.first)
     {
         return Ok(None);
     }

@@ -13,6 +13,7 @@ use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{
     Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey,
 };
+use driftless_journal::time_range;
 use driftless_journal::{Disk, Keys, Reader};
 use driftless_teleport::filter::classes;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,7 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::view::positions;
 use crate::pitr::journal::Bound;
-use crate::pitr::past::{PastRun, seek, speed, time_range};
+use crate::pitr::past::{PastRun, seek, speed};
 
 /// What to replay.
 #[derive(Clone, Debug)]

@@ -89,7 +89,7 @@ impl PastRun<'_> {
         let (comparison, unread) = self
             .log
             .clone()
-            .fold(Reader::at_beginning, comparison, changes)
+            .fold(Reader::at_beginning, |_| true, comparison, changes)
             .await?;
         if let Some(error) = unread {
             tracing::warn!(%error, "cannot read the whole history; items of an earlier replay may stay");

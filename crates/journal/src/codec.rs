@@ -12,11 +12,16 @@
 //!   5 began     snapshot: u64  at: i64  places          the head when a scan began
 //!   6 ended     snapshot: u64  at: i64  whole: bool  places   the head at which the scan is consistent
 //!   7 released  places                                  the history that the source may discard
+//!  10 observed  until: i64                              before a gap: the journal is complete up to then
+//!  11 rolled up scanned_at: i64                         after `began`: the pages come from the journal
+//!  12 index     step: bool  count: u32  stretch*count   after `state`: about the segment before
+//! stretch  = frames bytes: two u64 each  heartbeats: u64  earliest latest: i64  pages: bool
 //! run      = partition: text  steps: u8 (0 ordinal, 1 key, 2 cursor)  base: position  tables marks rows: u32
 //!            table*tables mark*marks row*rows
 //! table    = number: u32  name: text  shape: bytes      before its first use; numbered from 0 in each segment
 //! mark     = changes: u32  upto: position
-//! row      = op: u8 (0 put, 1 patch, 2 delete, 3 clear)  fresh: bool  table: u32  at: i64  key body: bytes
+//! row      = op: u8 (0 put, 1 patch, 2 delete, 3 clear, 4 a client's delete)  fresh: bool  table: u32  at: i64
+//!            key body: bytes
 //!            extra: option of bytes                     the older key, or with steps = 2 the cursor
 //! places   = count: u32  (partition: text  position)*count
 //! position = form: u8 (0 start, 1 at, 2 end)  at: bytes  ordinal: u64
@@ -55,6 +60,8 @@ pub(crate) mod kind {
     pub(in super::super) const CONTINUED: u8 = 8;
     pub(in super::super) const COVERS: u8 = 9;
     pub(in super::super) const OBSERVED: u8 = 10;
+    pub(in super::super) const ROLLED_UP: u8 = 11;
+    pub(in super::super) const INDEX: u8 = 12;
 }
 
 /// The fields at the beginning of a run, which holds consecutive changes of one partition.

@@ -5,9 +5,11 @@
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Batch, Micros, Position};
+use driftless_core::timing::went_back;
 
 use crate::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
 use crate::frame::Sealer;
+use crate::index::{QuietStretch, SegmentIndex};
 use crate::options::{Options, Pack};
 use crate::pieces::Piece;
 use crate::records::{
@@ -40,6 +42,16 @@ struct OpenSegment {
     made: Micros,
     /// Size of the segment so far, in bytes.
     size: u64,
+    index: SegmentIndex,
+}
+
+/// What the index needs to know of the frame that is being filled.
+#[derive(Default)]
+struct FrameContents {
+    /// Whether it has anything that a [`QuietStretch`] may not have.
+    is_eventful: bool,
+    heartbeats: u64,
+    has_pages: bool,
 }
 
 /// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
@@ -51,6 +63,11 @@ pub(crate) struct Front {
     /// The records of the frame that is being filled.
     pub(crate) records: Vec<u8>,
     span: Span,
+    contents: FrameContents,
+    /// The index of the segment that has just ended.
+    closed: Option<SegmentIndex>,
+    /// The last snapshot that is a roll-up.
+    roll_up: Option<u64>,
     pub(crate) waiting: Group,
     /// How many bytes are being written to the disk.
     pub(crate) under_way: usize,
@@ -73,6 +90,9 @@ impl Front {
             salt,
             records: Vec::new(),
             span: Span::default(),
+            contents: FrameContents::default(),
+            closed: None,
+            roll_up: None,
             waiting: Group::default(),
             under_way: 0,
             quick: false,
@@ -173,6 +193,10 @@ impl Front {
         records::encode_note(&mut self.records, note);
         let sequence = self.next;
         self.state.apply(note, sequence);
+        self.contents.is_eventful |= !matches!(note, Note::Released(_));
+        if matches!(note, Note::RolledUp { .. }) {
+            self.roll_up = self.state.open_snapshot();
+        }
         if matches!(note, Note::Gap { .. }) {
             self.roll()?;
         }
@@ -242,6 +266,7 @@ impl Front {
                 .open
                 .as_mut()
                 .expect("a segment must be open after `begin`");
+            let tables = open.tables.all().len();
             records::encode_run(
                 &mut self.records,
                 &mut open.tables,
@@ -250,6 +275,8 @@ impl Front {
                 batch,
                 &piece,
             )?;
+            self.contents.is_eventful |= open.tables.all().len() > tables;
+            self.classify(batch, &piece, snapshot);
             self.state.latest = self.state.latest.max(self.span.latest);
             let sequence = self.next;
             if self.records.len() >= self.options.frame_bytes {
@@ -258,6 +285,24 @@ impl Front {
             if rest.is_empty() {
                 return Ok(sequence);
             }
+        }
+    }
+
+    fn classify(&mut self, batch: &Batch, piece: &Piece, snapshot: Option<u64>) {
+        let contents = &mut self.contents;
+        match &self.options.items {
+            Some(_) if snapshot.is_some() => {
+                contents.has_pages = true;
+                contents.is_eventful |= snapshot != self.roll_up;
+            }
+            Some(items) if !contents.is_eventful => {
+                contents.heartbeats += piece.rows.len() as u64;
+                contents.is_eventful = !piece
+                    .rows
+                    .clone()
+                    .all(|index| items.is_heartbeat(batch.row(index)));
+            }
+            _ => contents.is_eventful = true,
         }
     }
 
@@ -275,10 +320,14 @@ impl Front {
     }
 
     /// Ends the current segment. The next record begins a new one.
-    fn roll(&mut self) -> Result<()> {
+    pub(crate) fn roll(&mut self) -> Result<()> {
         self.require_alive()?;
         self.seal();
-        self.open = None;
+        if let Some(open) = self.open.take()
+            && self.options.items.is_some()
+        {
+            self.closed = Some(open.index);
+        }
         Ok(())
     }
 
@@ -304,6 +353,10 @@ impl Front {
             tables: Tables::default(),
             made: now,
             size: bytes.len() as u64,
+            index: SegmentIndex {
+                has_clock_step: went_back(self.state.latest, now),
+                ..SegmentIndex::default()
+            },
         });
         self.salt = salt;
         self.waiting.begins.push(SegmentStart {
@@ -312,6 +365,10 @@ impl Front {
             head: bytes,
         });
         records::encode_state(&mut self.records, &self.state);
+        if let Some(index) = self.closed.take() {
+            index.encode(&mut self.records);
+        }
+        self.contents.is_eventful = true;
         Ok(())
     }
 
@@ -345,7 +402,23 @@ impl Front {
         let before = self.waiting.bytes.len();
         open.sealer
             .seal(&self.records, head, pack, &mut self.waiting.bytes);
+        let offset = open.size;
         open.size += (self.waiting.bytes.len() - before) as u64;
+
+        let Span { earliest, latest } = self.span;
+        let contents = std::mem::take(&mut self.contents);
+        open.index.has_clock_step |= earliest != 0 && went_back(self.state.latest, earliest);
+        if !contents.is_eventful {
+            open.index.add(QuietStretch {
+                frames: self.next..self.next + 1,
+                bytes: offset..open.size,
+                heartbeats: contents.heartbeats,
+                earliest,
+                latest,
+                has_pages: contents.has_pages,
+            });
+        }
+
         self.records.clear();
         self.records.shrink_to(2 * self.options.frame_bytes);
         self.span = Span::default();

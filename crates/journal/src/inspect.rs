@@ -72,6 +72,23 @@ pub fn list(disk: &Arc<dyn Disk>) -> Result<Vec<SegmentInfo>> {
         .collect()
 }
 
+/// Returns when a journal begins, by its writer's clock, and the time of its last commit; `None` if it is empty.
+///
+/// # Errors
+/// Config, when the folder cannot be read.
+pub fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
+    let all = segments(&**disk)?;
+    let made = all
+        .iter()
+        .filter_map(|first| commit_time(head_of(&**disk, *first).ok()??.made))
+        .min();
+    let latest = all
+        .iter()
+        .rev()
+        .find_map(|first| info(&**disk, *first).ok()?.latest);
+    Ok(made.map(|made| (made, latest.unwrap_or(made))))
+}
+
 fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
     let (name, bytes) = (segment_name(first), segment_size(disk, first)?);
     let mut info = SegmentInfo {

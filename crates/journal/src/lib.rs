@@ -41,7 +41,9 @@ mod front;
 mod fuzz_tests;
 #[cfg(test)]
 mod golden_tests;
+mod index;
 mod inspect;
+mod items;
 #[cfg(test)]
 mod keep_tests;
 mod options;
@@ -70,7 +72,9 @@ pub use crypt::{KEY, Key, Keys};
 pub use cursors::Cursor;
 pub use files::{Disk, DiskFile, Folder};
 pub use format::Salt;
-pub use inspect::{SegmentInfo, Verified, list, verify_beside};
+pub use index::QuietStretch;
+pub use inspect::{SegmentInfo, Verified, list, time_range, verify_beside};
+pub use items::Items;
 pub use options::{OnDamage, Options, Pack};
 pub use reader::{Fetched, Reader, TornTail};
 pub use records::Note;

@@ -4,6 +4,7 @@ use driftless_core::model::Micros;
 
 use crate::crypt::Keys;
 use crate::format::Salt;
+use crate::items::Items;
 
 /// Which frames are packed (compressed).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,8 @@ pub struct Options {
     pub keys: Keys,
     /// What to do if the newest part of the journal is damaged.
     pub on_damage: OnDamage,
+    /// Set for a cluster. Its segments get an index of their heartbeats.
+    pub items: Option<Items>,
     /// Returns 16 random bytes, new at each call.
     pub salt: Box<dyn FnMut() -> Salt + Send>,
 }
@@ -63,6 +66,7 @@ impl Options {
             pack: Pack::WherePays,
             keys: Keys::default(),
             on_damage: OnDamage::Refuse,
+            items: None,
             salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
         }
     }

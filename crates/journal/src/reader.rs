@@ -17,6 +17,7 @@ use crate::crypt::Keys;
 use crate::durable_offset::DurableOffset;
 use crate::files::Disk;
 use crate::format::{Salt, segment_name};
+use crate::index::{QuietStretch, SegmentIndex};
 use crate::records::{
     JournalState, Note, Record, Run, Tables, {self},
 };
@@ -103,6 +104,12 @@ pub struct Reader {
     pub(crate) from: Option<Checkpoint>,
     /// The error for the damage that was found. Every later call returns it again.
     sticky_error: Option<String>,
+    /// The segments, as [`Reader::skip_heartbeats`] has listed them.
+    listed: Vec<u64>,
+    /// The index of the current segment, once that was looked for.
+    index: Option<SegmentIndex>,
+    /// Whether frames of the current segment were skipped, so that the positions in `state` may be behind.
+    has_skipped: bool,
 }
 
 impl Reader {
@@ -125,6 +132,9 @@ impl Reader {
             state: JournalState::default(),
             from: None,
             sticky_error: None,
+            listed: Vec::new(),
+            index: None,
+            has_skipped: false,
         }
     }
 
@@ -268,6 +278,44 @@ impl Reader {
         }
     }
 
+    /// Skips the heartbeats that come next, if an index knows them and `is_needless` agrees. Call it before each
+    /// [`Reader::next`]. Afterwards [`Reader::reached`] may be behind, until the segment ends.
+    pub fn skip_heartbeats(
+        &mut self,
+        through: u64,
+        is_needless: impl FnOnce(&QuietStretch) -> bool,
+    ) -> Option<QuietStretch> {
+        if !self.is_idle() {
+            return None;
+        }
+
+        let segment = self.segment.as_mut()?;
+        let index = self.index.get_or_insert_with(|| {
+            if self.listed.is_empty() {
+                self.listed = segments(&*self.disk).unwrap_or_default();
+            }
+            let next = self.listed.iter().find(|first| **first >= self.next);
+            next.and_then(|next| SegmentIndex::before(&*self.disk, &self.keys, *next))
+                .unwrap_or_default()
+        });
+        let found = index
+            .stretches
+            .binary_search_by_key(&self.next, |stretch| stretch.frames.start)
+            .ok()?;
+        let stretch = &index.stretches[found];
+        let fits = stretch.bytes.start == segment.at()
+            && (self.next + 1..=through).contains(&stretch.frames.end);
+        if !fits || !is_needless(stretch) {
+            return None;
+        }
+
+        segment.go_to(stretch.bytes.end, stretch.frames.end);
+        self.next = stretch.frames.end;
+        self.state.latest = self.state.latest.max(stretch.latest);
+        self.has_skipped = true;
+        Some(stretch.clone())
+    }
+
     /// Goes back to the beginning of the last returned record, so that the next call returns it again.
     pub(crate) fn rewind(&mut self) {
         (self.used, self.run) = (self.record, None);
@@ -322,7 +370,8 @@ impl Reader {
     fn take(&mut self) -> Result<Option<Note>> {
         match (self.decode()?, std::mem::take(&mut self.begins)) {
             (Record::State(state), true) => {
-                if self.link.is_some() && state.reached != self.state.reached {
+                let has_skipped = std::mem::take(&mut self.has_skipped);
+                if self.link.is_some() && !has_skipped && state.reached != self.state.reached {
                     return Err(self.damage(
                         "the segment does not begin at the positions where the previous one ended",
                     ));
@@ -335,6 +384,7 @@ impl Reader {
             (Record::State(_), false) | (_, true) => {
                 Err(self.damage("a record of this type is not allowed here"))
             }
+            (Record::Index(_), false) => Ok(None),
             (Record::Run(run), false) => {
                 self.check_continuity(&run)?;
                 let known = &self.state.reached;
@@ -363,7 +413,7 @@ impl Reader {
 
     /// Fails if changes are missing between `run` and the earlier changes of its partition.
     fn check_continuity(&mut self, run: &Run) -> Result<()> {
-        if run.snapshot.is_some() {
+        if run.snapshot.is_some() || self.has_skipped {
             return Ok(());
         }
         let (partition, base) = (&run.partition, &run.base);
@@ -462,6 +512,7 @@ impl Reader {
         }
         self.tables = Tables::default();
         self.begins = true;
+        self.index = None;
         let name = segment_name(next);
         let Some(segment) = Segment::open(&*self.disk, next, Some(&self.keys))? else {
             let settled = DurableOffset::read(&*self.disk)

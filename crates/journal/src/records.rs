@@ -15,12 +15,13 @@ use crate::codec::{
     put_checkpoint, put_texts, take, take_checkpoint, take_texts,
 };
 use crate::coverage::Coverage;
+use crate::index::SegmentIndex;
 use crate::pieces::Piece;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
 pub(crate) const TABLES_MAX: usize = u16::MAX as usize;
 /// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
-const SNAPSHOTS_MAX: usize = 1000;
+pub(crate) const SNAPSHOTS_MAX: usize = 1000;
 /// The stored operation of a delete with [`Row::by_client`].
 const CLIENT_DELETE: u8 = 4;
 
@@ -73,6 +74,11 @@ pub enum Note {
     Released(Checkpoint),
     /// Comes right before a gap. Up to this time, the journal has every change.
     Observed(Micros),
+    /// The snapshot that has just begun is a *roll-up*: the one before it, with the changes since.
+    RolledUp {
+        /// When the last snapshot ended that was read from the source.
+        scanned_at: Micros,
+    },
 }
 
 /// A summary of a journal up to some record: positions, latest commit time and snapshots.
@@ -128,7 +134,11 @@ impl JournalState {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
-            Note::Continued { .. } | Note::Covers(_) | Note::Released(_) | Note::Observed(_) => {}
+            Note::Continued { .. }
+            | Note::Covers(_)
+            | Note::Released(_)
+            | Note::Observed(_)
+            | Note::RolledUp { .. } => {}
         }
     }
 
@@ -374,6 +384,7 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
             put_checkpoint(out, head);
         }
+        Note::RolledUp { scanned_at } => put(out, (kind::ROLLED_UP, scanned_at)),
         Note::Observed(until) => put(out, (kind::OBSERVED, until)),
         Note::Released(positions) => {
             put(out, kind::RELEASED);
@@ -388,6 +399,8 @@ pub(crate) enum Record {
     Run(Run),
     /// The first record of a segment.
     State(JournalState),
+    /// Describes the segment before.
+    Index(SegmentIndex),
     /// An event, such as a gap.
     Note(Note),
 }
@@ -451,6 +464,10 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
                 head: take_checkpoint(rest)?,
             })
         }
+        kind::ROLLED_UP => Record::Note(Note::RolledUp {
+            scanned_at: take(rest)?,
+        }),
+        kind::INDEX => Record::Index(SegmentIndex::decode(rest)?),
         kind::OBSERVED => Record::Note(Note::Observed(take(rest)?)),
         kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
         _ => return Err(Error::corrupt("a record has an unknown type")),

@@ -199,7 +199,7 @@ impl Reader {
     /// # Errors
     /// PositionLost, when such a change may have been removed; Corrupt, when anything on the way to it is damaged.
     pub fn at_time(disk: Arc<dyn Disk>, keys: Keys, time: Micros) -> Result<Self> {
-        let all = segments(&*disk)?;
+        let all = segments_until(&disk, &keys, time)?;
         for first in all.iter().rev() {
             let Some(state) = state_at_segment(&disk, &keys, *first)? else {
                 continue;
@@ -270,8 +270,24 @@ fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
 }
 
 /// Returns the state of the journal where the segment `first` begins, or `None` if that segment has no sound frame yet.
-fn state_at_segment(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Result<Option<JournalState>> {
+pub(crate) fn state_at_segment(
+    disk: &Arc<dyn Disk>,
+    keys: &Keys,
+    first: u64,
+) -> Result<Option<JournalState>> {
     Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
+}
+
+/// Returns the segments, without most of those that begin after a commit later than `time`. The oldest one stays.
+pub(crate) fn segments_until(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Result<Vec<u64>> {
+    let mut all = segments(&**disk)?;
+    let is_later = |first: &u64| matches!(state_at_segment(disk, keys, *first), Ok(Some(state)) if state.latest > time);
+    let end = all.partition_point(|first| !is_later(first));
+    // A damaged segment may have misled the search.
+    if all.get(end).is_some_and(is_later) {
+        all.truncate(end.max(1));
+    }
+    Ok(all)
 }
 
 /// Returns the positions at which the segment `first` continues the one before its gap; none if it does not. The reader

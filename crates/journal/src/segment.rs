@@ -128,9 +128,14 @@ impl Segment {
         self.step(disk, &mut Some(out))
     }
 
+    /// Reads little ahead from now on.
+    pub(crate) fn read_sparsely(&mut self) {
+        self.read_ahead = SKIM;
+    }
+
     /// Finds the next frame like [`Segment::next`], but neither reads nor checks its payload.
     pub(crate) fn skim(&mut self, disk: &dyn Disk) -> Result<Found> {
-        self.read_ahead = SKIM;
+        self.read_sparsely();
         self.step(disk, &mut None)
     }
 
@@ -163,7 +168,7 @@ impl Segment {
     /// Reads the frame at the current offset. If the frame is sound, moves past it. Checks the payload only if `out` is
     /// given.
     fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<Probe> {
-        if self.at + FRAME as u64 > self.length {
+        if self.at.saturating_add(FRAME as u64) > self.length {
             self.length = self.file_length()?;
         }
         if self.at == self.length {

@@ -521,9 +521,15 @@ impl Objects for Folder {
         true
     }
 
-    fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        self.blocking("remove", name, |folder, name| {
-            Entry::find(&folder.root, name)?.remove()
+    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()> {
+        self.blocking("remove", &object.name, |folder, name| {
+            Entry::find(&folder.root, name)?.remove()?;
+
+            // As in a bucket, a folder ends with its last object. This fails for any other.
+            if let Some((parent, _)) = name.rsplit_once('/') {
+                drop(fs::remove_dir(folder.root.join(parent)));
+            }
+            Ok(())
         })
     }
 

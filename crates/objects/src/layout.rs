@@ -40,7 +40,7 @@ impl Layout {
             Self::Recordings => false,
             Self::Backup => matches!(
                 name.split('/').next(),
-                Some("log" | "snapshots" | "branches")
+                Some("log" | "snapshots" | "branches" | "horizons")
             ),
             Self::Athena | Self::Raw => name.split('/').next() != Some(UNFINISHED),
         }

@@ -162,8 +162,8 @@ pub trait Objects: Send + Sync {
     /// Returns whether the store itself refuses an upload that was damaged in transit.
     fn verifies_uploads(&self) -> bool;
 
-    /// Removes an object that this process has just created, because its bytes are damaged.
-    fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()>;
+    /// Removes a listed object for good. In a bucket with versions, that is the listed version, unless it is locked.
+    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()>;
 
     /// Returns whether the bucket or folder exists.
     fn exists(&self) -> Fut<'_, bool>;

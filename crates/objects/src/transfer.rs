@@ -336,7 +336,7 @@ impl Copier {
                 let damaged =
                     format!("cannot copy {name}: the checksums of source and copy differ");
                 self.sink
-                    .remove_damaged(name)
+                    .remove(&copy)
                     .await
                     .map_err(|error| error.about(&damaged))?;
                 return Err(Error::transient(damaged));

@@ -9,6 +9,7 @@ use driftless_core::convert::columns::text;
 use driftless_core::model::{Row, key_digest, shown};
 
 use crate::catalog::{KINDS, Secret, resource_at};
+use crate::filter::classes;
 
 /// Returns the kinds that have names.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
@@ -17,6 +18,13 @@ pub fn kinds() -> impl Iterator<Item = &'static str> {
         .filter_map(|kind| kind.name)
         .collect::<BTreeSet<_>>()
         .into_iter()
+}
+
+/// Returns whether the resources of the kind `name` announce nodes or servers.
+pub fn is_presence_kind(name: &str) -> bool {
+    KINDS
+        .iter()
+        .any(|kind| kind.name == Some(name) && classes::is_presence(kind.prefix.as_bytes()))
 }
 
 /// Returns `kind/name` for a resource, and the key for any other item. Unless `with_secrets` is set, a hash replaces

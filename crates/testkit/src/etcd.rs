@@ -439,12 +439,18 @@ impl Etcd {
 
     /// Starts this only member again from a snapshot of itself, which `etcdutl` restores with these further options.
     pub fn restore(&self, options: &[&str]) {
+        self.restore_after(options, || {});
+    }
+
+    /// The same, but `meanwhile` runs after the snapshot was taken.
+    pub fn restore_after(&self, options: &[&str], meanwhile: impl FnOnce()) {
         let go_mod = include_str!("../fixtures/etcdutl/go.mod");
         let version = go_mod
             .lines()
             .find_map(|line| line.strip_prefix("require go.etcd.io/etcd/etcdutl/v3 v"));
         let snapshot = self.data.with_extension("db");
         self.ctl(&["snapshot", "save", snapshot.to_str().unwrap()]);
+        meanwhile();
         self.stop();
         std::fs::remove_dir_all(&self.data).unwrap();
         let own = [

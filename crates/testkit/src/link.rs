@@ -22,6 +22,8 @@ pub struct Spent {
     /// The longest chain of requests of which each was sent after an answer to the one before. So requests that are
     /// pipelined, or sent side by side, count once.
     pub round_trips: u64,
+    /// Pieces that clients have sent. A short request is one piece.
+    pub requests: u64,
 }
 
 /// Forwards connections to a port of this machine.
@@ -34,6 +36,7 @@ pub struct Link {
 struct Meter {
     round_trip: Mutex<Duration>,
     connections: AtomicU64,
+    requests: AtomicU64,
     /// A Lamport clock: the longest chain whose last answer has reached a client.
     answered: AtomicU64,
 }
@@ -67,12 +70,14 @@ impl Link {
             (
                 self.meter.connections.load(SeqCst),
                 self.meter.answered.load(SeqCst),
+                self.meter.requests.load(SeqCst),
             )
         };
         let (before, (), after) = (read(), work(), read());
         Spent {
             connections: after.0 - before.0,
             round_trips: after.1 - before.1,
+            requests: after.2 - before.2,
         }
     }
 }
@@ -93,7 +98,10 @@ fn serve(client: &TcpStream, target: u16, meter: &Meter) {
                 client,
                 &server,
                 round_trip,
-                || meter.answered.load(SeqCst) + 1,
+                || {
+                    meter.requests.fetch_add(1, SeqCst);
+                    meter.answered.load(SeqCst) + 1
+                },
                 &asked,
             )
         });

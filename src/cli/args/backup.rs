@@ -108,4 +108,16 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "TIME")]
         since: Option<String>,
     },
+    /// Remove old recovery points, after verifying the others; never the newest one, audit events or recordings
+    Prune {
+        /// Which backup.
+        #[command(flatten)]
+        archive: ArchiveArgs,
+        /// Keep every recovery point of this period, such as 30d
+        #[arg(long, value_name = "DURATION")]
+        keep_within: String,
+        /// Verify, say what would be removed, and remove nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
 }

@@ -28,6 +28,21 @@ pub(super) enum Selector {
     Prefix(String),
 }
 
+impl Selector {
+    /// Whether a heartbeat can be among its items.
+    pub(super) fn may_select_heartbeats(&self) -> bool {
+        match self {
+            Self::Name(text) | Self::Key(text) | Self::Prefix(text) if text.contains('#') => true,
+            Self::Name(name) => name
+                .split('/')
+                .next()
+                .is_some_and(resource::is_presence_kind),
+            Self::Key(key) | Self::Prefix(key) => classes::prefixes(Class::Presence)
+                .any(|prefix| prefix.starts_with(key) || key.starts_with(prefix)),
+        }
+    }
+}
+
 impl Items {
     pub(super) fn of(source: &dyn Settings) -> Result<Self> {
         if source.layout() == Layout::Cluster {

@@ -15,7 +15,9 @@ use std::time::Duration;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Micros, Op, Position, Row, commit_time};
+use driftless_journal::QuietStretch;
 use driftless_journal::past::Bound as Resolved;
+use driftless_journal::time_range;
 use driftless_journal::{Fetched, Note, Reader, Snapshot, snapshots};
 use driftless_lifecycle::TimelineSpan;
 use driftless_teleport::filter::classes::Class;
@@ -27,7 +29,6 @@ use self::items::{Items, Selector};
 use self::versions::{Version, Versions};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::past::time_range;
 
 pub(crate) use self::items::readable;
 
@@ -145,10 +146,16 @@ pub(crate) fn history(
     // A node that does not expire was registered by hand, so its changes are no heartbeats.
     let selects = |row: Row<'_>, is_static: bool| match &selector {
         Some(selector) => items.selects(selector, row),
-        None => Ok(is_static || items.class(row) != Some(Class::Presence)),
+        None => Ok(
+            (is_static && (row.op == Op::Delete || items.is_static_presence(row)))
+                || items.class(row) != Some(Class::Presence),
+        ),
     };
     let mut statics = HashSet::new();
-    let period = Period::new(log, query)?;
+    let lists_heartbeats = selector
+        .as_ref()
+        .is_some_and(Selector::may_select_heartbeats);
+    let period = Period::new(log, query, lists_heartbeats)?;
     let mut versions = Versions::new(&items, query.diff);
     // The second pass meets any damage again, and lists what came before it.
     drop(period.read(log, |record, is_within| {
@@ -180,6 +187,13 @@ pub(crate) fn history(
                     time: commit_time(*at),
                     why,
                 });
+            }
+            Record::Skipped(stretch) => {
+                from = commit_time(stretch.latest).or(from);
+                if is_within && selector.is_none() {
+                    summary.heartbeats += stretch.heartbeats;
+                }
+                return Ok(true);
             }
             _ => return record.apply(&mut versions).map(|()| true),
         };
@@ -270,6 +284,8 @@ enum Record<'a> {
     /// A row of the snapshot with this number.
     Page(Row<'a>, u64),
     Note(&'a Note),
+    /// Heartbeats that were not read.
+    Skipped(&'a QuietStretch),
 }
 
 impl Record<'_> {
@@ -278,6 +294,7 @@ impl Record<'_> {
             Self::Change(row, ..) => drop(versions.change(row)?),
             Self::Page(row, snapshot) => versions.page(snapshot, row),
             Self::Note(note) => versions.note(note)?,
+            Self::Skipped(_) => {}
         }
         Ok(())
     }
@@ -288,6 +305,7 @@ fn read(
     log: &Log,
     start: Option<Snapshot>,
     through: u64,
+    is_needless: impl Fn(&QuietStretch) -> bool,
     mut visit: impl FnMut(Record<'_>, &Reader) -> Result<bool>,
 ) -> Result<()> {
     let (disk, keys) = (Arc::clone(&log.disk), log.keys.clone());
@@ -295,9 +313,29 @@ fn read(
         Some(snapshot) => Reader::at_sequence(disk, keys, snapshot.began)?,
         None => Reader::at_beginning(disk, keys)?,
     };
+
+    let mut begun = None;
+    let mut has_snapshot = false;
     loop {
+        let may_skip =
+            |stretch: &QuietStretch| (has_snapshot || !stretch.has_pages) && is_needless(stretch);
+        if let Some(skipped) = reader.skip_heartbeats(through, may_skip)
+            && !visit(Record::Skipped(&skipped), &reader)?
+        {
+            return Ok(());
+        }
+
         let mut batch = Batch::unpooled();
-        let snapshot = match reader.next(&mut batch, FILL, through)? {
+        let fetched = reader.next(&mut batch, FILL, through)?;
+        match fetched {
+            Fetched::Note(Note::Began { snapshot, .. }) => begun = Some(snapshot),
+            Fetched::Note(Note::Ended {
+                snapshot, whole, ..
+            }) => has_snapshot |= whole && begun == Some(snapshot),
+            _ => {}
+        }
+
+        let snapshot = match fetched {
             Fetched::Run => None,
             Fetched::Page(snapshot) => Some(snapshot),
             Fetched::Note(note) if visit(Record::Note(&note), &reader)? => continue,
@@ -327,10 +365,15 @@ struct Period {
     /// The last snapshot before the period.
     start: Option<Snapshot>,
     through: u64,
+    lists_heartbeats: bool,
 }
 
 impl Period {
-    fn new(Log { disk, keys, .. }: &Log, query: &Query<'_>) -> Result<Self> {
+    fn new(
+        Log { disk, keys, .. }: &Log,
+        query: &Query<'_>,
+        lists_heartbeats: bool,
+    ) -> Result<Self> {
         let resolve = |bound: &Option<Bound>| {
             bound
                 .as_ref()
@@ -365,6 +408,7 @@ impl Period {
             first,
             start,
             through,
+            lists_heartbeats,
         })
     }
 
@@ -380,29 +424,53 @@ impl Period {
             Some(Resolved::Time(since)) => at != 0 && at < since,
             _ => frame < self.first,
         };
+        // A stretch is counted as a whole, so it must lie on one side of each bound.
+        let is_needless = |QuietStretch {
+                               frames,
+                               earliest,
+                               latest,
+                               ..
+                           }: &QuietStretch| {
+            let is_divided = frames.contains(&self.first)
+                || is_early(*earliest, frames.start) != is_early(*latest, frames.end - 1)
+                || is_late(*latest)
+                || matches!(self.until, Some(Resolved::Position(..)));
+            is_late(*earliest) || !(is_divided || self.lists_heartbeats)
+        };
+
         let mut last = 0;
-        read(log, self.start, self.through, |record, reader| {
-            let frame = reader.sequence();
-            let is_within = match record {
-                Record::Change(row, batch, index) => {
-                    let is_after = |bound: &Option<Resolved>| match bound {
-                        Some(Resolved::Position(own, at)) if *own == batch.partition => {
-                            Some(position(batch, index) > *at)
+        read(
+            log,
+            self.start,
+            self.through,
+            is_needless,
+            |record, reader| {
+                let frame = reader.sequence();
+                let is_within = match record {
+                    Record::Change(row, batch, index) => {
+                        let is_after = |bound: &Option<Resolved>| match bound {
+                            Some(Resolved::Position(own, at)) if *own == batch.partition => {
+                                Some(position(batch, index) > *at)
+                            }
+                            _ => None,
+                        };
+                        if frame >= self.first && is_after(&self.until) == Some(true) {
+                            return Ok(false);
                         }
-                        _ => None,
-                    };
-                    if frame >= self.first && is_after(&self.until) == Some(true) {
-                        return Ok(false);
+                        last = row.at;
+                        let precedes = frame == self.first && is_after(&self.since) == Some(false);
+                        !precedes && !is_early(row.at, frame) && !is_late(row.at)
                     }
-                    last = row.at;
-                    let precedes = frame == self.first && is_after(&self.since) == Some(false);
-                    !precedes && !is_early(row.at, frame) && !is_late(row.at)
-                }
-                // A gap lasts from the last change until it was found.
-                Record::Note(Note::Gap { at, .. }) => !is_early(*at, frame) && !is_late(last),
-                Record::Note(_) | Record::Page(..) => false,
-            };
-            visit(record, is_within)
-        })
+                    Record::Skipped(QuietStretch { latest, .. }) => {
+                        last = last.max(*latest);
+                        !is_early(*latest, frame) && !is_late(*latest)
+                    }
+                    // A gap lasts from the last change until it was found.
+                    Record::Note(Note::Gap { at, .. }) => !is_early(*at, frame) && !is_late(last),
+                    Record::Note(_) | Record::Page(..) => false,
+                };
+                visit(record, is_within)
+            },
+        )
     }
 }

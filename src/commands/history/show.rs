@@ -6,7 +6,9 @@ use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Op, Row, commit_time};
 use driftless_core::timing::wall_clock;
+use driftless_journal::QuietStretch;
 use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
+use driftless_journal::time_range;
 use driftless_journal::{Note, Reader, Snapshot};
 use driftless_teleport::filter::classes::Class;
 use jiff::Timestamp;
@@ -16,7 +18,7 @@ use super::versions::{Version, Versions};
 use super::{Record, read};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::past::{seek, time_range};
+use crate::pitr::past::seek;
 
 /// What a journal knows of the selected items at one moment.
 #[derive(Default)]
@@ -58,7 +60,10 @@ pub(crate) fn show(
     let items = Items::of(source)?;
     let selector = items.selector(what, Selector::Key)?;
     let selects = |row: Row<'_>| items.selects(&selector, row);
-    let moment = Moment::find(log, at)?;
+    let moment = Moment {
+        needs_heartbeats: selector.may_select_heartbeats(),
+        ..Moment::find(log, at)?
+    };
     let (versions, deleted) = moment.follow(moment.base, &items, selects)?;
     if versions.has_overflowed() {
         return Err(Error::config(
@@ -153,6 +158,7 @@ struct Moment<'l> {
     point: RecoveryPoint,
     base: Option<Snapshot>,
     through: u64,
+    needs_heartbeats: bool,
 }
 
 impl<'l> Moment<'l> {
@@ -178,6 +184,7 @@ impl<'l> Moment<'l> {
             point,
             base,
             through,
+            needs_heartbeats: true,
         })
     }
 
@@ -238,38 +245,51 @@ impl<'l> Moment<'l> {
         } = &self.point;
         let last = self.base.map_or(*frame, |base| base.ended.max(*frame));
         let (mut reached, mut is_passed) = (Checkpoint::default(), false);
-        read(self.log, start, self.through, |record, reader| {
-            let is_near = reader.sequence() >= *frame;
-            if is_near {
-                reached.merge(reader.reached());
-            }
-            let is_reached = is_near && reached.covers_open_partitions(at);
-            let counts = match record {
-                Record::Change(_, batch, index) if is_near => {
-                    // The point names neither the partitions that ended before it, nor those that begin after it.
-                    let end = at.names(&batch.partition).then(|| at.get(&batch.partition));
-                    let counts = end.map_or(!is_reached, |end| batch.position(index) <= *end);
-                    is_passed |= !counts;
-                    counts
+        // Near the moment, the reader's positions count.
+        let is_needless = |stretch: &QuietStretch| {
+            !self.needs_heartbeats
+                && self
+                    .base
+                    .is_some_and(|base| stretch.frames.end <= base.began)
+        };
+        read(
+            self.log,
+            start,
+            self.through,
+            is_needless,
+            |record, reader| {
+                let is_near = reader.sequence() >= *frame;
+                if is_near {
+                    reached.merge(reader.reached());
                 }
-                Record::Note(Note::Gap { .. })
-                    if is_passed
-                        || (!has_more
-                            && reader.sequence() + 1 == *frame
-                            && *frame <= self.through) =>
-                {
-                    return Ok(false);
+                let is_reached = is_near && reached.covers_open_partitions(at);
+                let counts = match record {
+                    Record::Change(_, batch, index) if is_near => {
+                        // The point names neither the partitions that ended before it, nor those that begin after it.
+                        let end = at.names(&batch.partition).then(|| at.get(&batch.partition));
+                        let counts = end.map_or(!is_reached, |end| batch.position(index) <= *end);
+                        is_passed |= !counts;
+                        counts
+                    }
+                    Record::Note(Note::Gap { .. })
+                        if is_passed
+                            || (!has_more
+                                && reader.sequence() + 1 == *frame
+                                && *frame <= self.through) =>
+                    {
+                        return Ok(false);
+                    }
+                    Record::Note(Note::Began { snapshot, .. }) => {
+                        self.base.is_some_and(|base| *snapshot <= base.id)
+                    }
+                    _ => true,
+                };
+                if counts {
+                    visit(record)?;
                 }
-                Record::Note(Note::Began { snapshot, .. }) => {
-                    self.base.is_some_and(|base| *snapshot <= base.id)
-                }
-                _ => true,
-            };
-            if counts {
-                visit(record)?;
-            }
-            Ok(counts || !is_reached || reader.sequence() <= last)
-        })
+                Ok(counts || !is_reached || reader.sequence() <= last)
+            },
+        )
     }
 }
 

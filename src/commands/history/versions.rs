@@ -271,7 +271,10 @@ impl<'i> Versions<'i> {
                     self.budget.set(&mut slot.current, version);
                 }
             }
-            Note::Continued { .. }
+            // It has nothing new, so a reader may skip its pages.
+            Note::RolledUp { .. } if self.is_complete => self.snapshot = None,
+            Note::RolledUp { .. }
+            | Note::Continued { .. }
             | Note::Covers(_)
             | Note::Ended { .. }
             | Note::Forgot(_)

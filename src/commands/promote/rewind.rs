@@ -6,9 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{
-    Damage, Hold,
-};
+use driftless_core::model::{Damage, Hold};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;

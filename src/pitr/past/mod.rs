@@ -19,8 +19,8 @@ use driftless_engine::mode::Mode;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
 use driftless_journal::relay::blocking;
-use driftless_journal::{Cursor, Disk, Keys, Reader, list};
-use jiff::Timestamp;
+use driftless_journal::time_range;
+use driftless_journal::{Cursor, Disk, Keys, Reader};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline as Configured};
@@ -362,17 +362,6 @@ pub(crate) fn seek(
         Err(error) if error.fault() == Fault::PositionLost => Ok(None),
         found => found.map(Some),
     }
-}
-
-/// Returns a journal's creation time (by the writer's clock) and the newest time in it; `None` if it is empty.
-pub(crate) fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
-    let segments = list(disk)?;
-    let latest = segments.iter().filter_map(|segment| segment.latest).max();
-    Ok(segments
-        .iter()
-        .filter_map(|segment| segment.made)
-        .min()
-        .map(|made| (made, latest.unwrap_or(made))))
 }
 
 /// Reads a speed: `max`, or a factor such as `10x`.

@@ -20,9 +20,7 @@ use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before, unusable};
 use super::seal::Keyring;
 use crate::relay::{CapturePause, blocking};
-use crate::{
-    Coverage, Disk, Folder, Key, Keys, Note, Options, Pack, TableDifferences, Writer,
-};
+use crate::{Coverage, Disk, Folder, Key, Keys, Note, Options, Pack, TableDifferences, Writer};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
@@ -262,9 +260,15 @@ impl<'r> Search<'r> {
             .iter()
             .chain(parts)
             .find(|object| object.obstacle.is_some());
-        let error = match unreadable {
-            Some(object) => error.about(unusable(object)),
-            None => error,
+        let horizon = self.repository.horizon().await?.map(|horizon| horizon.time);
+        let error = match (unreadable, horizon) {
+            (_, Some(horizon)) if self.window.since.is_some_and(|since| since < horizon) => {
+                Error::config(format!(
+                    "that time was pruned; the backup keeps what follows {horizon}"
+                ))
+            }
+            (Some(object), _) => error.about(unusable(object)),
+            (None, _) => error,
         };
         Err(error.during(format!("read the backup in {}", self.repository.settings)))
     }

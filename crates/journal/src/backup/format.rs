@@ -14,6 +14,7 @@ use crate::relay::CapturePause;
 pub(super) const LOG: &str = "log/";
 pub(super) const SNAPSHOTS: &str = "snapshots/";
 pub(super) const BRANCHES: &str = "branches/";
+pub(super) const HORIZONS: &str = "horizons/";
 const ENDING: &str = ".jsonl.zst.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
@@ -191,6 +192,29 @@ pub(super) struct Resume {
     pub(super) is_at_gap: bool,
     /// Whether the journal's last snapshot was left out, because it is not of the backup's cluster.
     pub(super) is_refused: bool,
+}
+
+/// Where a backup was pruned.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Horizon {
+    /// The first entry that is kept.
+    pub(super) number: u64,
+    /// From this whole second on, no recovery point was removed.
+    pub(super) time: Timestamp,
+}
+
+impl Horizon {
+    pub(super) fn name(self) -> String {
+        format!("{HORIZONS}{:012}-{}", self.number, self.time.strftime(TIME))
+    }
+
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let (number, time) = name.strip_prefix(HORIZONS)?.split_once('-')?;
+        Some(Self {
+            number: number.parse().ok()?,
+            time: time.parse().ok()?,
+        })
+    }
 }
 
 /// A file of `backup.files`.

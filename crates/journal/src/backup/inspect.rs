@@ -81,17 +81,62 @@ impl Repository {
     /// # Errors
     /// As [`Repository::list`].
     pub async fn verify(&self, since: Option<Timestamp>) -> Result<Report> {
+        // A name has whole seconds.
+        let parts = self.parts().await?;
+        let starts = parts.keys().filter_map(|name| snapshot_of(name));
+        let first = starts
+            .filter(|(_, time)| Some(time.as_second()) < since.map(Timestamp::as_second))
+            .max_by_key(|(number, time)| (*time, *number))
+            .map_or(1, |(number, _)| number);
+
+        let horizon = self
+            .horizon()
+            .await?
+            .filter(|horizon| horizon.number > first);
+        let (mut report, newest) = self
+            .verify_state(horizon.map_or(first, |horizon| horizon.number))
+            .await?;
+        if let Some(horizon) = horizon
+            && self
+                .log_until("", horizon.number)
+                .try_next()
+                .await?
+                .is_some()
+        {
+            report.warnings.push(format!(
+                "a prune up to {} has not finished; what it has left is not checked",
+                horizon.time
+            ));
+        }
+
+        for (name, kind) in newest.iter().flat_map(|newest| &newest.origin.members) {
+            let member = self.member(name, *kind)?;
+            let found = match kind {
+                _ if !member.store.exists().await? => Report {
+                    damage: vec!["it is missing".to_owned()],
+                    ..Report::default()
+                },
+                MemberKind::Events => member.verify_events().await?,
+                MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
+            };
+
+            let named = |what| format!("members/{name}: {what}");
+            report.damage.extend(found.damage.into_iter().map(named));
+            report
+                .warnings
+                .extend(found.warnings.into_iter().map(named));
+            report.members.insert(name.clone(), found.entries);
+        }
+        Ok(report)
+    }
+
+    /// Checks the entries and snapshots from the number `first` on. Also returns the newest entry with a snapshot.
+    pub(super) async fn verify_state(&self, first: u64) -> Result<(Report, Option<Entry>)> {
         let mut search = Search::new(self, Window::default()).await?;
         let mut report = Report {
             decrypted: self.keys.can_read(),
             ..Report::default()
         };
-        // A name has whole seconds.
-        let starts = search.parts.keys().filter_map(|name| snapshot_of(name));
-        let first = starts
-            .filter(|(_, time)| Some(time.as_second()) < since.map(Timestamp::as_second))
-            .max_by_key(|(number, time)| (*time, *number))
-            .map_or(1, |(number, _)| number);
         let snapshots = self
             .verify_log(&search.id, &before(first), &mut report)
             .await?;
@@ -145,25 +190,7 @@ impl Repository {
                 .then(|| "no snapshot of the newest timeline can be restored".to_owned()),
         );
 
-        for (name, kind) in newest.iter().flat_map(|newest| &newest.origin.members) {
-            let member = self.member(name, *kind)?;
-            let found = match kind {
-                _ if !member.store.exists().await? => Report {
-                    damage: vec!["it is missing".to_owned()],
-                    ..Report::default()
-                },
-                MemberKind::Events => member.verify_events().await?,
-                MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
-            };
-
-            let named = |what| format!("members/{name}: {what}");
-            report.damage.extend(found.damage.into_iter().map(named));
-            report
-                .warnings
-                .extend(found.warnings.into_iter().map(named));
-            report.members.insert(name.clone(), found.entries);
-        }
-        Ok(report)
+        Ok((report, newest))
     }
 
     /// Checks the chain after the name `after`, and returns the snapshots that begin within it.

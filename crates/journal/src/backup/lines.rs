@@ -16,18 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use super::format::SavedFile;
+use crate::items::Items;
 use crate::records::reached;
-
-/// What a backup must know about the items of a cluster.
-#[derive(Clone)]
-pub struct Items {
-    /// Reads the source's bodies.
-    pub codec: Arc<dyn Codec>,
-    /// Finds the cluster's identity.
-    pub converter: Arc<dyn Converter>,
-    /// Says which keys are heartbeats, if their items expire. A backup leaves these out.
-    pub is_heartbeat: fn(&[u8]) -> bool,
-}
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -236,19 +226,13 @@ impl Encoder {
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
     pub(super) fn row(&mut self, row: Row<'_>, partition: Option<&PartitionId>) -> bool {
         let (mut value, mut expires) = (None, None);
-        if let (
-            Some(Items {
-                codec,
-                is_heartbeat,
-                ..
-            }),
-            Op::Put | Op::Patch,
-        ) = (&self.items, row.op)
-        {
+        if let (Some(items), Op::Put | Op::Patch) = (&self.items, row.op) {
+            if items.is_heartbeat(row) {
+                return false;
+            }
+
+            let codec = &items.codec;
             if matches!(codec.expires(row), Ok(Some(true))) {
-                if is_heartbeat(row.key) {
-                    return false;
-                }
                 expires = codec
                     .item(row)
                     .ok()

@@ -5,6 +5,7 @@
 //! snapshots/000000000040-20260401T060008Z-5f3a9c01/000000.jsonl.zst.age    a part of a snapshot
 //! members/audit/, members/recordings/                                the rest of the cluster: `events`, `objects`
 //! branch-0c1f77aa/, named by branches/0c1f77aa                       the backup of a copy of the cluster
+//! horizons/000000000040-20260401T070000Z                             where `prune` has cut
 //! ```
 //!
 //! The *entries* form one chain: each names the hash of the one before, and a writer gets a number only by creating its
@@ -23,6 +24,7 @@ mod inspect;
 mod lines;
 mod objects;
 mod plan;
+mod prune;
 mod repository;
 mod seal;
 mod ship;
@@ -32,9 +34,9 @@ pub use self::events::{EventReader, EventShipper};
 pub use self::fetch::Download;
 pub use self::format::{BrakeState, Census, Entry, MemberKind, Origin, SavedFile, SnapshotInfo};
 pub use self::inspect::{Listed, Report};
-pub use self::lines::Items;
 pub use self::objects::ObjectShipper;
 pub use self::plan::Window;
+pub use self::prune::Pruned;
 pub use self::repository::Repository;
 pub use self::seal::Keyring;
 pub use self::ship::{Round, Shipped, Shipper};

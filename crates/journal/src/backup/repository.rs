@@ -11,6 +11,7 @@ use driftless_objects::settings::{Location, Settings};
 use driftless_objects::store::{Attributes, Object, Objects, Obstacle, find};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use jiff::Timestamp;
 
 use super::format::{
     BRANCHES, Entry, LOG, Manifest, MemberKind, SNAPSHOTS, SnapshotInfo, entry_name, entry_number,
@@ -19,7 +20,7 @@ use super::format::{
 use super::seal::{HEADER_BYTES, Keyring, hash};
 use crate::relay::blocking;
 
-/// LIMIT: headers that are read at a time. At 100 ms, the 8 640 entries of a day take half a minute.
+/// LIMIT: headers that are read at a time.
 pub(super) const HEADERS: usize = 32;
 /// LIMIT: whole objects that are read or written at a time.
 pub(super) const OBJECTS: usize = 3;
@@ -294,8 +295,24 @@ impl Repository {
 
     /// Returns the last `count` undamaged entries with their hashes, the newest first.
     pub(super) async fn recent(&self, parts: &Parts, count: usize) -> Result<Vec<(Entry, String)>> {
-        let (mut found, Some(id)) = (Vec::new(), self.id(parts).await?) else {
-            return Ok(Vec::new());
+        let mut found = Vec::new();
+        self.walk_back(parts, count, |entry, hash| {
+            found.push((entry, hash));
+            found.len() < count
+        })
+        .await?;
+        Ok(found)
+    }
+
+    /// Visits the undamaged entries with their hashes, the newest first, while `visit` returns true. Reads `count` at a time.
+    pub(super) async fn walk_back(
+        &self,
+        parts: &Parts,
+        count: usize,
+        mut visit: impl FnMut(Entry, String) -> bool,
+    ) -> Result<()> {
+        let Some(id) = self.id(parts).await? else {
+            return Ok(());
         };
         let mut end = u64::MAX;
         for start in starts(parts).into_iter().rev() {
@@ -309,15 +326,14 @@ impl Repository {
                 .flat_map(|some| self.entries(Some(&id), stream::iter(some).map(Ok).boxed()))
                 .boxed();
             while let Some(logged) = entries.try_next().await? {
-                if let Logged::Entry(entry, _, Some(hash)) = logged {
-                    found.push((*entry, hash));
-                }
-                if found.len() == count {
-                    return Ok(found);
+                if let Logged::Entry(entry, _, Some(hash)) = logged
+                    && !visit(*entry, hash)
+                {
+                    return Ok(());
                 }
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Lists the log like [`Repository::log`], and stops before the number `end`.
@@ -368,6 +384,49 @@ impl Repository {
                 u64::from(entry_number(&object.name) == Some(next) && object.obstacle.is_none());
         }
         Ok(next > last)
+    }
+
+    /// Returns a time from which on the bucket lists all objects of a series, which has begun at `earliest`.
+    pub(super) async fn unbroken_since(
+        &self,
+        earliest: Timestamp,
+        newest: &SnapshotInfo,
+    ) -> Result<Timestamp> {
+        /// LIMIT: entries that are listed: those of a busy week. `verify` reads all.
+        const SURVEYED: u64 = 60_000;
+
+        let mut snapshots = self.parts().await?;
+        snapshots.retain(|_, parts| parts.iter().all(|part| part.obstacle.is_none()));
+        let snapshots: Vec<_> = snapshots
+            .keys()
+            .filter_map(|name| snapshot_of(name))
+            .collect();
+        let base = snapshots.iter().rposition(|(_, time)| *time <= earliest);
+        let mut snapshots = snapshots.into_iter().skip(base.unwrap_or(0)).peekable();
+
+        let end = newest.start.number;
+        let mut next = snapshots
+            .peek()
+            .map_or(end, |(number, _)| *number)
+            .max(end.saturating_sub(SURVEYED));
+        let mut after_hole = 0;
+        let after = before(next);
+        let mut listing = self.log_until(&after, end + 1);
+        while let Some(object) = listing.try_next().await? {
+            if let Some(number) = entry_number(&object.name).filter(|_| object.obstacle.is_none()) {
+                if number != next {
+                    after_hole = number;
+                }
+                next = number + 1;
+            }
+        }
+
+        // A name has whole seconds.
+        Ok(match snapshots.find(|(number, _)| *number >= after_hole) {
+            Some((_, time)) if time <= earliest && after_hole == 0 => earliest,
+            Some((_, time)) => time.checked_add(Duration::from_secs(1)).unwrap_or(time),
+            None => newest.time,
+        })
     }
 
     /// Returns the newest entry that has a snapshot; `None` if there is none.

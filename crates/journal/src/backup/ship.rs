@@ -22,6 +22,13 @@ const IDLE_ROUNDS: u32 = 3;
 /// LIMIT: rounds after which the writer checks that the bucket still has what a restore needs: a minute.
 const CHECK_ROUNDS: u32 = 6;
 
+/// LIMIT: rounds after which it also looks for holes before the newest snapshot: an hour.
+const SURVEY_ROUNDS: u32 = 360;
+/// LIMIT: entries after which a series gets a roll-up: two busy hours. From 100 ms away, a restore reads them in 3 s.
+const ROLL_UP_ENTRIES: u64 = 720;
+/// LIMIT: a large snapshot is shipped again only after one entry for so many of its bytes.
+const ROLL_UP_BYTES: u64 = 16 << 10;
+
 /// What one round ships.
 pub struct Round<'a> {
     /// The last frame that the brake has judged. By default, the journal's last one.
@@ -180,6 +187,17 @@ impl Shipper {
                 self.begins_anew = false;
             }
             if is_last {
+                if entry.snapshot.is_some()
+                    && needs_snapshot(entry)
+                    && resume.start.is_none()
+                    && !resume.is_refused
+                {
+                    self.relay.request_roll_up();
+                }
+                if rounds.is_multiple_of(CHECK_ROUNDS) {
+                    Box::pin(self.update_earliest(entry, *rounds)).await?;
+                }
+
                 *rounds += 1;
                 let session = self.session.insert(session);
                 return if session.resume.is_refused {
@@ -190,6 +208,28 @@ impl Shipper {
                 };
             }
         }
+    }
+
+    /// Moves the beginning of the series past what was pruned, has expired or is missing.
+    async fn update_earliest(&mut self, entry: &mut Entry, rounds: u32) -> Result<()> {
+        let newest = entry.snapshot.as_ref();
+        let Some((earliest, newest)) = entry
+            .earliest
+            .zip(newest)
+            .filter(|(earliest, newest)| *earliest < newest.time)
+        else {
+            return Ok(());
+        };
+
+        let repository = &self.uploader.repository;
+        let mut since = repository.horizon().await?.map(|horizon| horizon.time);
+        if rounds.is_multiple_of(SURVEY_ROUNDS) {
+            since = since.max(Some(repository.unbroken_since(earliest, newest).await?));
+        }
+        entry.earliest = since
+            .map(|since| since.clamp(earliest, newest.time))
+            .or(entry.earliest);
+        Ok(())
     }
 
     /// Makes the next round ship a snapshot and all changes since, because the earlier objects may be damaged.
@@ -328,6 +368,13 @@ impl Shipper {
     }
 }
 
+/// Whether a restore would read too many entries to get to `entry`.
+fn needs_snapshot(entry: &Entry) -> bool {
+    entry.snapshot.as_ref().is_none_or(|snapshot| {
+        entry.index - snapshot.start.index >= ROLL_UP_ENTRIES.max(snapshot.bytes / ROLL_UP_BYTES)
+    })
+}
+
 impl Resume {
     /// Returns a reader of the next frame, if this is the journal that was shipped. Blocks on the disk.
     pub(super) fn reader(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Option<Reader> {
@@ -370,6 +417,10 @@ impl ShipSession {
                             index: entry.index,
                             offset: encoder.restart(),
                         });
+                    }
+                    // Most roll-ups sum up heartbeats, which a backup does not have.
+                    Fetched::Note(Note::RolledUp { .. }) if !needs_snapshot(entry) => {
+                        resume.start = None
                     }
                     Fetched::Note(Note::Ended { whole, .. }) => {
                         snapshot = reader

@@ -19,9 +19,10 @@ use super::format::{
     BRANCHES, BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name,
     part_name, snapshot_name,
 };
-use super::lines::{Encoder, Items};
+use super::lines::Encoder;
 use super::repository::{Logged, OBJECTS, RECENT, Repository};
 use super::seal::hash;
+use crate::items::Items;
 use crate::relay::blocking;
 
 /// Why a source at an address that the backup has not recorded may be production all the same.

@@ -10,8 +10,10 @@ use driftless_core::error::Result;
 use driftless_core::model::{Batch, Micros, PartitionId};
 use driftless_core::timing::went_back;
 
+use crate::index::SegmentIndex;
 use crate::reader::{Fetched, Reader};
 use crate::records::Note;
+use crate::seek::state_at_segment;
 use crate::segment::{Found, Segment, head_of, segments};
 use crate::{Disk, Keys};
 
@@ -52,7 +54,7 @@ pub(super) fn place(
         .iter()
         .find_map(|first| reader(*first).initial_state().ok()?)
         .map_or(0, |state| state.latest);
-    if is_in_order(&**disk, &all, latest).unwrap_or(false) {
+    if is_in_order(disk, keys, &all).unwrap_or(false) {
         return Ok(Placement::Unaffected);
     }
     let mut timeline = Timeline {
@@ -77,16 +79,27 @@ pub(super) fn place(
     Ok(timeline.judge())
 }
 
-/// Returns whether the heads of segments and frames rule out a step. That saves reading the whole journal.
-fn is_in_order(disk: &dyn Disk, all: &[u64], mut latest: Micros) -> Result<bool> {
-    for first in all {
-        let Some(mut segment) = Segment::open(disk, *first, None)? else {
+/// Returns whether the indexes, or else the heads of frames, rule out a step. That saves reading the whole journal.
+fn is_in_order(disk: &Arc<dyn Disk>, keys: &Keys, all: &[u64]) -> Result<bool> {
+    for (place, first) in all.iter().enumerate() {
+        match all
+            .get(place + 1)
+            .and_then(|next| SegmentIndex::before(&**disk, keys, *next))
+        {
+            Some(index) if index.has_clock_step => return Ok(false),
+            Some(_) => continue,
+            None => {}
+        }
+
+        let state = state_at_segment(disk, keys, *first)?;
+        let Some((mut segment, state)) = Segment::open(&**disk, *first, None)?.zip(state) else {
             continue;
         };
+        let mut latest = state.latest;
         if went_back(latest, segment.head().made) {
             return Ok(false);
         }
-        while let Found::Frame(frame) = segment.skim(disk)? {
+        while let Found::Frame(frame) = segment.skim(&**disk)? {
             latest = latest.max(frame.latest);
             if frame.earliest != 0 && went_back(latest, frame.earliest) {
                 return Ok(false);

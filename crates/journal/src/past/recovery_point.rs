@@ -15,7 +15,7 @@ use super::clock_steps::{Crossing, Placement, place};
 use super::{instant, part};
 use crate::reader::{Fetched, Reader};
 use crate::records::{JournalState, Note};
-use crate::seek::continued_at;
+use crate::seek::{continued_at, segments_until};
 use crate::segment::{head_of, segments};
 use crate::{Disk, Keys};
 
@@ -93,7 +93,7 @@ pub fn find_point(
                     return Err(uncertain(*time, crossings.iter().flat_map(resolve)));
                 }
             }
-            let all = segments(&**disk)?;
+            let all = segments_until(disk, keys, *time)?;
             for (index, first) in all.iter().enumerate().rev() {
                 let Some(state) = at_segment(*first).initial_state()? else {
                     continue;

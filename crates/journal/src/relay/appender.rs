@@ -54,6 +54,8 @@ pub(super) type Answer = oneshot::Sender<Result<u64>>;
 pub(super) enum Step {
     /// The snapshot begins at this head of the source, and will take about this many bytes.
     Begin(Checkpoint, u64),
+    /// A roll-up of about this many bytes begins. The source was last scanned at this time.
+    BeginRollUp(u64, Micros),
     /// The tables of the snapshot that has just begun.
     Cover(Coverage),
     /// A page of the snapshot with this number.
@@ -400,7 +402,17 @@ impl Appender {
             Step::Begin(head, bytes) => {
                 (self.snapshot_bytes, self.unchecked_bytes) = (0, 0);
                 self.require_room(*bytes)?;
+                self.hub.reset_changes();
                 self.writer.begin_snapshot(head, now)
+            }
+            &Step::BeginRollUp(bytes, scanned_at) => {
+                // A reader finds a frame by reading its segment from the beginning.
+                self.writer.front().roll()?;
+                let snapshot = self.try_step(&Step::Begin(self.writer.reached(), bytes))?;
+                self.writer
+                    .front()
+                    .note(&Note::RolledUp { scanned_at }, now)?;
+                Ok(snapshot)
             }
             Step::Cover(coverage) => self
                 .writer

@@ -69,6 +69,9 @@ pub(super) struct HubState {
     stopped: bool,
     /// The newest complete snapshot in the journal with no gap after it.
     snapshot: Option<Snapshot>,
+    /// How many changes this capture has read since that snapshot began.
+    changes: u64,
+    is_roll_up_requested: bool,
 }
 
 impl HubState {
@@ -122,6 +125,8 @@ impl Hub {
             paused,
             stopped,
             snapshot,
+            changes: 0,
+            is_roll_up_requested: false,
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -142,7 +147,11 @@ impl Hub {
 
     /// Adds a batch to the ring, and returns the batch's number.
     pub(super) fn push(&self, batch: Arc<Batch>) -> u64 {
-        let number = self.lock().ring.push(batch);
+        let mut state = self.lock();
+        state.changes += batch.len() as u64;
+        let number = state.ring.push(batch);
+        drop(state);
+
         self.notify();
         number
     }
@@ -367,9 +376,33 @@ impl Hub {
         self.lock().snapshot
     }
 
+    pub(super) fn request_roll_up(&self) {
+        self.lock().is_roll_up_requested = true;
+    }
+
+    /// Returns the newest snapshot, if `enough` changes follow it or a roll-up was requested.
+    pub(super) fn outgrown_snapshot(&self, enough: u64) -> Option<Snapshot> {
+        let state = self.lock();
+        // Of an earlier process, only the frames are known.
+        state.snapshot.filter(|snapshot| {
+            state.is_roll_up_requested
+                || state
+                    .changes
+                    .max(state.sequence.saturating_sub(snapshot.ended))
+                    >= enough
+        })
+    }
+
+    /// Notes that a snapshot begins.
+    pub(super) fn reset_changes(&self) {
+        self.lock().changes = 0;
+    }
+
     /// Replaces the snapshot that [`Hub::snapshot`] returns.
     pub(super) fn set_snapshot(&self, snapshot: Option<Snapshot>) {
-        self.lock().snapshot = snapshot;
+        let mut state = self.lock();
+        state.snapshot = snapshot;
+        state.is_roll_up_requested = false;
     }
 
     /// Ends the capture with `error`. Only the first error counts.

@@ -37,6 +37,7 @@ mod observer;
 mod releases;
 mod restart;
 mod ring;
+mod roll_up;
 #[cfg(test)]
 mod room_tests;
 mod snapshot;
@@ -69,7 +70,7 @@ pub use self::observer::{CapturePause, Observation, ObservationLog};
 pub use self::releases::Ack;
 use self::releases::Releases;
 pub use self::snapshot::Snapshots;
-use self::snapshot::Snapshotter;
+use self::snapshot::{RollUps, Snapshotter};
 use crate::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
 
 /// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
@@ -239,6 +240,13 @@ impl Relay {
             observer.note_reached(asked);
         }
         Ok(())
+    }
+
+    /// Asks for a roll-up, however few the changes are.
+    pub(crate) fn request_roll_up(&self) {
+        if let Some(hub) = &*self.last_hub() {
+            hub.request_roll_up();
+        }
     }
 
     /// Returns the journal and its keys, once this process writes it.
@@ -431,6 +439,9 @@ impl Relay {
             keys: self.settings.keys.clone(),
             every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
             tables_every: self.settings.periods.tables,
+            roll_ups: (self.settings.options)()
+                .items
+                .map(|items| RollUps::new(items.codec, &self.settings)),
             hub: Arc::clone(hub),
             requests: requests.clone(),
             left_out: Arc::clone(&self.left_out),

@@ -17,17 +17,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, Steps, Table};
+use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, Steps, Table};
 use driftless_core::pool::Pool;
 use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::went_back;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
+use super::RelaySettings;
 use super::appender::{Request, Step};
 use super::hub::Hub;
 use super::left_out::LeftOut;
+use super::roll_up::{self, RollUp};
+use crate::Snapshot;
+use crate::records::SNAPSHOTS_MAX;
 use crate::{Coverage, Disk, Fetched, Keys, Reader, TableDifferences, snapshots};
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
@@ -43,6 +48,11 @@ const ATTEMPTS: u32 = 5;
 /// LIMIT: longest pause between two checks whether a snapshot is due. It is short because the system clock may jump.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
+/// LIMIT: a roll-up is due after this many changes, and after twice as many as the last snapshot has rows.
+const ROLL_UP_CHANGES: u64 = 20_000;
+/// LIMIT: roll-ups that may come sooner than their pace allows.
+const ROLL_UP_BURST: Micros = 100;
+
 /// Settings of the journal's snapshots.
 pub struct Snapshots {
     /// The source's store, from which a snapshot reads the rows.
@@ -53,6 +63,24 @@ pub struct Snapshots {
     pub is_vital: Option<fn(&[u8]) -> bool>,
 }
 
+/// Settings of a cluster's roll-ups.
+pub(super) struct RollUps {
+    codec: Arc<dyn Codec>,
+    look_every: Duration,
+    /// The least average time between two. At that pace, the journal remembers all that it retains.
+    pace: Micros,
+}
+
+impl RollUps {
+    pub(super) fn new(codec: Arc<dyn Codec>, settings: &RelaySettings) -> Self {
+        Self {
+            codec,
+            look_every: settings.periods.backup,
+            pace: settings.retention.age / (SNAPSHOTS_MAX as Micros - 3 * ROLL_UP_BURST),
+        }
+    }
+}
+
 /// Takes snapshots while a capture runs.
 pub(super) struct Snapshotter {
     pub(super) name: String,
@@ -61,6 +89,7 @@ pub(super) struct Snapshotter {
     pub(super) every: Micros,
     /// How often the tables are compared with those of the newest snapshot.
     pub(super) tables_every: Duration,
+    pub(super) roll_ups: Option<RollUps>,
     pub(super) is_vital: Option<fn(&[u8]) -> bool>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) keys: Keys,
@@ -76,6 +105,15 @@ struct Taken {
     rows: u64,
     bytes: u64,
     has_vital: bool,
+}
+
+impl Taken {
+    fn add(&mut self, page: &Batch, is_vital: Option<fn(&[u8]) -> bool>) {
+        self.rows += page.len() as u64;
+        self.bytes += page.bytes() as u64;
+        self.has_vital = self.has_vital
+            || is_vital.is_some_and(|is_vital| page.rows().any(|row| is_vital(row.key)));
+    }
 }
 
 /// The result of reading the pages of a snapshot.
@@ -120,23 +158,61 @@ impl Snapshotter {
                 Look::Never
             },
         );
+        let mut rows = 0;
+        let mut scanned_at = self.scanned_at().await;
+        let mut next_roll_up = 0;
         loop {
             // The store shows tables whose changes the journal is about to get again.
             if !self.left_out.due(&*self.source).is_empty() {
                 tokio::time::sleep(PAUSE.0).await;
                 continue;
             }
-            let due = self.due();
-            if !due.is_zero()
-                && !self
-                    .wait_for_migration(due.min(LOOK_EVERY), &mut look)
-                    .await
-            {
-                continue;
-            }
+
+            let due = self.due(scanned_at);
             let mut taken = Taken::default();
-            match self.attempt(&mut taken, needs).await {
-                Ok(()) => (failures, needs) = (0, taken.bytes),
+            let attempt = match &self.roll_ups {
+                _ if due.is_zero() => self.attempt(&mut taken, needs).await,
+                Some(RollUps {
+                    codec,
+                    look_every,
+                    pace,
+                }) => {
+                    tokio::time::sleep(due.min(*look_every)).await;
+                    let now = (self.now)();
+                    next_roll_up = next_roll_up.clamp(now - ROLL_UP_BURST * pace, now + pace);
+                    let outgrown = self.hub.outgrown_snapshot(ROLL_UP_CHANGES.max(2 * rows));
+                    let Some((base, scanned_at)) =
+                        outgrown.zip(scanned_at).filter(|_| next_roll_up <= now)
+                    else {
+                        continue;
+                    };
+
+                    next_roll_up += pace;
+                    let begin = Step::BeginRollUp(needs, scanned_at);
+                    match self.roll_up(begin, base, codec, &mut taken).await {
+                        Err(error) => {
+                            tracing::info!(source = self.name, %error, "scanning the source instead");
+                            self.attempt(&mut taken, needs).await
+                        }
+                        done => done,
+                    }
+                }
+                None if self
+                    .wait_for_migration(due.min(LOOK_EVERY), &mut look)
+                    .await =>
+                {
+                    self.attempt(&mut taken, needs).await
+                }
+                None => continue,
+            };
+
+            match attempt {
+                Ok(()) => {
+                    failures = 0;
+                    needs = taken.bytes;
+                    rows = taken.rows;
+                    scanned_at = self.scanned_at().await;
+                }
                 Err(error) => {
                     needs = needs.max(taken.bytes);
                     let pause = (PAUSE.0 * 2_u32.saturating_pow(failures)).min(PAUSE.1);
@@ -227,21 +303,87 @@ impl Snapshotter {
         }
     }
 
-    /// Returns the time until the next snapshot is due.
-    fn due(&self) -> Duration {
+    /// Returns when the source was last scanned for the newest snapshot, if there is one.
+    async fn scanned_at(&self) -> Option<Micros> {
+        let newest = self.hub.snapshot()?;
+        if self.roll_ups.is_none() {
+            return Some(newest.ended_at);
+        }
+
+        let disk = Arc::clone(&self.disk);
+        let keys = self.keys.clone();
+        super::blocking("read the newest snapshot", move || {
+            roll_up::scanned_at(disk, keys, newest)
+        })
+        .await
+        .ok()
+    }
+
+    /// Returns the time until the next scan is due.
+    fn due(&self, scanned_at: Option<Micros>) -> Duration {
         let now = (self.now)();
         // The age of a snapshot from the future is unknown.
-        let newest = self
-            .hub
-            .snapshot()
-            .filter(|newest| !went_back(newest.ended_at, now));
-        let left = newest.map_or(0, |newest| {
-            newest
-                .ended_at
-                .saturating_add(self.every)
-                .saturating_sub(now)
-        });
+        let scanned_at =
+            scanned_at.filter(|at| self.hub.snapshot().is_some() && !went_back(*at, now));
+        let left = scanned_at.map_or(0, |at| at.saturating_add(self.every).saturating_sub(now));
         Duration::from_micros(left.max(0).unsigned_abs())
+    }
+
+    /// Writes a roll-up of `base`. If it fails, the next snapshot gives it up.
+    async fn roll_up(
+        &self,
+        begin: Step,
+        base: Snapshot,
+        codec: &Arc<dyn Codec>,
+        taken: &mut Taken,
+    ) -> Result<()> {
+        let id = self.write_step(begin).await?;
+        let roll_up = RollUp {
+            disk: Arc::clone(&self.disk),
+            keys: self.keys.clone(),
+            codec: Arc::clone(codec),
+            base,
+            id,
+        };
+
+        let (sender, mut pages) = mpsc::channel(1);
+        let reading = super::blocking("roll up the journal", move || {
+            roll_up.pages(|page| {
+                sender
+                    .blocking_send(page)
+                    .map_err(|_| Error::transient("the roll-up was given up"))
+            })
+        });
+        let writing = async {
+            while let Some(page) = pages.recv().await {
+                taken.add(&page, self.is_vital);
+                self.write_step(Step::Page(id, page)).await?;
+                driftless_core::failpoint::reach("journal-snapshot-page");
+            }
+            Ok(())
+        };
+        tokio::try_join!(reading, writing)?;
+        self.refuse_wiped(taken).await?;
+
+        // The pages may have the first part of a transaction.
+        let head = self.source.head().await?;
+        self.hub.reach(&head).await?;
+        self.write_step(Step::End(id, head, true)).await?;
+        tracing::info!(
+            source = self.name,
+            rows = taken.rows,
+            "rolled up the journal"
+        );
+        Ok(())
+    }
+
+    async fn refuse_wiped(&self, taken: &Taken) -> Result<()> {
+        if taken.has_vital || !self.newest_has_vital().await.unwrap_or(false) {
+            return Ok(());
+        }
+        Err(Error::config(
+            "cannot take a snapshot: the source has lost its authorities; the journal keeps the last snapshot with them",
+        ))
     }
 
     async fn attempt(&self, taken: &mut Taken, needs: u64) -> Result<()> {
@@ -317,12 +459,7 @@ impl Snapshotter {
             .await?;
         // End the view as soon as possible: until then, the server cannot clean up old rows.
         drop(frozen);
-        if !taken.has_vital && self.newest_has_vital().await.unwrap_or(false) {
-            return Err(Error::config(
-                "cannot take a snapshot: the source has lost its authorities; the journal keeps the last snapshot with \
-                 them",
-            ));
-        }
+        self.refuse_wiped(taken).await?;
         if self.store.tables().await? != tables {
             return Ok(Outcome::Invalid("tables changed while driftless read them"));
         }
@@ -381,12 +518,7 @@ impl Snapshotter {
                 batch.table(&range.table);
                 after = batch.upto().clone();
                 if !range.table.is_pseudo() {
-                    taken.rows += batch.len() as u64;
-                    taken.bytes += batch.bytes() as u64;
-                    taken.has_vital = taken.has_vital
-                        || self
-                            .is_vital
-                            .is_some_and(|is_vital| batch.rows().any(|row| is_vital(row.key)));
+                    taken.add(&batch, self.is_vital);
                 }
                 self.write_step(Step::Page(snapshot, batch)).await?;
                 driftless_core::failpoint::reach("journal-snapshot-page");

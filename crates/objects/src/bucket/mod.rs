@@ -506,10 +506,30 @@ impl Objects for Bucket {
         matches!(self.settings.location, Location::S3(_))
     }
 
-    fn remove_damaged<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
-        Box::pin(self.send("remove", name, |clients, path| async move {
-            clients.client.delete(&path).await
-        }))
+    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()> {
+        Box::pin(async move {
+            let Some(version) = &object.version else {
+                return self
+                    .send("remove", &object.name, |clients, path| async move {
+                        clients.client.delete(&path).await
+                    })
+                    .await;
+            };
+
+            let attempt = format!("remove {}/{}", self.settings, object.name);
+            let request = Request {
+                method: Method::DELETE,
+                key: &self.key(&object.name),
+                query: &[("versionId", Some(version))],
+                ..Request::default()
+            };
+            self.clients()
+                .await?
+                .requests
+                .send(&attempt, request)
+                .await
+                .map(drop)
+        })
     }
 
     fn exists(&self) -> Fut<'_, bool> {

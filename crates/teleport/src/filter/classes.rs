@@ -173,6 +173,11 @@ pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
         .map(|(prefix, _)| prefix)
 }
 
+/// Returns whether nodes or servers announce themselves under a key.
+pub fn is_presence(key: &[u8]) -> bool {
+    of(key).is_some_and(|known| known.class == Class::Presence)
+}
+
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
 pub fn is_authority(key: &[u8]) -> bool {
     of(key).is_some_and(|known| known.class == Class::Authorities)

@@ -1,0 +1,188 @@
+//! Computes a snapshot from the one before it and the changes since: a *roll-up*, like a compaction in Litestream.
+//!
+//! Roll-ups bound what a restore replays, and cost the source nothing. The journal is read twice: to find the last
+//! change of each key, and to pass on the rows that no change has replaced. Blocks on the disk.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use driftless_core::convert::Codec;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Micros, Op, Position, Row};
+
+use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot};
+
+/// LIMIT: bytes of a page. It leaves room in its frame, which is therefore compressed.
+const PAGE_BYTES: usize = 128 << 10;
+/// LIMIT: bytes for the changed keys and the patched bodies. For more, the source is scanned.
+const ROOM: usize = 32 << 20;
+/// LIMIT: about what a key costs beside its own bytes.
+const OVERHEAD: usize = 128;
+
+pub(super) struct RollUp {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) keys: Keys,
+    pub(super) codec: Arc<dyn Codec>,
+    pub(super) base: Snapshot,
+    /// The number of the new snapshot, which has begun.
+    pub(super) id: u64,
+}
+
+/// The last change of a key.
+struct LastChange {
+    /// Counts the changes since the base began.
+    number: u64,
+    op: Op,
+    /// For a patch: the whole body so far.
+    body: Option<Vec<u8>>,
+}
+
+impl RollUp {
+    /// Passes the pages to `write`. A cluster has one table, so a key names an item.
+    ///
+    /// # Errors
+    /// Those of `write` and of the journal. Config, if only a scan can tell the state.
+    pub(super) fn pages(&self, mut write: impl FnMut(Batch) -> Result<()>) -> Result<()> {
+        let mut used = 0;
+        let mut changed = self.last_changes(&mut used)?;
+
+        let mut page = Batch::unpooled();
+        let mut close = |mut page: Batch| {
+            page.resume_at(Position::End);
+            write(page)
+        };
+        let mut keep = |row: Row<'_>| {
+            page.push_row(Row {
+                op: Op::Put,
+                fresh: false,
+                at: 0,
+                ..row
+            });
+            if page.bytes() >= PAGE_BYTES {
+                close(std::mem::replace(&mut page, Batch::unpooled()))?;
+            }
+            Ok(())
+        };
+
+        self.read(|row, number| {
+            let Some(last) = changed.get_mut(row.key) else {
+                return keep(row);
+            };
+            let is_last = number == Some(last.number);
+            if last.op != Op::Patch {
+                return if is_last && last.op == Op::Put {
+                    keep(row)
+                } else {
+                    Ok(())
+                };
+            }
+
+            // A page may be older than a change before it.
+            if number.is_some() || last.body.is_none() {
+                let older = last.body.take();
+                used -= older.as_ref().map_or(0, Vec::len);
+                last.body = self.apply(older, row)?;
+                spend(&mut used, last.body.as_ref().map_or(0, Vec::len))?;
+            }
+            match &last.body {
+                Some(body) if is_last => keep(Row { body, ..row }),
+                _ => Ok(()),
+            }
+        })?;
+        close(page)
+    }
+
+    fn last_changes(&self, used: &mut usize) -> Result<HashMap<Vec<u8>, LastChange>> {
+        let mut changed = HashMap::new();
+        self.read(|row, number| {
+            let Some(number) = number else { return Ok(()) };
+            if row.op == Op::Clear || row.from.is_some() {
+                return Err(needs_scan(
+                    "the table was emptied, or a row has changed its key",
+                ));
+            }
+
+            let last = LastChange {
+                number,
+                op: row.op,
+                body: None,
+            };
+            match changed.insert(row.key.to_vec(), last) {
+                None => spend(used, row.key.len() + OVERHEAD),
+                Some(_) => Ok(()),
+            }
+        })?;
+        Ok(changed)
+    }
+
+    /// Returns the body that `row` makes of an `older` one.
+    fn apply(&self, older: Option<Vec<u8>>, row: Row<'_>) -> Result<Option<Vec<u8>>> {
+        let mut filled = Vec::new();
+        match (row.op, &older) {
+            (Op::Put, _) => Ok(Some(row.body.to_vec())),
+            (Op::Delete | Op::Clear, _) => Ok(None),
+            (Op::Patch, Some(body))
+                if self.codec.fill(
+                    Row {
+                        op: Op::Put,
+                        body,
+                        ..row
+                    },
+                    row,
+                    &mut filled,
+                )? =>
+            {
+                Ok(Some(filled))
+            }
+            (Op::Patch, _) => Err(needs_scan("an update lacks values that were not read yet")),
+        }
+    }
+
+    /// Visits the rows of the base, and with their numbers the changes until the new snapshot.
+    fn read(&self, mut visit: impl FnMut(Row<'_>, Option<u64>) -> Result<()>) -> Result<()> {
+        let mut reader =
+            Reader::at_sequence(Arc::clone(&self.disk), self.keys.clone(), self.base.began)?;
+        let mut changes = 0;
+        loop {
+            let mut batch = Batch::unpooled();
+            let is_change = match reader.next(&mut batch, PAGE_BYTES, u64::MAX)? {
+                Fetched::Run => true,
+                Fetched::Page(id) if id == self.base.id => false,
+                Fetched::Note(Note::Began { snapshot, .. }) if snapshot == self.id => return Ok(()),
+                Fetched::Note(Note::Gap { .. }) | Fetched::End | Fetched::Torn(_) => {
+                    return Err(needs_scan("changes are missing"));
+                }
+                Fetched::Page(_) | Fetched::Note(_) => continue,
+            };
+
+            for row in batch.rows().filter(|row| !row.table.is_pseudo()) {
+                changes += u64::from(is_change);
+                visit(row, is_change.then_some(changes))?;
+            }
+        }
+    }
+}
+
+/// Returns when the source was last scanned for `snapshot`, or for one that it rolls up.
+pub(super) fn scanned_at(disk: Arc<dyn Disk>, keys: Keys, snapshot: Snapshot) -> Result<Micros> {
+    let mut found = snapshot.ended_at;
+    Reader::at_sequence(disk, keys, snapshot.began)?.skip_until(snapshot.began, |fetched, _| {
+        if let Fetched::Note(Note::RolledUp { scanned_at }) = fetched {
+            found = *scanned_at;
+        }
+        false
+    })?;
+    Ok(found)
+}
+
+fn spend(used: &mut usize, bytes: usize) -> Result<()> {
+    *used += bytes;
+    if *used > ROOM {
+        return Err(needs_scan("too many items have changed"));
+    }
+    Ok(())
+}
+
+fn needs_scan(why: &str) -> Error {
+    Error::config(format!("cannot roll up the journal: {why}"))
+}
