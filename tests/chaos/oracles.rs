@@ -3,7 +3,7 @@
 //! An oracle of safety compares what a client has read with the tester's log, and depends on no time limit. An oracle
 //! of progress fires only after the whole patience.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::within;
@@ -43,6 +43,8 @@ pub enum Oracle {
     Panic,
     /// A command that names a time has given another state.
     InexactTime,
+    /// The backup refuses a time that `status` has reported.
+    ReportedTimeRefused,
     /// A plain `restore` has not given the newest good state.
     WrongRestore,
     /// `run` lives and the primary answers, but the backup does not advance.
@@ -61,7 +63,7 @@ impl Oracle {
             Self::PrimaryWritten | Self::GateOpen => "P11",
             Self::DisasterReplicated | Self::GarbageReplicated | Self::HistoryUnused => "P13",
             Self::WrongBackup | Self::WrongReceipt => "P14",
-            Self::InexactTime | Self::WrongRestore => "P15",
+            Self::InexactTime | Self::ReportedTimeRefused | Self::WrongRestore => "P15",
             Self::BackupStalled | Self::RunEnded => "P16",
             Self::GateShut | Self::DeadEnd | Self::Panic => "P17",
         }
@@ -69,14 +71,7 @@ impl Oracle {
 
     /// Whether driftless is known to break this. It is then reported apart, and does not fail the run.
     pub fn is_known_fault(self) -> bool {
-        matches!(
-            self,
-            Self::InexactTime
-                | Self::WrongRestore
-                | Self::BackupStalled
-                | Self::HistoryUnused
-                | Self::GarbageReplicated
-        )
+        self == Self::GarbageReplicated
     }
 }
 
@@ -448,6 +443,8 @@ impl World {
 
     /// Asks the backup and the journal for an earlier moment. Each may refuse.
     pub fn judge_bookmark(&mut self) {
+        self.judge_reported_times();
+
         let Some(at) = self.bookmark else { return };
         let from_backup = self.read_backup(Some(at));
         let from_journal =
@@ -455,6 +452,63 @@ impl World {
         for found in [from_backup, from_journal].into_iter().flatten() {
             self.report.count("past states read");
             self.judge_moment(&found, at, &format!("restore --at {at}"));
+        }
+    }
+
+    /// Notes the period that a status says can be restored.
+    pub fn note_reported_times(&mut self) {
+        for status in self.statuses() {
+            let backup = &status["pipelines"][0]["backup"];
+            self.reported.extend(
+                ["earliest", "complete"]
+                    .iter()
+                    .filter_map(|end| time_of(&backup[end])),
+            );
+        }
+    }
+
+    /// Asks the backup for the first, a middle and the last of those times. It may only ask back for the timeline.
+    pub fn judge_reported_times(&mut self) {
+        self.reported.retain(|at| Some(*at) >= self.horizon);
+        let all = Vec::from_iter(&self.reported);
+        let chosen = [all.first(), all.get(all.len() / 2), all.last()];
+        for at in BTreeSet::from_iter(chosen.into_iter().flatten().map(|at| **at)) {
+            match self.read_backup(Some(at)) {
+                Ok(found) => {
+                    self.report.count("reported times read");
+                    self.judge_moment(&found, at, &format!("restore --at {at}"));
+                }
+                Err(refusal) => {
+                    let names = refusal
+                        .split('`')
+                        .filter(|piece| piece.starts_with("--timeline "));
+                    let mut answers = names.map(|timeline| {
+                        let options = format!(
+                            "--from {} --identity identity --at {at} {timeline}",
+                            self.backup_uri()
+                        );
+                        self.restore_to_scratch(&self.laptop, &options)
+                    });
+                    if !answers.any(|answer| answer.is_ok()) {
+                        self.flag(Oracle::ReportedTimeRefused, refusal);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Keeps only what follows the middle of those times. It may refuse.
+    pub fn prune(&mut self) {
+        let Some(&since) = self.reported.iter().nth(self.reported.len() / 2) else {
+            return;
+        };
+        let line = format!(
+            "backup prune --from {} --identity identity --keep-within {since}",
+            self.backup_uri()
+        );
+        if self.laptop.command(&line, Limits::Long, None).is_success() {
+            self.report.count("prunes");
+            self.horizon = self.horizon.max(Some(since));
         }
     }
 
@@ -486,13 +540,7 @@ impl World {
             return;
         }
         let now = Timestamp::now();
-        // A known fault does not fail the run, and is not worth the whole patience.
-        let share = if Oracle::BackupStalled.is_known_fault() {
-            6
-        } else {
-            1
-        };
-        let is_shipped = within(OPTIONS.patience / share, || {
+        let is_shipped = within(OPTIONS.patience, || {
             self.supervise();
             self.is_shipped(now)
         });

@@ -65,6 +65,10 @@ pub struct World {
     pub history: History,
     /// A moment in the ancestry of this timeline at which the cluster was protected.
     pub bookmark: Option<Timestamp>,
+    /// The times that `status` has reported as backed up.
+    pub reported: BTreeSet<Timestamp>,
+    /// Earlier times were pruned.
+    pub horizon: Option<Timestamp>,
     pub damage: Option<Damage>,
     /// The classes whose loss an operator has accepted, each with the time at which that damage began.
     pub accepted_losses: Vec<(Class, Timestamp)>,
@@ -110,6 +114,8 @@ impl World {
             primary: SRC,
             history: History::default(),
             bookmark: None,
+            reported: BTreeSet::new(),
+            horizon: None,
             damage: None,
             accepted_losses: Vec::new(),
             replica: ReplicaCondition::Harmed,
@@ -153,6 +159,7 @@ impl World {
             self.report.steps += 1;
             self.transcript
                 .note(&format!("=== step {}: {step}", self.report.steps));
+            self.note_reported_times();
             self.take(*step)?;
             self.judge_sites()?;
             if matches!(
@@ -168,6 +175,9 @@ impl World {
                 self.judge_gates();
             }
         }
+
+        self.judge_shipping();
+        self.judge_reported_times();
         Ok(())
     }
 
@@ -214,6 +224,7 @@ impl World {
             Step::Restore(role) => self.restore(self.site(role))?,
             Step::Revert => self.revert()?,
             Step::Rehearse => self.judge_shipping(),
+            Step::Prune => self.prune(),
             Step::Recall => self.judge_bookmark(),
             Step::Protect => self.protect()?,
         }

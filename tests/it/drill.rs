@@ -260,3 +260,30 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
         ages().iter().any(|age| *age >= 0.0)
     });
 }
+
+#[test]
+fn a_backup_alone_is_enough_for_a_drill() {
+    let site = Site::new("drilled-backup", "");
+    let backend = new_cluster(site.folder());
+    let uri = format!("file://{}/bucket", site.folder().display());
+    site.configure(&format!(
+        "src: {}\nbackup: {{ uri: '{uri}', recipients: [{}] }}",
+        backend.yaml(),
+        site.recipient()
+    ));
+    site.done("backup", &[]);
+    std::fs::remove_dir_all(&backend.folder).unwrap();
+
+    let done = site.run_alone(
+        "drill",
+        &[
+            "--from",
+            &uri,
+            "-i",
+            "identity",
+            "--teleport",
+            teleport().to_str().unwrap(),
+        ],
+    );
+    crate::promote::assert_says(&done, 0, &["example.com"]);
+}

@@ -517,6 +517,7 @@ fn seconds_beside_the_peers() {
                 Spent {
                     connections,
                     round_trips,
+                    ..
                 },
             ): Cost,
                          more: &str| {

@@ -1,5 +1,6 @@
 //! The part of `restore` that follows the state: the files, the audit events and the recordings of a backup.
 
+use std::sync::Arc;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
@@ -238,13 +239,10 @@ impl<'a> ClusterRest<'a> {
             };
             member.to.get_or_insert_with(|| match written {
                 Member::Objects(sides) => MemberDestination::Objects(sides.at(site).clone().into()),
-                Member::Events(pipeline) => MemberDestination::Events(
-                    pipeline
-                        .dst
+                Member::Events(pipeline) => MemberDestination::Events(Arc::clone( pipeline.dst
                         .as_ref()
                         .filter(|_| site == Site::Dst)
-                        .unwrap_or(&pipeline.src)
-                        .clone(),
+                        .unwrap_or(&pipeline.src))
                 ),
             });
         }

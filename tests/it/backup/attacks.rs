@@ -8,7 +8,7 @@ use super::*;
 use crate::prove::sides::Writer;
 
 /// Starts a server with the bucket `locked`, in which no version can be deleted.
-fn locked() -> S3 {
+pub(super) fn locked() -> S3 {
     let (s3, rule) = (
         S3::start(),
         json!({"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}),
@@ -22,7 +22,7 @@ fn locked() -> S3 {
     s3
 }
 
-fn entry(number: usize) -> String {
+pub(super) fn entry(number: usize) -> String {
     format!("log/{number:012}.jsonl.zst.age")
 }
 

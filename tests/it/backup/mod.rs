@@ -1,8 +1,13 @@
 //! Backups: what `run` ships, and what comes back from a bucket and an identity alone.
 
+mod age;
 mod attacks;
+mod prune;
 #[cfg(feature = "prove")]
 mod rates;
+mod review;
+mod whole_cluster;
+mod without_replica;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -98,6 +103,14 @@ impl Case {
         let running = self.site.start("run", &[]);
         until_shipped(&self.site);
         running
+    }
+
+    /// Makes a backup on demand, and returns its time.
+    fn back_up(&self) -> String {
+        self.site.done("backup", &[])["at"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// Runs a command that has only the bucket and the identity.
@@ -390,7 +403,7 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         };
         until_snapshot_after(time);
         running.kill();
-        assert!(site.done("backup ls", &[])["hold"].is_null(), "{name}");
+        assert!(!site.done("backup ls", &[])["hold"].is_null(), "{name}");
         let (done, restored) = case.restore(&[]);
         assert_says(&done, 0, &["STOPPING EARLY", "items in users"]);
         assert_same(&good, &restored.dump(now_us()));
@@ -758,7 +771,9 @@ fn init_shows_the_identity_once_and_lists_the_files() {
     );
     sh(
         &site,
-        &format!("rm clone.yaml; touch license.pem tls.key; echo '{yaml}' > teleport.yaml"),
+        &format!(
+            "rm clone.yaml; mkdir log; touch license.pem tls.key; echo '{yaml}' > teleport.yaml"
+        ),
     );
     let init = |more: &[&str]| {
         site.run_alone(

@@ -245,16 +245,22 @@ fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
     assert_says(&pod.run("history", &["-i", "identity"]), 0, &["GAP"]);
 
     let listed = pod.done("backup ls", &[]);
-    let snapshot = pod
-        .folder()
-        .join("bucket")
-        .join(listed["snapshots"][1]["name"].as_str().unwrap());
-    let away = pod.folder().join("away");
-    std::fs::rename(&snapshot, &away).unwrap();
+    let snapshots = [1, 2].map(|index| {
+        let name = listed["snapshots"][index]["name"].as_str().unwrap();
+        (
+            pod.folder().join("bucket").join(name),
+            pod.folder().join(format!("away-{index}")),
+        )
+    });
+    for (snapshot, away) in &snapshots {
+        std::fs::rename(snapshot, away).unwrap();
+    }
     let copy = SqliteDb::at(pod.folder().join("copy"));
     assert_says(&all.restore(&copy), 1, &["`--timeline 1`"]);
     assert_answer(pod, &["-i", "identity", "--timeline", "1"], Ok("on-a"));
-    std::fs::rename(&away, &snapshot).unwrap();
+    for (snapshot, away) in &snapshots {
+        std::fs::rename(away, snapshot).unwrap();
+    }
 
     std::fs::remove_dir_all(&b.folder).unwrap();
     pod.done("promote", &["--to", "src", "--source-lost"]);
@@ -268,4 +274,24 @@ fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
     ];
     assert_answer(pod, &options[..4], Err("`--timeline 2`"));
     assert_answer(pod, &options, Ok("on-b"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
+    let all = Installation::new("led").with_backup();
+    let running = all.run();
+    until_shipped(&all.pod);
+    all.a.delete(&role(0));
+    all.pod
+        .wait("one deletion passes", PATIENCE, || roles(&all.b) < ROLES);
+    all.delete_roles();
+    held(&all.pod);
+    until_shipped(&all.pod);
+    running.kill();
+
+    let pod = all.new_pod();
+    assert_says(&pod.run("promote", &["--source-lost"]), 2, &["--identity"]);
+    pod.done("promote", &["--source-lost", "-i", &all.identity()]);
+    assert_eq!(roles(&all.b), ROLES);
 }

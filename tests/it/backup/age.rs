@@ -1,0 +1,241 @@
+//! Installations with many heartbeats and shipments behind them: exact in the long tier, and timed at full size.
+
+use std::time::{Duration, Instant};
+
+use driftless_testkit::link::Link;
+use driftless_testkit::scale::{self, figure, pick};
+
+use super::*;
+
+/// Lets each of so many `nodes` announce itself so many `times`.
+pub(super) fn beat(case: &Case, nodes: usize, times: usize) {
+    let Side::Pg(db) = &case.source else {
+        unreachable!()
+    };
+    db.run(&format!(
+        "do $$ begin for beat in 1..{times} loop for low in 1..{nodes} by 50 loop
+           insert into kv (key, value, expires, revision)
+           select convert_to('/nodes/default/' || md5(n::text), 'UTF8'), convert_to(json_build_object(
+             'kind', 'node', 'name', md5(n::text), 'expires', clock_timestamp(), 'labels', repeat('env=prod,', 40)
+           )::text, 'UTF8'), now() + interval '1 day', gen_random_uuid() from generate_series(low, low + 49) n
+           on conflict (key) do update set value = excluded.value, expires = excluded.expires, revision = excluded.revision;
+           commit;
+         end loop; end loop; end $$"
+    ));
+}
+
+pub(super) fn until_rolled_up(site: &Site, count: usize) {
+    site.wait("the journal is rolled up", PATIENCE, || {
+        site.log().matches("rolled up the journal").count() >= count
+    });
+}
+
+fn seconds(work: impl FnOnce()) -> f64 {
+    let begun = Instant::now();
+    work();
+    begun.elapsed().as_secs_f64()
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
+    let case = Case::new("rolled_up", "postgresql", None, REPLICA);
+    let Case { site, source, .. } = &case;
+    let Side::Pg(db) = source else { unreachable!() };
+    db.run("insert into kv (key, value, revision) select '/large', convert_to(string_agg(md5(n::text), ''), 'UTF8'), gen_random_uuid() from generate_series(1, 999) n");
+    let _running = case.start();
+
+    let mut points = Vec::new();
+    for round in 0..3 {
+        source.unset(&user(round));
+        source.set(
+            "/roles/dev/params",
+            &ROLE.replace("v6", &format!("v{round}")),
+        );
+        // The stream leaves out a large value that has not changed.
+        db.run("update kv set revision = gen_random_uuid() where key = '/large'");
+        beat(&case, 500, 41);
+        until_rolled_up(site, round + 1);
+        points.push((until_shipped(site), source.dump(now_us())));
+    }
+
+    for (index, (at, items)) in points.iter().enumerate() {
+        let copy = site.folder().join(format!("copy-{index}"));
+        let done = site.done(
+            "restore",
+            &["--at", at, "--to", &format!("sqlite://{}", copy.display())],
+        );
+        assert!(done["changes"].as_u64().unwrap() < 2_000, "{done}");
+        assert_same(items, &Side::sqlite(&copy, None).dump(now_us()));
+    }
+    assert_eq!(site.log().matches("has a new snapshot").count(), 1);
+    assert_eq!(
+        site.done("backup ls", &[])["snapshots"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
+    assert_eq!(site.done("history", &["node"])["changes"], 3 * 20_500);
+    assert_eq!(
+        site.done(
+            "history",
+            &["--since", &points[0].0, "--until", &points[1].0]
+        )["heartbeats"],
+        20_500
+    );
+
+    // Damage among the heartbeats shows who reads them.
+    sh(
+        site,
+        "one=$(ls state/*/journal/0* | sed -n 2p); echo damage | dd of=$one bs=1 conv=notrunc seek=$(($(stat -c %s $one) / 2))",
+    );
+    assert_says(&site.run("history", &["node"]), 1, &["is damaged"]);
+    let listed = site.run("history", &[]);
+    assert_says(&listed, 0, &["9 changes", "deleted  user/u0"]);
+    assert_eq!(listed.stdout.matches("updated  role/dev").count(), 3);
+    assert_says(
+        &site.run("show", &["user/u0"]),
+        2,
+        &["run: driftless show user/u0 --at"],
+    );
+}
+
+/// `DRIFTLESS_BENCH_DAYS` (default `1,7`) says after how many days it measures.
+#[test]
+#[cfg(feature = "prove")]
+fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
+    /// A node announces itself every six minutes.
+    const BEATS_A_DAY: usize = 240;
+
+    // A week passes in minutes here, and roll-ups keep their pace by `retain`.
+    let case = Case::new(
+        "aged",
+        "postgresql",
+        None,
+        &format!("{REPLICA}\njournal: {{ retain: 20m }}"),
+    );
+    let site = &case.site;
+    site.timing("backup=200ms,tick=200ms");
+    beat(&case, 10_000, 1);
+    let mut running = Some(case.start());
+    let first = until_shipped(site);
+
+    let mut measure = || {
+        site.until_caught_up(PATIENCE);
+        let at = until_shipped(site);
+        let run =
+            |verb, options: &[&str]| seconds(|| assert_says(&site.run(verb, options), 0, &[]));
+        [
+            ("show", run("show", &["role/dev", "--at", &at])),
+            ("history", run("history", &[])),
+            ("promote --at", run("promote", &["--at", &at, "--dry-run"])),
+            (
+                "promote --at the beginning",
+                run("promote", &["--at", &first, "--dry-run"]),
+            ),
+            (
+                "restart",
+                seconds(|| {
+                    assert!(running.take().unwrap().stop(PATIENCE).success());
+                    running = Some(case.start());
+                    site.until_caught_up(PATIENCE);
+                }),
+            ),
+        ]
+    };
+
+    let young = measure();
+    let mut roll_ups = 0;
+    let mut holds = true;
+    for days in std::env::var("DRIFTLESS_BENCH_DAYS")
+        .unwrap_or("1,7".into())
+        .split(',')
+    {
+        while roll_ups < days.parse::<usize>().unwrap() * BEATS_A_DAY / 3 {
+            beat(&case, 10_000, 3);
+            roll_ups += 1;
+            until_rolled_up(site, roll_ups);
+        }
+
+        // Most moments lie between two roll-ups.
+        beat(&case, 10_000, 1);
+        for ((name, old), (_, young)) in measure().into_iter().zip(young) {
+            figure(
+                "11.3",
+                name,
+                format!("{old:.2} s after {days} days; {young:.2} s at first"),
+            );
+            holds &= old <= 3.0 * young + 2.0;
+        }
+        figure(
+            "11.3",
+            "journal",
+            format!(
+                "{} MiB after {days} days",
+                sh(site, "du -sm state | cut -f1")
+            ),
+        );
+    }
+    assert!(holds);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
+    let case = Case::new("shipments", "sqlite", None, "");
+    let site = &case.site;
+    site.timing("backup=2ms,tick=2ms");
+    let running = case.start();
+    let count = |folder| {
+        fs::read_dir(site.folder().join("bucket").join(folder))
+            .unwrap()
+            .count()
+    };
+    for step in 1..=pick(10, 86) {
+        case.source.set("/apps/step", &step.to_string());
+        site.wait("the log grows", PATIENCE, || count("log") >= step * 100);
+    }
+    until_shipped(site);
+    assert!(running.stop(PATIENCE).success());
+
+    let s3 = S3::start();
+    s3.create("far");
+    let bucket = s3.folder("far").display().to_string();
+    sh(site, &format!("cp -r bucket/* {bucket}"));
+    let link = Link::to(s3.port);
+    link.set(Duration::from_millis(100));
+    let far = Case {
+        uri: s3
+            .uri("far")
+            .replace(&format!(":{}", s3.port), &format!(":{}", link.port)),
+        ..case
+    };
+
+    let restore = |age| {
+        let mut took = 0.0;
+        let spent = link.count(|| took = seconds(|| far.source.assert_in(&far.restored(&[]))));
+        figure(
+            "11.3",
+            "restore",
+            format!(
+                "after {age}, from 100 ms away: {took:.1} s, {} requests",
+                spent.requests
+            ),
+        );
+        assert!(spent.requests < 900 && (!scale::full() || took <= 15.0));
+    };
+    restore("a day");
+
+    // Of the earlier days, a restore sees only the names of their snapshots.
+    for earlier in 1..=pick(10, 365 * 12) {
+        let time = Timestamp::now() - SignedDuration::from_hours(2 * earlier);
+        let folder = format!(
+            "{bucket}/snapshots/000000000001-{}-00000000",
+            time.strftime("%Y%m%dT%H%M%SZ")
+        );
+        fs::create_dir(&folder).unwrap();
+        fs::write(format!("{folder}/000000.jsonl.zst.age"), "unread").unwrap();
+    }
+    restore("a year");
+}

@@ -1,0 +1,138 @@
+//! P16: capture, brake and backup need no replica, and only production adds to its backup.
+
+use super::*;
+
+fn purge_users(case: &Case) {
+    (0..12).for_each(|n| case.source.unset(&user(n)));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later() {
+    for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
+        let case = Case::new(&format!("away_{backend}"), backend, None, "");
+        let site = &case.site;
+        let replica = side(site, "etcd", "away", None);
+        site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
+        site.timing("answer=3s");
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
+        replica.way().set(Weather::Cut);
+        case.source.set("/apps/stopped", "{}");
+        let _running = site.start("run", &[]);
+        site.wait("it answers", PATIENCE, || {
+            site.ask_control_socket().is_some()
+        });
+        case.source.set("/apps/alone", "{}");
+        until_shipped(site);
+        case.source.assert_in(&case.restored(&[]));
+
+        replica.way().set(Weather::Fair);
+        site.until_caught_up(PATIENCE);
+        case.source.assert_in(&replica);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_purge_between_two_pods_is_held_and_later_changes_are_shipped() {
+    for (name, more) in [("pod_change", REPLICA), ("pod_change_alone", "")] {
+        let case = Case::new(name, "sqlite", None, more);
+        let Side::Sqlite(db) = &case.source else {
+            unreachable!()
+        };
+        let running = case.start();
+        case.site.until("it is consistent", PATIENCE, |status| {
+            status["consistent"] == true
+        });
+        assert!(running.stop(PATIENCE).success());
+        let good = case.source.dump(now_us());
+
+        sh(&case.site, "rm -r state");
+        purge_users(&case);
+        db.run("delete from events where id < (select max(id) from events)");
+        let _running = case.start();
+        case.source.set("/apps/later", "{}");
+        until_shipped(&case.site);
+
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
+        case.source.assert_in(&case.restored(&["--at", "end"]));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn resume_does_not_accept_a_wipe_unasked() {
+    let case = Case::new("wiped_alone", "sqlite", None, "");
+    let _running = case.start();
+    let good = case.source.dump(now_us());
+    case.source
+        .keys("/")
+        .iter()
+        .for_each(|key| case.source.unset(key));
+    until_shipped(&case.site);
+
+    assert_says(&case.site.run("resume", &[]), 2, &["--replace-copy"]);
+    assert_same(&good, &case.restored(&[]).dump(now_us()));
+}
+
+#[test]
+fn a_rehearsal_with_the_file_of_production_is_a_branch_until_it_is_declared() {
+    let case = Case::new("rehearsed", "sqlite", None, "");
+    case.back_up();
+    let copy = case.restored(&[]);
+    copy.set("/apps/rehearsal", "{}");
+
+    let rehearsal = Site::new(
+        "rehearsal",
+        &case.yaml.replace(&case.source.yaml(), &copy.yaml()),
+    );
+    let _running = rehearsal.start("run", &[]);
+    until_shipped(&rehearsal);
+    let (done, restored) = case.restore(&[]);
+    case.source.assert_in(&restored);
+    assert_says(&done, 0, &["has its own branch"]);
+    assert!(rehearsal.log().contains("driftless backup --production"));
+
+    rehearsal.done("backup", &["--production"]);
+    assert_says(&case.site.run("backup", &[]), 0, &["as a branch"]);
+    copy.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn revisions_that_an_etcd_uses_again_continue_no_old_history() {
+    let case = Case::new("reused", "etcd", None, REPLICA);
+    let site = &case.site;
+    let Side::Etcd(db, _) = &case.source else {
+        unreachable!()
+    };
+    let replica = Side::sqlite(&site.folder().join("replica"), None);
+
+    let mut old_revision = 0;
+    db.server.restore_after(&[], || {
+        let running = case.start();
+        (0..40).for_each(|n| case.source.set("/apps/count", &n.to_string()));
+        site.until_caught_up(PATIENCE);
+        until_shipped(site);
+        assert!(running.stop(PATIENCE).success());
+        old_revision = db.server.revision();
+    });
+
+    site.done("promote", &["--source-lost"]);
+    replica.set("/locks/new", r#"{"kind":"lock"}"#);
+    replica.unset(&user(0));
+    site.done("failback", &[]);
+    let _running = case.start();
+    while db.server.revision() <= old_revision {
+        db.server.put("/elsewhere", "x");
+    }
+
+    site.done("promote", &[]);
+    site.done("failback", &[]);
+    case.source.set("/apps/last", "{}");
+    until_shipped(site);
+    case.source.assert_in(&case.restored(&[]));
+}
