@@ -41,15 +41,19 @@ pub(crate) async fn run(
     status.update(|status| status.phase = phase);
     local.save_end_reason("");
     local.save_sides(&format!("{source}\n{backup}\n"));
+    let is_member = config
+        .sources()
+        .any(|one| one.is_member && one.name == status.get().name);
     let capturing = stop.run_until_cancelled(Box::pin(capture(
         reader,
         status,
         config.timing.periods.retry,
+        is_member,
     )));
     let capturing = async {
         tokio::select! {
-        ended = capturing => ended,
-        never = report_lag(reader, status, config.timing.periods.backup) => match never {},
+            ended = capturing => ended,
+            never = report_lag(reader, status, config.timing.periods.backup) => match never {},
         }
     };
     let ended = Server::bind(&local)?
@@ -86,6 +90,7 @@ async fn capture(
     reader: &Arc<Relay>,
     status: &StatusHandle,
     longest: Duration,
+    is_member: bool,
 ) -> Result<Infallible> {
     let (mut failures, mut has_worked, pipeline) = (0, false, status.get().name);
     loop {
@@ -97,6 +102,8 @@ async fn capture(
         has_worked |= was_steady;
         failures = if was_steady { 1 } else { failures + 1 };
         let pause = match retry::of_attempt(error.fault(), failures, has_worked, longest) {
+            // Teleport may not have created its audit log yet, and no exit would restart this.
+            Reaction::Stop if is_member => longest,
             Reaction::Stop => return Err(error.during(format!("capture {pipeline}"))),
             // The journal records the gap, and the capture continues after it.
             Reaction::Resync => retry::pause(failures, longest),

@@ -1,5 +1,5 @@
-//! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes into
-//! the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
+//! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes
+//! into the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -51,8 +51,8 @@ impl Verdict {
             .reduce(merged)
     }
 
-    /// Adds this verdict to the one in a manifest. The changes up to `passed` are accepted, and the journal has all up to
-    /// `complete`. Pure.
+    /// Adds this verdict to the one in a manifest. The changes up to `passed` are accepted, and the journal has all up
+    /// to `complete`. Pure.
     pub(super) fn record(
         &self,
         brake: &mut BrakeState,

@@ -93,17 +93,17 @@ impl MemberShipping {
     }
 
     /// Ships all that the source has now. Needs no journal.
-    pub(super) async fn ship_once(&self, backup: &Repository) -> Result<()> {
+    pub(super) async fn ship_once(&self, backup: &Repository, is_suspect: bool) -> Result<()> {
         let repository = backup.member(&self.name, self.kind)?;
         match &self.source {
             MemberSource::Events(reader, store) => {
-                connect(repository, reader, false)
+                connect(repository, reader, is_suspect)
                     .await?
                     .compare(&**store)
                     .await
             }
             MemberSource::Objects(store) => {
-                ObjectShipper::connect(repository, false)
+                ObjectShipper::connect(repository, is_suspect)
                     .await?
                     .ship(&**store)
                     .await

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
+use driftless_core::model::PipelineId;
 use driftless_core::model::{Finding, Hold, Layout, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{BrakeState, MemberKind, Origin, SnapshotInfo, Standing, Uploader};
@@ -106,7 +107,8 @@ pub(crate) async fn unaccepted(config: &Config, pipeline: &AnyPipeline) -> Resul
         .reduce(judge::merged))
 }
 
-/// Accepts the changes of a primary without a replica up to the time `until`. The next entry of its backup records that.
+/// Accepts the changes of a primary without a replica up to the time `until`. The next entry of its backup records
+/// that.
 ///
 /// # Errors
 /// Config, if the pipeline has not run with this `state_dir`.
@@ -119,6 +121,21 @@ pub(crate) fn accept(local: &StateDir, until: Timestamp) -> Result<()> {
                 local.dir().display()
             ))
         })
+}
+
+/// Brings an acceptance into the backup of the pipeline `name`, unless a process of this machine is about to.
+pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()> {
+    let local = StateDir::new(&config.state_dir, name);
+    let backup = config
+        .sources()
+        .find(|one| one.name == name)
+        .and_then(|one| Some((one.backup.clone()?, one)));
+    if let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
+        && let Some(_ownership) = crate::owner::acquire(&local)?
+    {
+        back_up(config, &pipeline, &backup, Standing::Unknown).await?;
+    }
+    Ok(())
 }
 
 /// Returns the addresses of the sites of a pipeline, that of its source first.
@@ -144,6 +161,8 @@ fn uploader(
         backend: src.backend().to_string(),
         dataset: src.dataset(),
         sites,
+        host: crate::owner::host(),
+        declared: None,
         members: backup
             .members
             .iter()
@@ -157,7 +176,8 @@ fn uploader(
 /// Says that a source is backed up as a branch, if it is.
 fn branch_notice(uploader: &Uploader) -> Option<String> {
     Some(format!(
-        "this is a copy of the cluster in {}, so it is backed up as a branch, which a plain restore does not take; to make it production, run `driftless backup --production`",
+        "this is a copy of the cluster in {}, so it is backed up as a branch, which a plain \
+         restore does not take; to make it production, run `driftless backup --production`",
         uploader.production_site()?
     ))
 }
@@ -217,6 +237,7 @@ pub(crate) async fn back_up(
         timeline = Some(view.topology.current().clone());
     }
 
+    Box::pin(refuse_half_restored(config, &primary)).await?;
     let mut uploader = uploader(
         &primary,
         backup,
@@ -226,10 +247,14 @@ pub(crate) async fn back_up(
     uploader.standing = standing;
     let mut done = Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
 
+    let is_suspect = StateDir::new(&config.state_dir, &pipeline.name)
+        .state()
+        .backup_damaged
+        .is_some();
     for member in &backup.members {
         let shipping = async {
             MemberShipping::open(config, member, primary.direction)?
-                .ship_once(uploader.repository())
+                .ship_once(uploader.repository(), is_suspect)
                 .await
         };
         match waiting(
@@ -245,6 +270,26 @@ pub(crate) async fn back_up(
         }
     }
     Ok(done)
+}
+
+/// Fails if a restore into the source of a cluster without a replica was interrupted. With one, its record says so.
+async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result<()> {
+    if pipeline.src.layout() != Layout::Cluster || config.replica_of(pipeline).is_some() {
+        return Ok(());
+    }
+
+    // A source that driftless may only read has no checkpoints.
+    let id = PipelineId::new(format!("{}-restore", pipeline.name));
+    if let Ok(site) = config.open_sink(&pipeline.clone().with_dst(Arc::clone(&pipeline.src)))
+        && let Ok(Some(_)) = site.sink.inspect(&id).await
+    {
+        return Err(Error::config(format!(
+            "cannot back up {}: a restore has not finished there; run that `driftless restore` \
+         again",
+            site.place
+        )));
+    }
+    Ok(())
 }
 
 /// Saves the state and the files of `primary` as they are now.
@@ -362,7 +407,7 @@ pub(crate) fn writers(config: &Config, backup: &Backup) -> Vec<AnyPipeline> {
 pub(crate) fn report_damage(config: &Config, backup: &Backup) {
     for writer in writers(config, backup) {
         let local = StateDir::new(&config.state_dir, &writer.name);
-        if local.dir().is_dir() {
+        if local.make().is_ok() {
             local.note(|state| state.backup_damaged = Some(Timestamp::now()));
         }
     }
@@ -448,8 +493,8 @@ fn is_world_readable(file: &Path) -> bool {
     })
 }
 
-/// Saves the items of `site`, which a restore is about to replace, as a backup of their own: beside `backup`, or else in the
-/// folder `local`. Returns its URI.
+/// Saves the items of `site`, which a restore is about to replace, as a backup of their own: beside `backup`, or else
+/// in the folder `local`. Returns its URI.
 pub(crate) async fn save_replaced(
     config: &Config,
     site: &AnyPipeline,

@@ -55,7 +55,8 @@ pub(crate) async fn download_before(
     // Commit times may be rounded down to a second.
     if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {
         return Err(Error::corrupt(format!(
-            "cannot choose a time: {}, and this timeline has no snapshot from before that; `--at end` restores it all the same",
+            "cannot choose a time: {}, and this timeline has no snapshot from before that; \
+             `--at end` restores it all the same",
             hold.cause()
         )));
     }

@@ -48,6 +48,8 @@ pub(crate) struct Shipping {
     sites: Option<ClusterSites>,
     /// The last report of damage on which the shipper has begun anew.
     healed: Option<Timestamp>,
+    /// Set until the source is known to be no unfinished restore.
+    unchecked: Option<Config>,
     /// What earlier writers had accepted, once the first manifest is read.
     inherited: OnceLock<Option<Timestamp>>,
     /// Up to when the replica has applied the changes.
@@ -102,6 +104,7 @@ impl Shipping {
             reader_dir: StateDir::new(&config.state_dir, &pipeline.reader),
             judge: Arc::default(),
             healed: None,
+            unchecked: Some(config.clone()),
             sites,
             timing: config.timing,
         })))
@@ -252,6 +255,11 @@ impl Shipping {
         if self.relay.journal().is_none() {
             return Ok(None);
         }
+        if let Some(config) = &self.unchecked {
+            Box::pin(super::refuse_half_restored(config, &self.pipeline)).await?;
+        }
+        self.unchecked = None;
+
         let is_followed = self.pipeline.dst.is_some() && self.status.get().consistent;
         self.shipper.uploader.standing = if is_followed {
             Standing::Followed

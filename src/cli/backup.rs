@@ -91,7 +91,10 @@ async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> R
             seconds,
         ) = (snapshot, begun.elapsed().as_secs_f64());
         let name = &pipeline.name;
-        let value = json!({"name": name, "uri": uri, "at": time, "items": items, "files": files, "members": members, "warnings": warnings, "bytes": bytes, "seconds": seconds});
+        let value = json!({
+            "name": name, "uri": uri, "at": time, "items": items, "files": files,
+            "members": members, "warnings": warnings, "bytes": bytes, "seconds": seconds,
+        });
         let (items, bytes) = (number(items), size(bytes));
         let text = format!(
             "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
@@ -148,7 +151,10 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
         .iter()
         .map(|(branch, _)| &branch.settings.uri)
         .collect();
-    let value = json!({"name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold, "snapshots": snapshots, "members": members, "branches": branches});
+    let value = json!({
+        "name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold,
+        "snapshots": snapshots, "members": members, "branches": branches,
+    });
     printer.either(&value, &text)
 }
 

@@ -70,7 +70,8 @@ impl Program<'_> {
     /// Says why it does not start.
     fn require(self) -> Result<(), String> {
         let version = isolated(self.teleport).arg("version").output();
-        version.map(drop).map_err(|error| format!("{} does not start: {}; install the Teleport version of your cluster here, or name it with `--teleport`", self.teleport.display(), error.kind()))
+        version.map(drop).map_err(|error| format!("{} does not start: {}; install the Teleport version of your cluster here, or name it \
+         with `--teleport`", self.teleport.display(), error.kind()))
     }
 }
 

@@ -1,5 +1,5 @@
-//! Restores the audit events and the recordings of a backup. Both only add what their destination lacks, so auth servers
-//! may run there meanwhile, and the command may be repeated.
+//! Restores the audit events and the recordings of a backup. Both only add what their destination lacks, so auth
+//! servers may run there meanwhile, and the command may be repeated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(crate) struct RestoredMember {
     pub added: u64,
     /// A sentence for each thing that it still lacks.
     pub missing: Vec<String>,
-    /// A sentence for each harm that a later upload has made up for, as far as the source still had its events.
+    /// A sentence for each foreign object.
     pub warnings: Vec<String>,
 }
 

@@ -11,12 +11,13 @@ use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::guard::Guard as _;
+use driftless_core::model::PipelineId;
 use driftless_core::model::{Hold, Layout, Owner, commit_time};
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::Permissions;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::Window;
+use driftless_journal::backup::{Entry, Window};
 use driftless_lifecycle::{
     Action, Command, Fork, Refusal, Role, Site, TimelineId, TimelineName, TimelineTree,
 };
@@ -37,6 +38,7 @@ use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::{self, Log};
 use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
+use crate::pitr::past;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup, refuse_outrun};
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::recovery::direction;
@@ -463,9 +465,16 @@ impl<'c> SiteRestore<'c> {
             database.create().await?;
         }
         let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
+        if view.is_none() {
+            // Without a record, this checkpoint shows that the restore is unfinished.
+            route.id = PipelineId::new(past::name(&pipeline.name, "restore"));
+        }
         let replaces = self
             .admit(view.as_ref(), &route, consent.permissions)
             .await?;
+        if !consent.permissions.servers_stopped {
+            Box::pin(self.refuse_namesake(source, &route)).await?;
+        }
 
         let reading = restore(
             config,
@@ -498,7 +507,10 @@ impl<'c> SiteRestore<'c> {
         let scratch = scratch_route(config, &fill)?;
         let contents = read_authorities(&*scratch.whole_sink, &*scratch.codecs()?[1]).await?;
         if let Some(why) = contents.refusals().first() {
-            return Err(self.refusal(format!("at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup with `--identity FILE`")));
+            return Err(self.refusal(format!(
+                "at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup \
+             with `--identity FILE`"
+            )));
         }
 
         let time = match at {
@@ -603,7 +615,11 @@ impl<'c> SiteRestore<'c> {
         }
 
         let running = || {
-            self.refusal("its backup would get a half-written state; stop `driftless run`, and start it again afterwards".to_owned())
+            self.refusal(
+                "its backup would get a half-written state; stop `driftless run`, and start it \
+             again afterwards"
+                    .to_owned(),
+            )
         };
         let ownership =
             owner::acquire(&StateDir::new(&self.config.state_dir, name))?.ok_or_else(running)?;
@@ -659,7 +675,8 @@ impl<'c> SiteRestore<'c> {
             && let Some(backup) = &written.backup
             && let Err(error) = backup::begin_after_restore(self.config, written, backup).await
         {
-            tracing::warn!(%error, "the backup lacks the restored state; `driftless run` and `driftless backup` add it");
+            tracing::warn!(%error, "the backup lacks the restored state; `driftless run` and `driftless backup` add \
+             it");
         }
     }
 
@@ -672,8 +689,10 @@ impl<'c> SiteRestore<'c> {
         allowed: Permissions,
     ) -> Result<bool> {
         let record = view.and_then(|view| view.topology.reading(self.to).record());
-        let is_repeated =
-            record.is_some_and(|record| matches!(record.role(), Role::Restoring { .. }));
+        let is_repeated = match view {
+            Some(_) => record.is_some_and(|record| matches!(record.role(), Role::Restoring { .. })),
+            None => route.sink.sink.inspect(&route.id).await?.is_some(),
+        };
         if is_repeated || !any_row(&*route.whole_sink, |_| Ok(true)).await? {
             return Ok(false);
         }
@@ -700,6 +719,36 @@ impl<'c> SiteRestore<'c> {
                 .await?;
         }
         Ok(true)
+    }
+
+    /// Fails if the primary lives on another machine, where the same path or `localhost` leads to it.
+    async fn refuse_namesake(&self, source: &RestoreSource, route: &Route) -> Result<()> {
+        /// LIMIT: `Periods::backup` for which an entry shows that its source lives.
+        const FRESH_ROUNDS: u32 = 12;
+
+        let Some(backup) = &source.backup else {
+            return Ok(());
+        };
+        let Some(Entry {
+            origin,
+            complete: Some(complete),
+            brake,
+            ..
+        }) = backup.open()?.head().await?
+        else {
+            return Ok(());
+        };
+        let lives = brake.hold.is_none()
+            && complete > Timestamp::now() - self.config.timing.periods.backup * FRESH_ROUNDS;
+        if lives && origin.host != owner::host() && origin.sites.first() == Some(&route.sink.place)
+        {
+            return Err(self.refusal(format!(
+                "production was alive at {complete:.0} on {}, at this same address. For a \
+             rehearsal, choose another one. If production is gone, add `--servers-stopped`",
+                origin.host
+            )));
+        }
+        Ok(())
     }
 
     /// Fails if the end of this machine's journal is not the cluster's last good state.

@@ -483,7 +483,8 @@ impl Resumption {
             let refusal = |loss| {
                 if !has_replica {
                     return Fact::Held(format!(
-                        "the source {loss}, and `restore` still gives the state before that. Only if the source is right, add `--replace-copy`"
+                        "the source {loss}, and `restore` still gives the state before that. \
+                         Only if the source is right, add `--replace-copy`"
                     ));
                 }
                 Fact::Held(format!(
@@ -532,6 +533,7 @@ impl Resumption {
                 &StateDir::new(&self.config.state_dir, name),
                 held.hold.since,
             )?;
+            Box::pin(backup::record_acceptance(&self.config, name)).await?;
             accepted.push((name.clone(), held.clone()));
         }
         Ok(accepted)

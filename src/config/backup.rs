@@ -102,7 +102,12 @@ pub(super) fn enroll_members(
             .iter()
             .filter(|one| one.dst.is_none())
             .map(|one| &one.name);
-        return of_rows.chain(of_objects).next().map_or(Ok(()), |name| Err(Error::config(format!("pipeline `{name}` has no `dst`, and the file has not exactly one cluster with a `backup`; add one of them"))));
+        return of_rows.chain(of_objects).next().map_or(Ok(()), |name| {
+            Err(Error::config(format!(
+                "pipeline `{name}` has no `dst`, and the file has not exactly one cluster with a \
+         `backup`; add one of them"
+            )))
+        });
     };
 
     config

@@ -69,7 +69,8 @@ pub(super) fn read(
     ]);
     keys.accept(NEW_TABLE);
     if dataset == Dataset::Audit && backend.events.is_none() {
-        let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no audit events in this backend";
+        let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no \
+         audit events in this backend";
         return Err(keys.wrong("layout", what));
     }
     match (backend.read)(keys, side, dataset) {

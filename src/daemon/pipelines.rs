@@ -153,8 +153,8 @@ impl OpenJob {
                 return work.await;
             };
             tokio::select! {
-            ended = work => ended,
-            never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => match never {},
+                ended = work => ended,
+                never = Box::pin(stand_in.run(&self.status, leader.as_ref())) => match never {},
             }
         };
         match self.backup {

@@ -1,5 +1,5 @@
-//! Keeps the capture going while no pipeline asks for its changes (P16): the replica is away, is held behind a gap, or has
-//! failed.
+//! Keeps the capture going while no pipeline asks for its changes (P16): the replica is away, is held behind a gap, or
+//! has failed.
 //!
 //! Otherwise the pipeline starts the capture, because only its checkpoint says where a new journal must begin.
 

@@ -446,7 +446,8 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -
     let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
     if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
-        let advice = "in `journal`, set `key` to `openssl rand -hex 32`, and `old_keys: [none]` until `retain` has passed";
+        let advice = "in `journal`, set `key` to `openssl rand -hex 32`, and `old_keys: [none]` until \
+         `retain` has passed";
         found.push(Finding::warning(
             "the journal holds the cluster's private keys, and is not encrypted",
             advice,

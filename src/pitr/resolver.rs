@@ -367,6 +367,8 @@ async fn ends_before(
 /// The moment just before a change stays valid, because the brake and `show` name a place in the order that way.
 async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) -> Result<()> {
     let at = time.as_microsecond();
+    refuse_in_backlog(log, at).await?;
+
     let Some(pause) = pauses
         .iter()
         .find(|pause| pause.from < at && at < pause.until)
@@ -386,6 +388,35 @@ async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) ->
          give one of these times",
         Bound::Time(pause.from),
         Bound::Time(pause.until)
+    )))
+}
+
+/// Fails if the changes around the time `at` were read as one, and so with their later values.
+async fn refuse_in_backlog(log: &Log, at: Micros) -> Result<()> {
+    /// LIMIT: how long a transaction may take from its time to its commit.
+    const COMMIT_DELAY: Micros = 100_000;
+
+    // The reader itself says what else is wrong with a time.
+    let Ok(Some(RecoveryPoint {
+        left_out: Some(first),
+        latest,
+        ..
+    })) = point_at(log, at).await
+    else {
+        return Ok(());
+    };
+    if at - first <= COMMIT_DELAY
+        || point_at(log, at + 1)
+            .await?
+            .is_some_and(|next| next.latest != latest)
+    {
+        return Ok(());
+    }
+    Err(Error::config(format!(
+        "the state at {} is unknown: the source was not followed then, and keeps no earlier \
+         values; give {}, the last time before that",
+        Bound::Time(at),
+        Bound::Time(first - 1)
     )))
 }
 

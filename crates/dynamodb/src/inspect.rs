@@ -46,7 +46,8 @@ pub(crate) async fn read(
             Ok(answer) => answer,
             Err(error) if cause(&error) == Cause::Missing && has_claimed => {
                 return Err(Error::refused(format!(
-                    "cannot {attempt}: table {} is not found any more; if it was deleted, restart `driftless run` to copy everything again",
+                    "cannot {attempt}: table {} is not found any more; if it was deleted, \
+                     restart `driftless run` to copy everything again",
                     access.options().checkpoints
                 )));
             }

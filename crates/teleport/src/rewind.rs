@@ -1,8 +1,8 @@
 //! The review of going back, for `promote --at` and `restore`: what that means for a cluster's security. Pure.
 //!
-//! Users and tokens that were removed since come back. Locks, revocations and the keys of recordings must not be lost. A
-//! bot's certificate has a counter that the cluster knows, and Teleport locks a bot whose counter differs. If the keys of
-//! an authority have changed, only the operator knows whether that was a rotation or an intruder.
+//! Users and tokens that were removed since come back. Locks, revocations and the keys of recordings must not be lost.
+//! A bot's certificate has a counter that the cluster knows, and Teleport locks a bot whose counter differs. If the
+//! keys of an authority have changed, only the operator knows whether that was a rotation or an intruder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,8 +136,8 @@ impl Rewind {
             .for_each(|exists| *exists = false);
     }
 
-    /// Notes a later change, or a row of a later state. A lock that was deleted again is kept too, because the damage may
-    /// have deleted it.
+    /// Notes a later change, or a row of a later state. A lock that was deleted again is kept too, because the damage
+    /// may have deleted it.
     pub fn later(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
         if row.op == Op::Clear {
             return self.begin_later_state();
@@ -284,7 +284,13 @@ impl Rewind {
             ));
         }
 
-        (!changes.is_empty()).then(|| format!("{}. If you did that, agents trust the later keys: add `--ca-keys later`. If an intruder did, add `--ca-keys earlier`", changes.join(", and ")))
+        (!changes.is_empty()).then(|| {
+            format!(
+                "{}. If you did that, agents trust the later keys: add `--ca-keys later`. If an \
+         intruder did, add `--ca-keys earlier`",
+                changes.join(", and ")
+            )
+        })
     }
 
     fn question_of_locks(&self) -> Option<String> {
@@ -305,7 +311,10 @@ impl Rewind {
             .filter(|(_, roles)| roles.iter().any(|role| self.admin_roles.contains(role)))
             .peekable();
         (admins.peek().is_some() && admins.all(|(user, roles)| is_locked(user, roles))).then(|| {
-            "the newer locks shut out every administrator. To keep them, add `--locks later`; `tctl` on an auth server can still remove them. To drop all newer locks, add `--locks earlier`".to_owned()
+            "the newer locks shut out every administrator. To keep them, add `--locks later`; \
+             `tctl` on an auth server can still remove them. To drop all newer locks, add \
+             `--locks earlier`"
+                .to_owned()
         })
     }
 

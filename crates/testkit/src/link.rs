@@ -172,12 +172,6 @@ fn requests_count_once_if_they_do_not_wait_for_each_other() {
             client.read_exact(&mut vec![0; requests]).unwrap();
         }
     });
-    assert_eq!(
-        spent,
-        Spent {
-            connections: 1,
-            round_trips: 4
-        }
-    );
+    assert_eq!((spent.connections, spent.round_trips), (1, 4));
     assert!(begun.elapsed() >= Duration::from_millis(800));
 }

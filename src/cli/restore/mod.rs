@@ -1,5 +1,5 @@
-//! `restore`: chooses the moment, restores the state, and then the rest of the cluster. Nothing of the rest stops the state,
-//! and the cluster may start before the rest is there.
+//! `restore`: chooses the moment, restores the state, and then the rest of the cluster. Nothing of the rest stops the
+//! state, and the cluster may start before the rest is there.
 
 mod rest;
 
@@ -57,7 +57,8 @@ pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -
         || !options.to_audit.is_empty();
     if names_rest && backup.is_none() {
         return Err(Error::config(
-            "cannot restore files, events or recordings: only the journal has that time; restore them without `--to` and `--at`",
+            "cannot restore files, events or recordings: only the journal has that time; \
+             restore them without `--to` and `--at`",
         ));
     }
 

@@ -1,7 +1,7 @@
 //! The part of `restore` that follows the state: the files, the audit events and the recordings of a backup.
 
-use std::sync::Arc;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Dataset;
@@ -239,11 +239,13 @@ impl<'a> ClusterRest<'a> {
             };
             member.to.get_or_insert_with(|| match written {
                 Member::Objects(sides) => MemberDestination::Objects(sides.at(site).clone().into()),
-                Member::Events(pipeline) => MemberDestination::Events(Arc::clone( pipeline.dst
+                Member::Events(pipeline) => MemberDestination::Events(Arc::clone(
+                    pipeline
+                        .dst
                         .as_ref()
                         .filter(|_| site == Site::Dst)
-                        .unwrap_or(&pipeline.src))
-                ),
+                        .unwrap_or(&pipeline.src),
+                )),
             });
         }
     }

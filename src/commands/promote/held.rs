@@ -46,9 +46,16 @@ impl Replica {
             let doubt =
                 "overwrites or deletions may have reached the replica before the brake tripped";
             match receipt.at {
-                Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => receipt.replica_errors.push(format!("{doubt}, and this machine has no journal of that time; `--identity FILE` undoes them from the backup")),
-Some(_) => receipt.replica_errors.push(format!("{doubt}; only a history of that time can undo them")),
-None => receipt.warn(format!(
+                Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
+                    receipt.replica_errors.push(format!(
+                        "{doubt}, and this machine has no journal of that time; `--identity FILE` \
+                 undoes them from the backup"
+                    ))
+                }
+                Some(_) => receipt.replica_errors.push(format!(
+                    "{doubt}; only a history of that time can undo them"
+                )),
+                None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
                 )),
             }

@@ -121,7 +121,8 @@ pub(crate) fn after_restore(
 ) -> Vec<Step> {
     let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
     let mut all = vec![step(
-        "Only on an auth server that has since run with an empty backend, or with other keys, remove `proc` in its `data_dir`:",
+        "Only on an auth server that has since run with an empty backend, or with other keys, \
+         remove `proc` in its `data_dir`:",
         [remove_proc.clone()],
     )];
 
@@ -141,7 +142,11 @@ pub(crate) fn after_restore(
     let host = contents.own().find(|one| one.kind == "host");
     all.extend(host.and_then(|host| rotation(host, Some(remove_proc))));
     all.push(step(DNS, []));
-    all.push(step("A node is unknown until its agent announces it again, within ten minutes. Restart those that you need sooner.", []));
+    all.push(step(
+        "A node is unknown until its agent announces it again, within ten minutes. Restart those \
+     that you need sooner.",
+        [],
+    ));
     all.push(bots());
 
     let (what, command) = match role {
@@ -151,7 +156,8 @@ pub(crate) fn after_restore(
         ),
         RestoredRole::Alone => ("Back it up again:", "run"),
         RestoredRole::Copy => (
-            "This is a copy, and a plain restore will not take its backups. If it replaces production, put its addresses into the file of driftless, and say so:",
+            "This is a copy, and a plain restore will not take its backups. If it replaces \
+             production, put its addresses into the file of driftless, and say so:",
             "backup --production",
         ),
     };

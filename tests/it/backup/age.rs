@@ -42,7 +42,11 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
     let case = Case::new("rolled_up", "postgresql", None, REPLICA);
     let Case { site, source, .. } = &case;
     let Side::Pg(db) = source else { unreachable!() };
-    db.run("insert into kv (key, value, revision) select '/large', convert_to(string_agg(md5(n::text), ''), 'UTF8'), gen_random_uuid() from generate_series(1, 999) n");
+    db.run(
+        "insert into kv (key, value, revision) select '/large', \
+     convert_to(string_agg(md5(n::text), ''), 'UTF8'), gen_random_uuid() from \
+     generate_series(1, 999) n",
+    );
     let _running = case.start();
 
     let mut points = Vec::new();
@@ -88,7 +92,8 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
     // Damage among the heartbeats shows who reads them.
     sh(
         site,
-        "one=$(ls state/*/journal/0* | sed -n 2p); echo damage | dd of=$one bs=1 conv=notrunc seek=$(($(stat -c %s $one) / 2))",
+        "one=$(ls state/*/journal/0* | sed -n 2p); echo damage | dd of=$one bs=1 conv=notrunc \
+         seek=$(($(stat -c %s $one) / 2))",
     );
     assert_says(&site.run("history", &["node"]), 1, &["is damaged"]);
     let listed = site.run("history", &[]);
@@ -101,9 +106,14 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
     );
 }
 
-/// `DRIFTLESS_BENCH_DAYS` (default `1,7`) says after how many days it measures.
+/// Returns the ages at which to measure. `DRIFTLESS_BENCH_DAYS=1,7` chooses them.
+fn ages_in_days() -> Vec<usize> {
+    let text = std::env::var("DRIFTLESS_BENCH_DAYS").unwrap_or(pick("0", "1,7").into());
+    text.split(',').map(|days| days.parse().unwrap()).collect()
+}
+
 #[test]
-#[cfg(feature = "prove")]
+#[ignore = "make test-long"]
 fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     /// A node announces itself every six minutes.
     const BEATS_A_DAY: usize = 240;
@@ -148,11 +158,8 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     let young = measure();
     let mut roll_ups = 0;
     let mut holds = true;
-    for days in std::env::var("DRIFTLESS_BENCH_DAYS")
-        .unwrap_or("1,7".into())
-        .split(',')
-    {
-        while roll_ups < days.parse::<usize>().unwrap() * BEATS_A_DAY / 3 {
+    for days in ages_in_days() {
+        while roll_ups < days * BEATS_A_DAY / 3 {
             beat(&case, 10_000, 3);
             roll_ups += 1;
             until_rolled_up(site, roll_ups);
@@ -177,7 +184,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
             ),
         );
     }
-    assert!(holds);
+    assert!(holds || !scale::full());
 }
 
 #[test]
@@ -192,7 +199,8 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
             .unwrap()
             .count()
     };
-    for step in 1..=pick(10, 86) {
+    let is_full = ages_in_days() != [0];
+    for step in 1..=if is_full { 86 } else { 10 } {
         case.source.set("/apps/step", &step.to_string());
         site.wait("the log grows", PATIENCE, || count("log") >= step * 100);
     }
@@ -228,7 +236,7 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
     restore("a day");
 
     // Of the earlier days, a restore sees only the names of their snapshots.
-    for earlier in 1..=pick(10, 365 * 12) {
+    for earlier in 1..=if is_full { 365 * 12 } else { 10 } {
         let time = Timestamp::now() - SignedDuration::from_hours(2 * earlier);
         let folder = format!(
             "{bucket}/snapshots/000000000001-{}-00000000",

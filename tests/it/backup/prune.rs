@@ -145,7 +145,8 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
     let case = Case::new("killed_thrice", "postgresql", None, REPLICA);
     let site = &case.site;
     site.timing("backup=200ms,tick=100ms,takeover=1s,owner_watch=200ms");
-    let rounds = pick(4, 34);
+    let rounds =
+        std::env::var("DRIFTLESS_BENCH_ROUNDS").map_or(pick(5, 34), |text| text.parse().unwrap());
 
     let without_nodes = |case: &Case| {
         let Side::Pg(db) = &case.source else {
@@ -207,4 +208,18 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
         "history-kills",
         format!("{} × kill -9: each kept point is exact", 3 * rounds),
     );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_idle_writer_keeps_its_snapshot() {
+    let case = Case::new("idle", "sqlite", None, "");
+    assert!(case.start().stop(PATIENCE).success());
+    let second = Timestamp::now().as_second();
+    until("the clock moves on", || {
+        Timestamp::now().as_second() > second
+    });
+    case.back_up();
+
+    assert_says(&prune(&case, &["0s"]), 0, &["removed 0 objects"]);
 }

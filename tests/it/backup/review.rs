@@ -235,3 +235,27 @@ fn a_key_that_is_added_later_keeps_the_history_and_ctrl_c_leaves_no_copy() {
     dry_run.ended(PATIENCE);
     assert_eq!(scratch(), "");
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_unfinished_restore_without_a_replica_is_not_backed_up() {
+    let case = Case::new("unfinished", "sqlite", None, "");
+    let site = &case.site;
+    case.back_up();
+    let good = case.source.dump(now_us());
+    case.source.set("/apps/unwanted", "{}");
+    site.spawn_until(site.command("restore", &IN_PLACE), "resync-page", 1)
+        .kill();
+
+    let pod = Site::new("other-pod", &case.yaml);
+    assert_says(&pod.run("backup", &[]), 2, &["has not finished"]);
+    let running = pod.start("run", &[]);
+    pod.wait("`run` says so", PATIENCE, || {
+        pod.log()[running.log_start..].contains("has not finished")
+    });
+    running.kill();
+
+    site.done("restore", &IN_PLACE);
+    pod.done("backup", &[]);
+    assert_same(&good, &case.restored(&[]).dump(now_us()));
+}

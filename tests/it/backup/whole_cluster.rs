@@ -173,6 +173,21 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
             "truncate -s -1 $(find bucket/members/recordings -name '*-000001.*')",
         );
         assert_says(&case.read("backup verify", &[]), 4, &["members/recordings"]);
+        sh(
+            site,
+            &format!("rm -r bucket/members/recordings/{}.tar", s3::session(2)),
+        );
+        let elsewhere = ["--to-recordings", &format!("file://{folder}/elsewhere")];
+        assert_says(
+            &case.read("restore", &elsewhere),
+            1,
+            &["is damaged", ".tar is missing"],
+        );
+
+        sh(site, "cp expected/* records");
+        assert_says(&site.run("backup verify", &[]), 4, &[]);
+        case.back_up();
+        assert_says(&case.read("restore", &elsewhere), 0, &["added 2"]);
     }
 }
 

@@ -22,8 +22,8 @@ fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later
         replica.way().set(Weather::Cut);
         case.source.set("/apps/stopped", "{}");
         let _running = site.start("run", &[]);
-        site.wait("it answers", PATIENCE, || {
-            site.ask_control_socket().is_some()
+        site.wait("it captures", PATIENCE, || {
+            site.log().contains("without the replica")
         });
         case.source.set("/apps/alone", "{}");
         until_shipped(site);
@@ -96,7 +96,12 @@ fn a_rehearsal_with_the_file_of_production_is_a_branch_until_it_is_declared() {
     assert_says(&done, 0, &["has its own branch"]);
     assert!(rehearsal.log().contains("driftless backup --production"));
 
+    let before = case.back_up();
     rehearsal.done("backup", &["--production"]);
+    copy.set("/apps/declared", "{}");
+    until_shipped(&rehearsal);
+    case.source.assert_in(&case.restored(&["--at", &before]));
+
     assert_says(&case.site.run("backup", &[]), 0, &["as a branch"]);
     copy.assert_in(&case.restored(&[]));
 }
@@ -135,4 +140,80 @@ fn revisions_that_an_etcd_uses_again_continue_no_old_history() {
     case.source.set("/apps/last", "{}");
     until_shipped(site);
     case.source.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_time_within_a_backlog_of_sqlite_is_refused() {
+    let case = Case::new("backlog", "sqlite", None, "");
+    assert!(case.start().stop(PATIENCE).success());
+    case.source.unset("/roles/dev/params");
+    let at = Timestamp::now() + SignedDuration::from_secs(1);
+    until("the clock moves on", || Timestamp::now() > at);
+    case.source.set("/apps/later", "{}");
+    let _running = case.start();
+
+    let options = ["role/dev", "--at", &at.to_string()];
+    for refused in [case.site.run("show", &options), case.read("show", &options)] {
+        assert_says(&refused, 2, &["is unknown"]);
+        let earlier = refused
+            .stderr
+            .split("give ")
+            .nth(1)
+            .unwrap()
+            .split(',')
+            .next()
+            .unwrap();
+        assert_says(
+            &case.read("show", &["role/dev", "--at", earlier]),
+            0,
+            &["logins"],
+        );
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn resume_reaches_the_backup_without_a_process() {
+    let case = Case::new("resumed", "sqlite", None, "");
+    case.back_up();
+    purge_users(&case);
+    case.back_up();
+
+    case.site.done("resume", &[]);
+    case.source.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn the_path_of_a_living_production_is_refused_on_another_host() {
+    let mut case = Case::new("namesake", "sqlite", None, "");
+    case.back_up();
+    let good = case.source.dump(now_us());
+    sh(&case.site, "rm -r namesake");
+    case.site.timing("backup=1m");
+    case.site.start_within(
+        [
+            "unshare",
+            "-ru",
+            "sh",
+            "-c",
+            r#"hostname lab; exec "$0" "$@""#,
+        ]
+        .map(String::from)
+        .into(),
+    );
+
+    let options = [
+        "--to",
+        &format!("sqlite://{}/namesake", case.site.folder().display()),
+        "--servers-stopped",
+    ];
+    assert_says(
+        &case.read("restore", &options[..2]),
+        2,
+        &["For a rehearsal"],
+    );
+    assert_says(&case.read("restore", &options), 0, &[]);
+    assert_same(&good, &case.source.dump(now_us()));
 }

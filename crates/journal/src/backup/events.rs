@@ -65,7 +65,12 @@ impl EventShipper {
             && repository
                 .has_entries(last.number - last.index, last.number)
                 .await?
-            && (!is_suspect || repository.verify_events().await?.damage.is_empty())
+            && (!is_suspect
+                || repository
+                    .verify_events(Some(Timestamp::MAX))
+                    .await?
+                    .damage
+                    .is_empty())
         {
             entry = Entry {
                 index: last.index + 1,
@@ -270,6 +275,8 @@ pub struct EventReader<'r> {
     log: futures_util::stream::BoxStream<'r, Result<Logged>>,
     /// The number and the hash of the last entry that was read.
     last: Option<(u64, String)>,
+    /// Damage before a series that began by this time is only a warning.
+    since: Option<Timestamp>,
     report: Report,
 }
 
@@ -307,8 +314,8 @@ impl EventReader<'_> {
             {
                 damage.push(format!("{} is missing or unreadable", entry_name(*number)));
             }
-            // A new series has all that the source still had.
-            if entry.index == 0 {
+            // A new series has only what the source still had.
+            if entry.index == 0 && Some(entry.written) <= self.since {
                 warnings.append(damage);
             }
             *entries += 1;
@@ -340,6 +347,7 @@ impl Repository {
             repository: self,
             log: self.entries(None, self.log("")),
             last: None,
+            since: None,
             report: Report {
                 decrypted: self.keys.can_read(),
                 ..Report::default()
@@ -347,8 +355,11 @@ impl Repository {
         }
     }
 
-    pub(super) async fn verify_events(&self) -> Result<Report> {
-        let mut reader = self.events();
+    pub(super) async fn verify_events(&self, since: Option<Timestamp>) -> Result<Report> {
+        let mut reader = EventReader {
+            since,
+            ..self.events()
+        };
         while reader.next().await?.is_some() {}
         Ok(reader.finish())
     }

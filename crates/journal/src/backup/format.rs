@@ -113,6 +113,12 @@ pub struct Origin {
     pub timeline: Option<Box<PrimaryClaim>>,
     /// The addresses of the cluster's sites, that of the source first. Any other source is a branch.
     pub sites: Vec<String>,
+    /// The machine of its writer.
+    #[serde(default)]
+    pub host: String,
+    /// Set if the source was a branch until this time. Its earlier states were not those of production.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declared: Option<Timestamp>,
     /// The audit logs and recordings that belong to this state, by the names of their pipelines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, MemberKind>,

@@ -116,7 +116,7 @@ impl Repository {
                     damage: vec!["it is missing".to_owned()],
                     ..Report::default()
                 },
-                MemberKind::Events => member.verify_events().await?,
+                MemberKind::Events => member.verify_events(since).await?,
                 MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
             };
 
@@ -179,10 +179,13 @@ impl Repository {
                 .await?
                 .map(|name| format!("the entries before {name} are missing")),
         );
-        report.complete = search
-            .catalog
-            .plan(Window::default())
-            .and_then(|plan| plan.last.complete);
+        let plan = search.catalog.plan(Window::default());
+        if report.damage.is_empty() && plan.as_ref().is_some_and(|plan| plan.falls_short) {
+            report
+                .damage
+                .push("the snapshot of the newest entries is missing".to_owned());
+        }
+        report.complete = plan.and_then(|plan| plan.last.complete);
         report.damage.extend(
             report
                 .complete

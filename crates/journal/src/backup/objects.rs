@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! 0b5d….tar/9437184-1c0a55e2-5f3a9c01-000001.zst.age    name / size - recipients - upload - part
+//! inventory-<random>.zst.age                            the names of some uploads, so that a loss shows
 //! ```
 //!
 //! The names say all, so a writer needs only two listings. An upload counts once it has all its parts. An object whose
@@ -30,6 +31,9 @@ const PART_BYTES: u64 = 8 << 20;
 /// LIMIT: objects in flight. Together they have the bytes of one part, each in up to four forms.
 const CONCURRENCY: usize = 16;
 const ENDING: &str = ".zst.age";
+const INVENTORY: &str = "inventory-";
+/// LIMIT: bytes of names in one inventory.
+const INVENTORY_BYTES: usize = 1 << 20;
 
 /// One upload of an object.
 struct SavedVersion {
@@ -176,16 +180,34 @@ impl ObjectShipper {
             })
             .map_ok(|object| async move {
                 let _reserved = budget.reserve(object.size).await;
-                Ok(this.upload(source, &object).await?.then(|| hash(&object)))
+                Ok(this.upload(source, &object).await?.then_some(object))
             })
             .try_buffer_unordered(CONCURRENCY)
             .boxed();
 
         let mut added = Vec::new();
         let mut result = Ok(());
+        let mut names = String::new();
         while let Some(uploaded) = uploads.next().await {
-            result = result.and(uploaded.map(|hash| added.extend(hash)));
+            match uploaded {
+                Ok(Some(object)) => {
+                    added.push(hash(&object));
+                    names.extend([&object.name, "\n"]);
+                }
+                other => result = result.and(other.map(drop)),
+            }
+            if names.len() >= INVENTORY_BYTES {
+                result = result.and(
+                    this.repository
+                        .add_inventory(&std::mem::take(&mut names))
+                        .await,
+                );
+            }
         }
+        if !names.is_empty() {
+            result = result.and(this.repository.add_inventory(&names).await);
+        }
+
         drop(uploads);
         self.saved.extend(added);
         result
@@ -266,6 +288,55 @@ impl Repository {
             .boxed()
     }
 
+    async fn add_inventory(&self, names: &str) -> Result<()> {
+        let name = format!("{INVENTORY}{}{ENDING}", Uuid::new_v4());
+        self.create(&name, self.keys.seal(&name, None, names.as_bytes())?)
+            .await
+            .map(drop)
+    }
+
+    /// Says which objects are gone that were saved after `since`, unless one `is_needless`. Needs an identity.
+    async fn lost_objects(
+        &self,
+        since: Option<jiff::Timestamp>,
+        is_needless: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>> {
+        // In this order, because a writer may add to both.
+        let inventories: Vec<_> = self
+            .store
+            .list(INVENTORY, "")
+            .try_filter(|one| ready(one.modified >= since && !one.name.contains('/')))
+            .try_collect()
+            .await?;
+        let hasher = RandomState::new();
+        let mut known: HashSet<_> = self
+            .saved_objects()
+            .map_ok(|object| hasher.hash_one(&object.name))
+            .try_collect()
+            .await?;
+
+        let mut lost = Vec::new();
+        let mut inventories = stream::iter(inventories)
+            .map(|one| async move { self.contents(&one).await })
+            .buffered(CONCURRENCY)
+            .boxed();
+        while let Some(names) = inventories.next().await {
+            let names = match names {
+                Err(error) if error.fault() == Fault::Corrupt => {
+                    tracing::warn!("ignoring an object: {error}");
+                    continue;
+                }
+                names => names?,
+            };
+            for name in String::from_utf8_lossy(&names).lines() {
+                if known.insert(hasher.hash_one(name)) && !is_needless(name) {
+                    lost.push(format!("{name} is missing"));
+                }
+            }
+        }
+        Ok(lost)
+    }
+
     /// Says what is wrong with the first part of `version` that is not sound.
     async fn damage_of(&self, version: &SavedVersion) -> Result<Option<String>> {
         for part in &version.parts {
@@ -307,6 +378,12 @@ impl Repository {
                 }
             }
             report.damage.extend(damage);
+        }
+
+        if report.decrypted {
+            report
+                .damage
+                .extend(self.lost_objects(since, |_| false).await?);
         }
         Ok(report)
     }
@@ -351,6 +428,11 @@ impl Repository {
             report.entries += u64::from(damage.is_none());
             report.damage.extend(damage);
         }
+
+        let is_present = |name: &str| present.contains(&hasher.hash_one(name));
+        report
+            .damage
+            .extend(self.lost_objects(None, is_present).await?);
         Ok(report)
     }
 

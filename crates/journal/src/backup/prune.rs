@@ -4,8 +4,10 @@
 //! prune may end anywhere, and run beside a writer.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
+use driftless_lifecycle::TimelineId;
 use driftless_objects::store::Object;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
@@ -13,6 +15,9 @@ use serde::Serialize;
 
 use super::format::{Entry, HORIZONS, Horizon, snapshot_of};
 use super::repository::{HEADERS, Repository};
+
+/// LIMIT: a series that was written this recently may go on, and keeps its snapshot.
+const IDLE: Duration = Duration::from_mins(10);
 
 /// What [`Repository::prune`] has removed, or would remove.
 #[derive(Debug, Serialize)]
@@ -32,13 +37,27 @@ struct CutFinder {
     horizon: Horizon,
     /// The series that reach the horizon, and whether a snapshot of each is early enough.
     series: HashMap<String, bool>,
+    /// The newest timeline.
+    timeline: Option<TimelineId>,
+    /// Since when an entry shows a live `run`; `None` once that is found or ruled out.
+    writer_since: Option<Timestamp>,
 }
 
 impl CutFinder {
     /// Returns whether earlier entries matter.
     fn take(&mut self, entry: Entry) -> bool {
         let Horizon { number, time } = &mut self.horizon;
-        let is_kept = self.series.is_empty() || entry.end().max(Some(entry.written)) >= Some(*time);
+        let is_current = *self.timeline.get_or_insert(entry.timeline()) == entry.timeline();
+        self.writer_since
+            .take_if(|since| !is_current || entry.written < *since);
+        let may_go_on = self
+            .writer_since
+            .take_if(|_| entry.resume.is_some())
+            .is_some();
+
+        let is_kept = may_go_on
+            || self.series.is_empty()
+            || entry.end().max(Some(entry.written)) >= Some(*time);
         if is_kept {
             *number = entry.number.min(*number);
             self.series.entry(entry.series.clone()).or_default();
@@ -51,7 +70,7 @@ impl CutFinder {
                 .min(*number);
             *has_base = snapshot.is_none_or(|one| one.time <= *time || one.start.index == 0);
         }
-        is_kept || self.series.values().any(|has_base| !has_base)
+        is_kept || self.writer_since.is_some() || self.series.values().any(|has_base| !has_base)
     }
 }
 
@@ -105,8 +124,14 @@ impl Repository {
     }
 
     async fn remove(&self, object: Object) -> Result<()> {
+        const ADVICE: &str =
+            "if it is locked, keep more than the lock does; else use credentials that may delete";
+
         driftless_core::failpoint::reach("prune-object");
-        self.store.remove(&object).await.map_err(|error| error.with("if it is locked, keep more than the lock does; else use credentials that may delete"))
+        self.store
+            .remove(&object)
+            .await
+            .map_err(|error| error.with(ADVICE))
     }
 
     async fn verified_horizon(&self, since: Timestamp) -> Result<Horizon> {
@@ -125,6 +150,8 @@ impl Repository {
                 time,
             },
             series: HashMap::new(),
+            timeline: None,
+            writer_since: Some(Timestamp::now() - IDLE),
         };
         let parts = self.parts().await?;
 

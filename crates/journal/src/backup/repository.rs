@@ -304,7 +304,8 @@ impl Repository {
         Ok(found)
     }
 
-    /// Visits the undamaged entries with their hashes, the newest first, while `visit` returns true. Reads `count` at a time.
+    /// Visits the undamaged entries with their hashes, the newest first, while `visit` returns true. Reads `count` at a
+    /// time.
     pub(super) async fn walk_back(
         &self,
         parts: &Parts,

@@ -118,10 +118,9 @@ impl Shipper {
             );
             open = None;
         }
-        // A branch may have become production.
-        open.take_if(|session| {
-            self.uploader.production_site().is_some() && session.rounds.is_multiple_of(CHECK_ROUNDS)
-        });
+        if self.uploader.was_declared().await? {
+            open = None;
+        }
         let session = match open {
             None => Box::pin(self.connect()).await?,
             open => open,
@@ -356,12 +355,13 @@ impl Shipper {
             let time = commit_time(snapshot.ended_at).max(entry.latest);
             let time = time
                 .ok_or_else(|| Error::corrupt("cannot read the journal: a snapshot has no time"))?;
+            let earliest = time.max(uploader.next_origin().declared.unwrap_or(time));
             entry.snapshot = Some(SnapshotInfo {
                 tables: coverage.differences,
-                ..uploader.snapshot(&pages, start, time).await?
+                ..uploader.snapshot(&pages, start, earliest).await?
             });
             entry.cluster = cluster;
-            entry.earliest.get_or_insert(time);
+            entry.earliest.get_or_insert(earliest);
             entry.complete.get_or_insert(time);
         }
         Ok(())

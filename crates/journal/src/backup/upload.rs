@@ -86,15 +86,18 @@ impl Uploader {
         let frozen = store.frozen().await?;
         let mut entry = self.new_series();
         // What the brake has found at another site, or before a restore, says nothing about this state.
-        if self.standing == Standing::Restored
-            || self
-                .head
-                .as_ref()
-                .zip(self.origin.sites.first())
-                .is_some_and(|((head, _), source)| !head.origin.sites.contains(source))
-        {
+        let has_moved = self
+            .head
+            .as_ref()
+            .zip(self.origin.sites.first())
+            .is_some_and(|((head, _), source)| !head.origin.sites.contains(source));
+        if has_moved || self.standing == Standing::Restored {
             entry.brake = BrakeState::default();
         }
+        if has_moved {
+            self.origin.declared = Some(time);
+        }
+
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store
@@ -135,7 +138,9 @@ impl Uploader {
         if !self.is_production() {
             if self.shares_a_site() {
                 return Err(Error::config(format!(
-                    "cannot add to {}: the source is at a new address, and the replica does not follow it yet; if it is production, run `driftless backup --production`",
+                    "cannot add to {}: the source is at a new address, and the replica does \
+                     not follow it yet; if it is production, run `driftless backup \
+                     --production`",
                     self.production.settings
                 )));
             }
@@ -199,14 +204,24 @@ impl Uploader {
             .map(String::as_str)
     }
 
+    /// Whether this writer is on a branch whose source has become production.
+    pub(super) async fn was_declared(&self) -> Result<bool> {
+        let Some(source) = self.trunk.as_ref().and(self.origin.sites.first()) else {
+            return Ok(false);
+        };
+        let head = Box::pin(self.production.head()).await?;
+        Ok(head.is_some_and(|head| head.origin.sites.contains(source)))
+    }
+
     /// Returns the origin of the next entry. What this writer's file does not name stays as it was.
-    fn next_origin(&self) -> Origin {
+    pub(super) fn next_origin(&self) -> Origin {
         let mut origin = self.origin.clone();
         let Some(known) = self.head.as_ref().map(|(head, _)| head.origin.clone()) else {
             return origin;
         };
 
         origin.timeline = origin.timeline.or(known.timeline);
+        origin.declared = origin.declared.max(known.declared);
         origin.members = known.members.into_iter().chain(origin.members).collect();
         if let [source] = &self.origin.sites[..]
             && known.sites.contains(source)

@@ -42,6 +42,9 @@ pub struct RecoveryPoint {
     pub has_more: bool,
     /// The latest known commit time up to `at`. Meaningful only for [`Bound::Time`].
     pub latest: Option<jiff::Timestamp>,
+    /// The time of a change before a [`Bound::Time`] that `at` lacks, because the source gave it only together with
+    /// later ones. SQLite does that with a backlog.
+    pub left_out: Option<Micros>,
 }
 
 /// Resolves `bound` to a checkpoint between source transactions. Reads no frame after `through`.
@@ -262,6 +265,7 @@ fn seek(
         stopped: BTreeSet::new(),
         open: BTreeMap::new(),
         began: false,
+        open_since: BTreeMap::new(),
         frame: 0,
         latest: reader.state.latest.max(latest),
     };
@@ -319,6 +323,7 @@ fn seek(
         frame,
         has_more,
         latest: commit_time(seeker.latest),
+        left_out: seeker.open_since.into_values().min(),
     })
 }
 
@@ -331,6 +336,8 @@ struct Seeker<'b> {
     stopped: BTreeSet<PartitionId>,
     /// For each partition with an open transaction, the frame in which that transaction began.
     open: BTreeMap<PartitionId, u64>,
+    /// For each of these, the time of its first change, if that lies before `bound`.
+    open_since: BTreeMap<PartitionId, Micros>,
     began: bool,
     frame: u64,
     latest: Micros,
@@ -390,6 +397,7 @@ impl Seeker<'_> {
                     return Ok(self.stopped.insert(partition.clone()));
                 }
                 self.at.advance(partition, &point.upto);
+                self.open_since.remove(partition);
             }
             let Bound::Time(time) = self.bound else {
                 continue;
@@ -414,6 +422,7 @@ impl Seeker<'_> {
                 return Ok(self.stopped.insert(partition.clone()));
             }
             self.latest = self.latest.max(at);
+            self.open_since.entry(partition.clone()).or_insert(at);
         }
         Ok(false)
     }

@@ -382,7 +382,8 @@ impl Snapshotter {
             return Ok(());
         }
         Err(Error::config(
-            "cannot take a snapshot: the source has lost its authorities; the journal keeps the last snapshot with them",
+            "cannot take a snapshot: the source has lost its authorities; the journal keeps \
+             the last snapshot with them",
         ))
     }
 

@@ -108,7 +108,8 @@ pub fn configuration(
             .map(|file| format!("{} is not backed up: you cannot read it", file.display())),
     );
     if request.backup.is_some() && cluster.chart.is_some() {
-        written.warnings.push("the Helm values and their secrets are not backed up; keep them in version control, or mount them into the pod of driftless and list them in `files`".to_owned());
+        written.warnings.push("the Helm values and their secrets are not backed up; keep them in version control, or \
+         mount them into the pod of driftless and list them in `files`".to_owned());
     }
     if !cluster.config["teleport"]["storage"]["audit_retention_period"].is_null() {
         written.warnings.push(
