@@ -29,6 +29,7 @@ use crate::recovery::observe::CommandFacts;
 pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
     let mut capture = None;
+    let mut backup = None;
     let (state, of_process) =
         match control::status(&route.local, route.timing.limits.status).await? {
             // Before its first claim, and of another's partition, a process knows less than the destination's records.
@@ -36,6 +37,7 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
                 if (view.state == State::Starting && view.epoch == 0)
                     || view.reasons.contains(&Reason::AssignedElsewhere) =>
             {
+                backup.clone_from(&view.backup);
                 (view.state, view.reasons.to_vec())
             }
             Process::Answers(view) if view.state == State::Promoted => {
@@ -75,11 +77,8 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     }
     let seen = match seen {
         Err(error) if state == State::Starting => {
-            return Ok(View::new(
-                &pipeline.name,
-                state,
-                [Reason::Failed(error.to_string())],
-            ));
+            let view = View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]);
+            return Ok(View { backup, ..view });
         }
         seen => seen?,
     };
@@ -103,6 +102,7 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         seen.record.as_ref(),
         trusted,
     );
+    view.backup = backup;
     view.reasons.extend(
         rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))),
     );

@@ -6,6 +6,7 @@ use driftless_testkit::link::Link;
 use driftless_testkit::scale::{self, figure, pick};
 
 use super::*;
+use crate::prove::sides::Writer;
 
 /// Lets each of so many `nodes` announce itself so many `times`.
 pub(super) fn beat(case: &Case, nodes: usize, times: usize) {
@@ -106,6 +107,28 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
     );
 }
 
+#[test]
+#[ignore = "make test-long"]
+fn a_roll_up_of_etcd_or_dynamodb_under_load_is_shipped_exactly() {
+    for backend in ["etcd", "dynamodb"] {
+        let case = Case::new(
+            &format!("rolled_{backend}"),
+            backend,
+            None,
+            "brake: { enabled: false }",
+        );
+        case.site.timing("backup=5ms");
+        let _running = case.start();
+        let writer = Writer::start(&case.source, Duration::from_millis(20));
+        until_rolled_up(&case.site, 1);
+        writer.finish();
+        until_shipped(&case.site);
+
+        sh(&case.site, "rm -r bucket/snapshots/000000000001-*");
+        case.source.assert_in(&case.restored(&[]));
+    }
+}
+
 /// Returns the ages at which to measure. `DRIFTLESS_BENCH_DAYS=1,7` chooses them.
 fn ages_in_days() -> Vec<usize> {
     let text = std::env::var("DRIFTLESS_BENCH_DAYS").unwrap_or(pick("0", "1,7").into());
@@ -128,10 +151,14 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     let site = &case.site;
     site.timing("backup=200ms,tick=200ms");
     beat(&case, 10_000, 1);
-    let mut running = Some(case.start());
+    let running = case.start();
     let first = until_shipped(site);
+    assert!(running.stop(PATIENCE).success());
 
-    let mut measure = || {
+    let measure = || {
+        site.configure(&case.yaml);
+        let mut running = Some(case.start());
+
         site.until_caught_up(PATIENCE);
         let at = until_shipped(site);
         let run =
@@ -159,6 +186,9 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     let mut roll_ups = 0;
     let mut holds = true;
     for days in ages_in_days() {
+        // The journal takes heartbeats several times as fast as the replica.
+        site.configure(&format!("{}\ndrop: [presence]", case.yaml));
+        let running = case.start();
         while roll_ups < days * BEATS_A_DAY / 3 {
             beat(&case, 10_000, 3);
             roll_ups += 1;
@@ -167,6 +197,9 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
 
         // Most moments lie between two roll-ups.
         beat(&case, 10_000, 1);
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
         for ((name, old), (_, young)) in measure().into_iter().zip(young) {
             figure(
                 "11.3",

@@ -248,3 +248,15 @@ fn a_backup_in_gcs_comes_back() {
     );
     gcs.kill().and_then(|()| gcs.wait()).unwrap();
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_archived_backup_is_not_called_forged() {
+    let [uri, _] = s3::odd_bucket(&json!([[entry(1), "GLACIER", 403]]));
+    let case = Case::new("archived", "sqlite", Some(uri), "");
+    assert_says(
+        &case.restore(&[]).0,
+        2,
+        &[&format!("{} is archived", entry(1))],
+    );
+}
