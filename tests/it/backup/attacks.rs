@@ -154,7 +154,7 @@ import base64, hashlib, json, pathlib, re
 previous, series = None, {}
 for number, file in enumerate(sorted(pathlib.Path("log").iterdir()), 1):
     data = file.read_bytes()
-    entry = json.loads(base64.b64decode(re.search(rb"-> driftless .*\n([^-]*)", data)[1] + b"=="))["entry"]
+    entry = json.loads(base64.b64decode(re.search(rb"-> driftless 1 (\S+)", data)[1]))["entry"]
     assert (entry["number"], entry["previous"], entry["index"]) == (number, previous, series.get(entry["series"], 0))
     previous, series[entry["series"]] = [number, hashlib.sha256(data).hexdigest()], entry["index"] + 1
 print(number, "entries of", len(series), "series")

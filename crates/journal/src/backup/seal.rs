@@ -21,11 +21,12 @@ use driftless_core::yaml::Secret;
 
 use super::format::Manifest;
 
-/// The tag of the manifest's stanza. Its first argument is the version of the format.
+/// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
+/// A body would be cut into lines, and the library parses a header anew for each line.
 const TAG: &str = "driftless";
 const VERSION: &str = "1";
-/// LIMIT: bytes of a header. A manifest takes 2 KiB, and each recipient 170 bytes.
-pub(super) const HEADER_BYTES: u64 = 16 << 10;
+/// LIMIT: bytes of a header. A manifest takes 2 KiB, each earlier timeline 400 bytes, and each recipient 170.
+pub(super) const HEADER_BYTES: u64 = 32 << 10;
 /// LIMIT: recipients that fit into a header.
 const RECIPIENTS_MAX: usize = 32;
 
@@ -121,14 +122,17 @@ impl Keyring {
                 entry,
             })?;
             let signed = [VERSION.as_bytes(), &body].concat();
-            let args = [VERSION.to_owned()]
-                .into_iter()
-                .chain(self.signatures(&signed))
-                .collect();
+            let args = [
+                VERSION.to_owned(),
+                base64_simd::STANDARD.encode_to_string(&body),
+            ]
+            .into_iter()
+            .chain(self.signatures(&signed))
+            .collect();
             let manifest = ManifestStanza(Cell::new(Some(Stanza {
                 tag: TAG.to_owned(),
                 args,
-                body,
+                body: Vec::new(),
             })));
             let all = self
                 .recipients
@@ -139,7 +143,11 @@ impl Keyring {
                 .map_err(io::Error::other)?
                 .wrap_output(Vec::new())?;
             writer.write_all(&packed)?;
-            writer.finish()
+            let object = writer.finish()?;
+            if object.len() as u64 - payload_bytes(packed.len() as u64) > HEADER_BYTES {
+                return Err(io::Error::other("its header is too large for a reader"));
+            }
+            Ok(object)
         };
         seal().map_err(|error| Error::bug(format!("cannot encrypt {name}")).because(error))
     }
@@ -155,12 +163,16 @@ impl Keyring {
             Decryptor::new_buffered(&mut rest)
                 .and_then(|file| file.decrypt([&found as _].into_iter())),
         );
-        let Some(Stanza { args, body, .. }) = found.0.take() else {
+        let Some(Stanza { args, .. }) = found.0.take() else {
             return Ok(None);
         };
-        let Some((version, signatures)) = args.split_first() else {
+        let [version, encoded, signatures @ ..] = &args[..] else {
             return Ok(None);
         };
+        let Ok(body) = base64_simd::STANDARD.decode_to_vec(encoded) else {
+            return Ok(None);
+        };
+
         let signed = [version.as_bytes(), &body].concat();
         let is_ours = |signature: Vec<u8>| {
             self.keys()
@@ -178,10 +190,7 @@ impl Keyring {
             .ok()
             .filter(|_| version == VERSION)
             .ok_or_else(unknown)?;
-        // age adds a tag of 16 bytes to each 64 KiB.
-        let size = (head.len() - rest.len()) as u64
-            + manifest.size
-            + 16 * manifest.size.div_ceil(64 << 10);
+        let size = (head.len() - rest.len()) as u64 + payload_bytes(manifest.size);
         Ok(Some((manifest, size)))
     }
 
@@ -196,6 +205,11 @@ impl Keyring {
         )
         .ok()
     }
+}
+
+/// Returns what age makes of so many `bytes`: it adds a tag of 16 to each 64 KiB.
+fn payload_bytes(bytes: u64) -> u64 {
+    bytes + 16 * bytes.div_ceil(64 << 10)
 }
 
 /// Returns the SHA-256 of `bytes`, as `sha256sum` prints it.
