@@ -30,7 +30,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         .backup_to
         .as_deref()
         .map(|uri| (uri, Keyring::generate()));
-    let journal_key = driftless_journal::Key::generate()?;
+    let journal_key = driftless_journal::generate_key()?;
     let request = Request {
         backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest {
             uri,

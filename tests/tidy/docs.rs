@@ -384,7 +384,7 @@ fn each_promise_is_quoted_by_a_test() {
         .collect();
     assert_eq!(
         promises.len(),
-        15,
+        17,
         "the promises are no longer found where this test looks: {promises:?}"
     );
     let mut tests = files(&["tests/it", "scripts"], "");

@@ -25,7 +25,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use driftless_core::error::{Error, Result};
 use driftless_core::key;
-use driftless_core::yaml::Secret;
 
 /// Bytes that encryption adds to a payload.
 pub(crate) const TAG: usize = 16;
@@ -78,17 +77,6 @@ impl Key {
         key::decode(text)
             .map(|bytes| Self::new(&bytes))
             .ok_or_else(wrong)
-    }
-
-    /// Returns the text of a new random key.
-    ///
-    /// # Errors
-    /// Transient, if the system has no random bytes.
-    pub fn generate() -> Result<Secret> {
-        let mut bytes = [0; KEY];
-        aws_lc_rs::rand::fill(&mut bytes)
-            .map_err(|_| Error::transient("cannot get random bytes"))?;
-        Ok(Secret::new(hex::encode(bytes), None))
     }
 
     /// Returns the id by which segments name the key.

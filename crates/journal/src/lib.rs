@@ -75,7 +75,7 @@ pub use format::Salt;
 pub use index::QuietStretch;
 pub use inspect::{SegmentInfo, Verified, list, time_range, verify_beside};
 pub use items::Items;
-pub use options::{OnDamage, Options, Pack};
+pub use options::{OnDamage, Options, Pack, generate_key};
 pub use reader::{Fetched, Reader, TornTail};
 pub use records::Note;
 pub use recover::Recovered;

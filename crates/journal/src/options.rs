@@ -1,8 +1,10 @@
 //! The settings with which a journal is written.
 
+use driftless_core::error::{Error, Result};
 use driftless_core::model::Micros;
+use driftless_core::yaml::Secret;
 
-use crate::crypt::Keys;
+use crate::crypt::{KEY, Keys};
 use crate::format::Salt;
 use crate::items::Items;
 
@@ -70,4 +72,14 @@ impl Options {
             salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
         }
     }
+}
+
+/// Returns the text of a new random key.
+///
+/// # Errors
+/// Transient, if the system has no random bytes.
+pub fn generate_key() -> Result<Secret> {
+    let mut bytes = [0; KEY];
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Error::transient("cannot get random bytes"))?;
+    Ok(Secret::new(hex::encode(bytes), None))
 }

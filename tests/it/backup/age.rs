@@ -117,7 +117,7 @@ fn a_roll_up_of_etcd_or_dynamodb_under_load_is_shipped_exactly() {
             None,
             "brake: { enabled: false }",
         );
-        case.site.timing("backup=5ms");
+        case.site.timing("backup=5ms,tick=20ms");
         let _running = case.start();
         let writer = Writer::start(&case.source, Duration::from_millis(20));
         until_rolled_up(&case.site, 1);

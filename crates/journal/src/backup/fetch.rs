@@ -449,7 +449,7 @@ fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer
     let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
     let (disk, keys): (Arc<dyn Disk>, _) = (
         Arc::new(Folder::temporary(&folder.path().join("journal"))?),
-        Keys::new(Key::parse(Key::generate()?.reveal())?),
+        Keys::new(Key::parse(crate::generate_key()?.reveal())?),
     );
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = Writer::open(

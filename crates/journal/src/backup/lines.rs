@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use driftless_core::convert::{Codec, Converter};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     Batch, Checkpoint, Op, PartitionId, Position, Row, Steps, Table, commit_time,
