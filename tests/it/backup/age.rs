@@ -109,24 +109,42 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
 
 #[test]
 #[ignore = "make test-long"]
-fn a_roll_up_of_etcd_or_dynamodb_under_load_is_shipped_exactly() {
-    for backend in ["etcd", "dynamodb"] {
-        let case = Case::new(
-            &format!("rolled_{backend}"),
-            backend,
-            None,
-            "brake: { enabled: false }",
-        );
-        case.site.timing("backup=5ms,tick=20ms");
-        let _running = case.start();
-        let writer = Writer::start(&case.source, Duration::from_millis(20));
-        until_rolled_up(&case.site, 1);
-        writer.finish();
-        until_shipped(&case.site);
+fn a_roll_up_of_etcd_under_load_is_shipped_exactly() {
+    let case = Case::new("rolled_etcd", "etcd", None, "brake: { enabled: false }");
+    case.site.timing("backup=5ms,tick=20ms");
+    let _running = case.start();
+    let writer = Writer::start(&case.source, Duration::from_millis(20));
+    until_rolled_up(&case.site, 1);
+    writer.finish();
+    until_shipped(&case.site);
 
-        sh(&case.site, "rm -r bucket/snapshots/000000000001-*");
-        case.source.assert_in(&case.restored(&[]));
+    sh(&case.site, "rm -r bucket/snapshots/000000000001-*");
+    case.source.assert_in(&case.restored(&[]));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_roll_up_of_dynamodb_is_exact() {
+    let case = Case::new("rolled_dynamodb", "dynamodb", None, "");
+    let Side::Dynamo(db, _) = &case.source else {
+        unreachable!()
+    };
+    let _running = case.start();
+    case.source.unset(&user(0));
+    for round in 0..21 {
+        let apps = (0..1_000).map(|n| item(&format!("/apps/{n}"), &json!({ "round": round })));
+        db.fill(&Vec::from_iter(apps));
     }
+    until_rolled_up(&case.site, 1);
+    until_shipped(&case.site);
+
+    let copy = case.site.folder().join("copy");
+    let done = case.site.done(
+        "restore",
+        &["--to", &format!("sqlite://{}", copy.display())],
+    );
+    assert_eq!(done["snapshot"], 2);
+    case.source.assert_in(&Side::sqlite(&copy, None));
 }
 
 /// Returns the ages at which to measure. `DRIFTLESS_BENCH_DAYS=1,7` chooses them.
