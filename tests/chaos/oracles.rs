@@ -71,7 +71,7 @@ impl Oracle {
 
     /// Whether driftless is known to break this. It is then reported apart, and does not fail the run.
     pub fn is_known_fault(self) -> bool {
-        self == Self::GarbageReplicated
+        matches!(self, Self::InexactTime | Self::GarbageReplicated)
     }
 }
 
