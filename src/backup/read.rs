@@ -8,7 +8,7 @@ use driftless_core::endpoint::{
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Dataset, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Download, Origin, Window};
+use driftless_journal::backup::{Download, Origin, Window, WindowFit};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
@@ -21,15 +21,12 @@ pub(crate) async fn download(
     backup: &Backup,
     timeline: Option<TimelineId>,
     window: Window,
-    takes_nearest: bool,
+    fit: WindowFit,
 ) -> Result<Arc<Download>> {
     let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
-    waiting(
-        what,
-        Box::pin(repository.download(timeline, window, takes_nearest)),
-    )
-    .await
-    .map(Arc::new)
+    waiting(what, Box::pin(repository.download(timeline, window, fit)))
+        .await
+        .map(Arc::new)
 }
 
 /// Downloads the last state of a `timeline` before the damage of `hold`. The changes up to `accepted` are good.
@@ -50,7 +47,7 @@ pub(crate) async fn download_before(
         since: good.or(Some(Timestamp::UNIX_EPOCH)),
         until: hold.before,
     };
-    let download = download(backup, timeline, window, true).await?;
+    let download = download(backup, timeline, window, WindowFit::Nearest).await?;
 
     // Commit times may be rounded down to a second.
     if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {

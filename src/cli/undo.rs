@@ -3,7 +3,7 @@
 
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_journal::backup::Window;
+use driftless_journal::backup::{Window, WindowFit};
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
@@ -155,15 +155,37 @@ async fn list_backup(
     let mut window = window(query.since.as_ref(), query.until.as_ref())?;
     window.since = window.since.max(span.from);
     let mut began = span.from;
+    let mut since = query.since.clone();
     loop {
-        let download = match read::download(&history.backup, span.timeline, window, true).await {
+        let download = match read::download(
+            &history.backup,
+            span.timeline,
+            window,
+            WindowFit::FirstPart,
+        )
+        .await
+        {
             Err(error) if error.fault() == Fault::Corrupt => return Err(error.with(REMEDY)),
             download => download?,
         };
         let next = download.continues.filter(|next| Some(*next) > window.since);
+        let cut = download.cut.filter(|_| next.is_none());
+        let part = Query {
+            since: since.clone(),
+            until: cut
+                .map(|cut| Bound::from(Some(cut)))
+                .or_else(|| query.until.clone()),
+            ..*query
+        };
         let (reader, log) = archive.reader_of(download)?;
         report_late_start(began.take(), &log, query, printer)?;
-        list(&reader, &log, query, printer)?;
+        list(&reader, &log, &part, printer)?;
+
+        if let Some(cut) = cut {
+            window.since = Some(cut);
+            since = Some(Bound::Time(cut.as_microsecond() + 1));
+            continue;
+        }
 
         let Some(next) = next else {
             return Ok(());
@@ -301,8 +323,13 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
         let timeline = history.timelines.span_at(time)?.timeline;
         if found.items.is_empty()
             && found.deleted.is_none()
-            && let Ok(day) =
-                read::download(&history.backup, timeline, with_day_before(window), true).await
+            && let Ok(day) = read::download(
+                &history.backup,
+                timeline,
+                with_day_before(window),
+                WindowFit::Nearest,
+            )
+            .await
         {
             found.deleted = find(&[archive.reader_of(day)?])?.deleted;
         }

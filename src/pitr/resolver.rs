@@ -11,7 +11,7 @@ use driftless_core::model::{Hold, Micros, commit_time};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::Reader;
-use driftless_journal::backup::{Download, Entry, Window};
+use driftless_journal::backup::{Download, Entry, Window, WindowFit};
 use driftless_journal::past::RecoveryPoint;
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
@@ -120,7 +120,8 @@ impl BackupHistory {
     /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
     pub(crate) async fn download(&self, window: Window) -> Result<Arc<Download>> {
         let span = self.timelines.span_at(window.since)?;
-        let download = read::download(&self.backup, span.timeline, window, false).await?;
+        let download =
+            read::download(&self.backup, span.timeline, window, WindowFit::Exact).await?;
 
         let log = Log::from(Arc::clone(&download));
         if let Some(time) = window.until.or(window.since)
@@ -177,8 +178,13 @@ impl BackupHistory {
         newest: Option<Entry>,
     ) -> Result<DefaultPoint> {
         if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
-            let download =
-                read::download(&self.backup, span.timeline, Window::at(rewound_to), false).await?;
+            let download = read::download(
+                &self.backup,
+                span.timeline,
+                Window::at(rewound_to),
+                WindowFit::Exact,
+            )
+            .await?;
             let log = Log::from(Arc::clone(&download));
             let end = ends_before(&log, log.complete(), rewound_to).await?;
             return Ok(DefaultPoint {
@@ -191,14 +197,24 @@ impl BackupHistory {
         let brake = match newest.filter(|newest| Some(newest.timeline()) == span.timeline) {
             Some(newest) => newest.brake,
             None => {
-                let end =
-                    read::download(&self.backup, span.timeline, Window::default(), false).await?;
+                let end = read::download(
+                    &self.backup,
+                    span.timeline,
+                    Window::default(),
+                    WindowFit::Exact,
+                )
+                .await?;
                 end.last.brake.clone()
             }
         };
         let Some(hold) = brake.hold else {
-            let download =
-                read::download(&self.backup, span.timeline, Window::default(), false).await?;
+            let download = read::download(
+                &self.backup,
+                span.timeline,
+                Window::default(),
+                WindowFit::Exact,
+            )
+            .await?;
             return Ok(DefaultPoint {
                 download,
                 at: None,
@@ -369,10 +385,7 @@ async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) ->
     let at = time.as_microsecond();
     refuse_in_backlog(log, at).await?;
 
-    let Some(pause) = pauses
-        .iter()
-        .find(|pause| pause.from < at && at < pause.until)
-    else {
+    let Some(pause) = pauses.iter().find(|pause| pause.contains(at)) else {
         return Ok(());
     };
 
@@ -380,9 +393,17 @@ async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) ->
     // The writer's clock may be ahead of this one.
     let until = pause.until.min(wall_clock());
     let own = last_change(at).await?;
-    if own.is_none() || own != last_change(at + 1).await? || own == last_change(until).await? {
+    if own.is_none() || own == last_change(until).await? {
         return Ok(());
     }
+    if own != last_change(at + 1).await? {
+        tracing::info!(
+            "this is the state before the change that was read at {time}; the source had it at some time since {}",
+            Bound::Time(pause.from)
+        );
+        return Ok(());
+    }
+
     Err(Error::config(format!(
         "the state at {time} is unknown: the source tells no commit times, and was not followed between {} and {}; \
          give one of these times",
@@ -393,31 +414,47 @@ async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) ->
 
 /// Fails if the changes around the time `at` were read as one, and so with their later values.
 async fn refuse_in_backlog(log: &Log, at: Micros) -> Result<()> {
+    match before_backlog(log, at).await {
+        None => Ok(()),
+        Some(before) => Err(Error::config(format!(
+            "the state at {} is unknown: the source was not followed then, and keeps no earlier \
+             values; give {before}, the last time before that",
+            Bound::Time(at),
+        ))),
+    }
+}
+
+/// Returns the last time before the backlog within which the time `at` lies, if it does.
+pub(crate) async fn before_backlog(log: &Log, at: Micros) -> Option<Timestamp> {
     /// LIMIT: how long a transaction may take from its time to its commit.
     const COMMIT_DELAY: Micros = 100_000;
 
     // The reader itself says what else is wrong with a time.
-    let Ok(Some(RecoveryPoint {
-        left_out: Some(first),
-        latest,
-        ..
-    })) = point_at(log, at).await
-    else {
-        return Ok(());
-    };
-    if at - first <= COMMIT_DELAY
-        || point_at(log, at + 1)
-            .await?
-            .is_some_and(|next| next.latest != latest)
-    {
-        return Ok(());
+    let first = point_at(log, at).await.ok()??.left_out?;
+    commit_time(first - 1).filter(|_| at - first > COMMIT_DELAY)
+}
+
+/// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
+pub(crate) fn earliest_commit(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: Option<&Log>,
+    at: Micros,
+) -> Micros {
+    if !reader.src.traits().lacks_commit_times {
+        return at;
     }
-    Err(Error::config(format!(
-        "the state at {} is unknown: the source was not followed then, and keeps no earlier \
-         values; give {}, the last time before that",
-        Bound::Time(at),
-        Bound::Time(first - 1)
-    )))
+
+    let pauses = match log.and_then(|log| log.download.as_ref()) {
+        Some(download) => download.pauses.clone(),
+        None => shared::observed(config, reader).pauses,
+    };
+    let delay = CapturePause::threshold(&config.timing.periods).as_micros() as Micros;
+    pauses
+        .iter()
+        .filter(|pause| pause.contains(at))
+        .map(|pause| pause.from)
+        .fold(at - delay, Micros::min)
 }
 
 /// Returns `None` for a time before the beginning of `log`.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use driftless_core::convert::Converter;
 use driftless_core::model::{
-    Backlog, Batch, Checkpoint, Damage, Hold, Micros, Op, Position, Row, commit_time,
+    Backlog, Batch, Checkpoint, Damage, Hold, Micros, Op, PartitionId, Position, Row, commit_time,
 };
 use foldhash::quality::FixedState;
 
@@ -134,6 +134,8 @@ pub struct Brake {
     overwrites: RecentTimes,
     /// Overwrites that have left a resource unreadable.
     garbled: RecentTimes,
+    /// For each partition within a transaction, the time of its first change.
+    open_since: BTreeMap<PartitionId, Micros>,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
@@ -151,6 +153,7 @@ impl Brake {
             vital,
             overwrites,
             garbled,
+            open_since: BTreeMap::new(),
             is_armed: false,
             accepted: None,
         }
@@ -166,9 +169,20 @@ impl Brake {
     pub fn judge(&mut self, batch: &mut Batch, now: Micros) -> Option<Hold> {
         let mut deletions = Vec::new();
         let accepted = self.accepted.clone();
+        let mut open_since = self.open_since.remove(&batch.partition);
+        let mut ends = batch.resume_points().iter().peekable();
         for index in 0..batch.len() {
+            if ends.next_if(|end| end.changes <= index).is_some() {
+                open_since = None;
+            }
+
+            // No recovery point lies within a transaction, and SQLite gives a whole backlog as one.
             let row = batch.row(index);
-            let at = if row.at == 0 { now } else { row.at };
+            let at = if row.at == 0 {
+                now
+            } else {
+                *open_since.get_or_insert(row.at)
+            };
             let covers = accepted.as_ref().map(|hold| {
                 |damage: &Damage| hold.covers(damage, &batch.partition, &batch.position(index))
             });
@@ -206,6 +220,10 @@ impl Brake {
                 through,
                 ..hold
             });
+        }
+
+        if let Some(since) = open_since.filter(|_| ends.peek().is_none()) {
+            self.open_since.insert(batch.partition.clone(), since);
         }
         None
     }

@@ -295,14 +295,14 @@ impl<'l> Moment<'l> {
 
 /// Returns a moment between the put `lost` and its deletion, which is the change `index` of `batch`.
 fn last_moment(lost: Row<'_>, batch: &Batch, index: usize) -> Bound {
-    let deleted = batch.row(index).at;
-    if lost.at < deleted {
-        return Bound::Time(deleted - 1);
-    }
     let before = batch
         .resume_points()
         .iter()
         .rfind(|point| point.changes <= index);
+    let began = batch.row(before.map_or(0, |point| point.changes)).at;
+    if lost.at < began {
+        return Bound::Time(began - 1);
+    }
     Bound::Position(
         Some(batch.partition.clone()),
         before.map_or(batch.base(), |point| &point.upto).clone(),

@@ -17,7 +17,9 @@ use crate::commands::promote::{Observed, complete_until};
 use crate::commands::resume::{self, Held};
 use crate::config::{Config, Pipeline};
 use crate::pipeline::route::Route;
+use crate::pipeline::shared::Log;
 use crate::pipeline::work;
+use crate::pitr::resolver::before_backlog;
 
 impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
@@ -183,14 +185,25 @@ impl Replica {
 
 /// Returns the replica's hold, with the moment before its damage if a journal shows it.
 pub(super) async fn dated_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
-    match first_hold(config, slices).await? {
-        Some((route, hold)) if hold.before.is_none() => Ok(Some(
-            Box::pin(resume::review(config, &route, hold, false))
+    let Some((route, mut hold)) = first_hold(config, slices).await? else {
+        return Ok(None);
+    };
+
+    match (hold.before, Log::of(config, &route.pipeline)) {
+        (None, _) => {
+            hold = Box::pin(resume::review(config, &route, hold, false))
                 .await?
-                .hold,
-        )),
-        found => Ok(found.map(|(_, hold)| hold)),
+                .hold
+        }
+        // A filter may have kept the first changes of a backlog from the brake.
+        (Some(before), Ok(log)) => {
+            hold.before = before_backlog(&log, before.as_microsecond())
+                .await
+                .or(hold.before)
+        }
+        (Some(_), Err(_)) => {}
     }
+    Ok(Some(hold))
 }
 
 /// Returns the hold that matters most among the partitions of a topic, or that of the only pipeline.

@@ -42,6 +42,7 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared;
 use crate::pipeline::source_health::Source;
 use crate::pipeline::view::{LEFT_OUT, State, View, was_consistent};
+use crate::pitr::resolver::earliest_commit;
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 
@@ -367,7 +368,11 @@ impl Replica {
             _ if self.receipt.source_used => (Some(wall_clock()), false),
             _ => complete_until(&observed).await?,
         };
-        let until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
+        let mut until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
+        if at.is_some() && self.hold.as_ref().is_some_and(|hold| hold.before == at) {
+            let log = self.earlier.as_ref().map(|earlier| &earlier.log);
+            until = earliest_commit(config, &slices[0].to_any(), log, until);
+        }
         self.receipt
             .set_complete(complete.map(|complete| complete.min(until)), is_estimate);
         self.receipt.seconds = begun.elapsed().as_secs_f64();

@@ -251,12 +251,18 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
             .count()
     };
     let is_full = ages_in_days() != [0];
-    for step in 1..=if is_full { 86 } else { 10 } {
+    let steps = if is_full { 86 } else { 10 };
+    for step in 1..=steps {
         case.source.set("/apps/step", &step.to_string());
         site.wait("the log grows", PATIENCE, || count("log") >= step * 100);
     }
     until_shipped(site);
     assert!(running.stop(PATIENCE).success());
+
+    // A long history is read in parts.
+    let listed = case.read("history", &[]).stdout;
+    assert_eq!(listed.matches("/step").count(), steps, "{listed}");
+    assert_eq!(listed.matches("this part").count() > 1, is_full, "{listed}");
 
     let s3 = S3::start();
     s3.create("far");

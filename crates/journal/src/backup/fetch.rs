@@ -18,12 +18,28 @@ use super::format::{
 use super::lines::Decoder;
 use super::plan::{Catalog, Plan, Window};
 use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before, unusable};
-use super::seal::Keyring;
+use super::seal::{Keyring, hash};
 use crate::relay::{CapturePause, blocking};
 use crate::{Coverage, Disk, Folder, Key, Keys, Note, Options, Pack, TableDifferences, Writer};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
+
+/// LIMIT: entries of one [`WindowFit::FirstPart`]: eleven busy hours. Each takes about 3 KiB of memory.
+const PART_ENTRIES: usize = 4_000;
+/// LIMIT: bytes of entries that a search keeps. It reads the others again.
+const KEPT_BYTES: usize = 24 << 20;
+
+/// How a download may differ from its window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WindowFit {
+    /// Not at all.
+    Exact,
+    /// A window from before the first snapshot begins there, and a moment between two series gets the earlier one.
+    Nearest,
+    /// The same, and a long window ends at [`Download::cut`].
+    FirstPart,
+}
 
 /// A period of a backup as a journal in the folder for temporary files. Its key is only in memory.
 pub struct Download {
@@ -39,6 +55,8 @@ pub struct Download {
     pub last: Entry,
     /// The pauses of its capture.
     pub pauses: Vec<CapturePause>,
+    /// Where it ends, if it has only the first part of its window.
+    pub cut: Option<Timestamp>,
     /// When another series continues the window after `last`.
     pub continues: Option<Timestamp>,
     /// How the next snapshot's tables differ, if that one follows the window within minutes.
@@ -51,6 +69,10 @@ pub struct Download {
 pub(super) struct Search<'r> {
     repository: &'r Repository,
     window: Window,
+    fit: WindowFit,
+    cut: Option<Timestamp>,
+    /// How many more bytes `headers` may keep.
+    room: usize,
     pub(super) id: String,
     pub(super) parts: Parts,
     pub(super) catalog: Catalog,
@@ -73,6 +95,9 @@ impl<'r> Search<'r> {
         Ok(Self {
             repository,
             window,
+            fit: WindowFit::Exact,
+            cut: None,
+            room: KEPT_BYTES,
             id,
             parts,
             catalog,
@@ -149,11 +174,12 @@ impl<'r> Search<'r> {
 
     async fn read_from(&mut self, number: u64) -> Result<()> {
         let (after, end) = (before(number), std::mem::replace(&mut self.start, number));
+        let id = self.id.clone();
         let mut log = self
             .repository
-            .entries(Some(&self.id), self.repository.log_until(&after, end));
+            .entries(Some(&id), self.repository.log_until(&after, end));
         while let Some(logged) = log.try_next().await? {
-            let (entry, header, hash) = match logged {
+            let (entry, mut header, hash) = match logged {
                 Logged::Entry(entry, header, hash) => (*entry, *header, hash),
                 Logged::Foreign(what) => {
                     tracing::warn!("ignoring an object: {what}");
@@ -178,11 +204,13 @@ impl<'r> Search<'r> {
                     .is_some_and(|known| known != hash);
                 self.catalog.damaged.extend(differs.then_some(number));
             }
+            self.cut_if_long(&entry);
             let beyond = entry
                 .complete
                 .zip(self.window.until)
                 .map(|(complete, until)| complete.duration_since(until));
             let is_done = entry.resume.is_some() && beyond > Some(MARGIN);
+            header.keep_within(&mut self.room);
             self.headers.insert(entry.number, header);
             self.catalog.entries.insert(entry.number, entry);
             if is_done {
@@ -192,8 +220,29 @@ impl<'r> Search<'r> {
         Ok(())
     }
 
+    /// Ends the window with `entry`, if enough is read for one part.
+    fn cut_if_long(&mut self, entry: &Entry) {
+        let is_within = entry.complete > self.window.since
+            && self
+                .window
+                .until
+                .is_none_or(|until| entry.complete < Some(until))
+            && self
+                .catalog
+                .timeline
+                .is_none_or(|id| id == entry.timeline());
+        if self.fit == WindowFit::FirstPart
+            && self.cut.is_none()
+            && self.catalog.entries.len() >= PART_ENTRIES
+            && is_within
+        {
+            self.cut = entry.complete;
+            self.window.until = entry.complete;
+        }
+    }
+
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
-    async fn plan(&self, takes_nearest: bool) -> Result<Plan<'_>> {
+    async fn plan(&self) -> Result<Plan<'_>> {
         const DAMAGED: &str = "objects are missing or damaged, as `driftless backup verify` shows";
         let last = self.catalog.entries.values().next_back();
         let is_end_needed = last.is_some_and(|last| {
@@ -211,7 +260,7 @@ impl<'r> Search<'r> {
                 match self
                     .catalog
                     .gap(&plan, self.window)
-                    .filter(|_| !takes_nearest)
+                    .filter(|_| self.fit == WindowFit::Exact)
                 {
                     None => return Ok(plan),
                     Some([from, to]) => Error::config(format!(
@@ -307,10 +356,10 @@ impl<'r> Search<'r> {
     }
 
     async fn lines(&self, number: u64) -> Result<Vec<u8>> {
-        let lines = self
-            .repository
-            .read(&self.headers[&number], Keyring::open)
-            .await?;
+        let checked = self.hashes[&number].clone();
+        let open =
+            move |keys: &Keyring, all: &[u8]| keys.open(all).filter(|_| hash(all) == checked);
+        let lines = self.repository.read(&self.headers[&number], open).await?;
         lines.ok_or_else(|| {
             Error::transient(format!(
                 "cannot read {}: it has just changed",
@@ -385,6 +434,7 @@ impl<'r> Search<'r> {
                 until: None,
             })
             .map(|(_, later)| later.time);
+        download.cut = self.cut;
         download.continues = later.filter(|time| Some(*time) > last.complete).min();
         let later = self
             .catalog
@@ -400,8 +450,7 @@ impl<'r> Search<'r> {
 }
 
 impl Repository {
-    /// Downloads the series of `timeline`, or of any, that goes furthest into `window`. With `takes_nearest`, a window
-    /// from before the first snapshot begins there, and a moment between two series gets the earlier one.
+    /// Downloads the series of `timeline`, or of any, that goes furthest into `window`.
     ///
     /// # Errors
     /// Corrupt, if objects within the window are missing or damaged; the error names the last moment before them.
@@ -410,16 +459,17 @@ impl Repository {
         &self,
         timeline: Option<TimelineId>,
         window: Window,
-        takes_nearest: bool,
+        fit: WindowFit,
     ) -> Result<Download> {
         let mut search = Search::new(self, window).await?;
         search.catalog.timeline = timeline;
+        search.fit = fit;
         loop {
             search.read().await?;
-            if takes_nearest {
+            if fit != WindowFit::Exact {
                 search.window.since = window.since.and(window.since.max(search.earliest()));
             }
-            let plan = search.plan(takes_nearest).await?;
+            let plan = search.plan().await?;
             if let Some(download) = Box::pin(search.download(&plan)).await? {
                 return Ok(download);
             }
@@ -480,6 +530,7 @@ fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer
             keys,
             earliest,
             last: last.clone(),
+            cut: None,
             continues: None,
             pauses: Vec::new(),
             next_tables: TableDifferences::default(),

@@ -31,7 +31,7 @@ mod ship;
 mod upload;
 
 pub use self::events::{EventReader, EventShipper};
-pub use self::fetch::Download;
+pub use self::fetch::{Download, WindowFit};
 pub use self::format::{BrakeState, Census, Entry, MemberKind, Origin, SavedFile, SnapshotInfo};
 pub use self::inspect::{Listed, Report};
 pub use self::objects::ObjectShipper;

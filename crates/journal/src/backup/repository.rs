@@ -49,6 +49,16 @@ pub(super) struct Header {
     bytes: Vec<u8>,
 }
 
+impl Header {
+    /// Takes its bytes off `room`, or drops them if they do not fit.
+    pub(super) fn keep_within(&mut self, room: &mut usize) {
+        match room.checked_sub(self.bytes.len()) {
+            Some(left) => *room = left,
+            None => self.bytes = Vec::new(),
+        }
+    }
+}
+
 /// An object in the log.
 pub(super) enum Logged {
     /// An entry, with its hash unless it is damaged.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use driftless_core::model::{Checkpoint, Micros};
 use driftless_core::source::{Evidence, Feed, Source};
+use driftless_core::timing::Periods;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -45,6 +46,18 @@ pub struct CapturePause {
     pub until: Micros,
 }
 
+impl CapturePause {
+    /// Returns how far a capture may be behind its feed before that counts as a pause.
+    pub fn threshold(periods: &Periods) -> Duration {
+        2 * (periods.backup + periods.tick)
+    }
+
+    /// Whether the time `at` lies within it.
+    pub fn contains(&self, at: Micros) -> bool {
+        self.from < at && at < self.until
+    }
+}
+
 pub(super) struct Observer {
     source: Arc<dyn Source>,
     /// The newest head that the journal may not have reached, and when it was asked for.
@@ -64,7 +77,7 @@ impl Observer {
             last: Mutex::default(),
             log: settings.observations.clone()?,
             now: settings.now,
-            patience: settings.periods.backup + settings.periods.tick,
+            patience: CapturePause::threshold(&settings.periods) / 2,
         }))
     }
 
