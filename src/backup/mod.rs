@@ -272,24 +272,29 @@ pub(crate) async fn back_up(
     Ok(done)
 }
 
+/// Returns the checkpoint that shows an unfinished restore of `pipeline`, at a site without a record.
+pub(crate) fn restore_id(pipeline: &str) -> PipelineId {
+    PipelineId::new(format!("{pipeline}-restore"))
+}
+
 /// Fails if a restore into the source of a cluster without a replica was interrupted. With one, its record says so.
 async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result<()> {
     if pipeline.src.layout() != Layout::Cluster || config.replica_of(pipeline).is_some() {
         return Ok(());
     }
 
-    // A source that driftless may only read has no checkpoints.
-    let id = PipelineId::new(format!("{}-restore", pipeline.name));
-    if let Ok(site) = config.open_sink(&pipeline.clone().with_dst(Arc::clone(&pipeline.src)))
-        && let Ok(Some(_)) = site.sink.inspect(&id).await
-    {
-        return Err(Error::config(format!(
-            "cannot back up {}: a restore has not finished there; run that `driftless restore` \
-         again",
+    let Ok(site) = config.open_sink(&pipeline.clone().with_dst(Arc::clone(&pipeline.src))) else {
+        return Ok(());
+    };
+    match site.sink.inspect(&restore_id(&pipeline.name)).await {
+        Ok(Some(_)) => Err(Error::config(format!(
+            "cannot back up {}: a restore has not finished there; run that `driftless restore` again",
             site.place
-        )));
+        ))),
+        Err(error) if error.fault().is_transient() => Err(error),
+        // A source that driftless may only read has no checkpoints.
+        Ok(None) | Err(_) => Ok(()),
     }
-    Ok(())
 }
 
 /// Saves the state and the files of `primary` as they are now.

@@ -17,6 +17,7 @@ use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, columns, line, number, reach, size};
 use crate::cli::{block_on, load};
 use crate::pitr::journal::Bound;
+use crate::pitr::resolver::BackupHistory;
 
 pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
     let Some(
@@ -47,6 +48,7 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
                     dry_run,
                     ..
                 } => {
+                    Box::pin(refuse_split_brain(&archive, &backup)).await?;
                     waiting(
                         what,
                         Box::pin(prune(&repository, keep_within, *dry_run, printer)),
@@ -197,6 +199,12 @@ async fn verify(
     );
     text.extend(complete.map(|at| line(format!("a restore {}", reach(Some(at))))));
     printer.either(&report, &text).map(|()| damage.is_empty())
+}
+
+/// This machine may know a timeline that has not reached the backup.
+async fn refuse_split_brain(archive: &Archive, backup: &crate::config::Backup) -> Result<()> {
+    let history = BackupHistory::open(&archive.config, backup.clone(), None).await?;
+    history.timelines.ancestry().map(drop).map_err(|_| Error::config(format!("cannot prune {}: the cluster has a split brain; choose a side with `driftless promote`", backup.location)))
 }
 
 async fn prune(

@@ -11,7 +11,6 @@ use driftless_core::endpoint::{Settings, Side};
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::guard::Guard as _;
-use driftless_core::model::PipelineId;
 use driftless_core::model::{Hold, Layout, Owner, commit_time};
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -38,7 +37,6 @@ use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::{self, Log};
 use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
-use crate::pitr::past;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup, refuse_outrun};
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::recovery::direction;
@@ -466,8 +464,7 @@ impl<'c> SiteRestore<'c> {
         }
         let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
         if view.is_none() {
-            // Without a record, this checkpoint shows that the restore is unfinished.
-            route.id = PipelineId::new(past::name(&pipeline.name, "restore"));
+            route.id = backup::restore_id(&pipeline.name);
         }
         let replaces = self
             .admit(view.as_ref(), &route, consent.permissions)
@@ -740,7 +737,16 @@ impl<'c> SiteRestore<'c> {
         };
         let lives = brake.hold.is_none()
             && complete > Timestamp::now() - self.config.timing.periods.backup * FRESH_ROUNDS;
-        if lives && origin.host != owner::host() && origin.sites.first() == Some(&route.sink.place)
+        // Silence proves nothing about a path: production may be backed up only once a night.
+        let is_path = self
+            .pipeline
+            .dst
+            .storage()
+            .iter()
+            .any(|(key, _)| *key == "path");
+        if (lives || is_path)
+            && origin.host != owner::host()
+            && origin.sites.first() == Some(&route.sink.place)
         {
             return Err(self.refusal(format!(
                 "production was alive at {complete:.0} on {}, at this same address. For a \

@@ -268,7 +268,7 @@ impl Unresolved {
                 began,
             } => format!(
                 "that time is on an abandoned branch: at {began:.0}, the cluster went back to {rewound_to}; \
-                 give that time, or read the branch with `--timeline {branch}`"
+                 give that time, or let `show` or `restore` read the branch with `--timeline {branch}`"
             ),
             Self::Ambiguous(names) => {
                 let options: Vec<_> = names

@@ -188,6 +188,14 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
         assert_says(&site.run("backup verify", &[]), 4, &[]);
         case.back_up();
         assert_says(&case.read("restore", &elsewhere), 0, &["added 2"]);
+
+        sh(site, "rm $(ls bucket/members/audit/log/* | head -1)");
+        assert_says(&case.read("backup verify", &[]), 4, &["members/audit"]);
+        assert_says(
+            &case.read("restore", &["--to-audit", &uri_of(&Log::absent(to))]),
+            1,
+            &["missing"],
+        );
     }
 }
 

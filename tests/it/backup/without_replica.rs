@@ -186,12 +186,12 @@ fn resume_reaches_the_backup_without_a_process() {
 
 #[test]
 #[ignore = "make test-long"]
-fn the_path_of_a_living_production_is_refused_on_another_host() {
+fn the_path_of_a_silent_production_is_refused_on_another_host() {
     let mut case = Case::new("namesake", "sqlite", None, "");
     case.back_up();
     let good = case.source.dump(now_us());
     sh(&case.site, "rm -r namesake");
-    case.site.timing("backup=1m");
+    case.site.timing("backup=1ms");
     case.site.start_within(
         [
             "unshare",
@@ -216,4 +216,45 @@ fn the_path_of_a_living_production_is_refused_on_another_host() {
     );
     assert_says(&case.read("restore", &options), 0, &[]);
     assert_same(&good, &case.source.dump(now_us()));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn after_a_purge_in_a_backlog_the_receipt_claims_no_later_time_than_the_replica_has() {
+    for (backend, filter) in [("sqlite", ""), ("sqlite", "drop: [presence]"), ("etcd", "")] {
+        let case = Case::new(
+            &format!("dated_{backend}{}", filter.len()),
+            backend,
+            None,
+            &format!("{REPLICA}\n{filter}"),
+        );
+        let site = &case.site;
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
+        let [_, written] = ["/nodes/default/first", "/apps/good"].map(|key| {
+            case.source.set(key, "{}");
+            let written = Timestamp::now();
+            until("the clock moves on", || {
+                Timestamp::now() > written + SignedDuration::from_millis(200)
+            });
+            written
+        });
+        purge_users(&case);
+        let purged = Timestamp::now();
+        let _running = case.start();
+        held(site);
+
+        let receipt = receipt(&site.run("promote", &["--source-lost", "--json"]));
+        let claimed: Timestamp = receipt["last_change"].as_str().unwrap().parse().unwrap();
+        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        assert!(replica.keys("/").contains(&user(0)));
+        if backend == "etcd" {
+            assert_eq!(replica.keys("/apps/good").len(), 1);
+            assert!(claimed < purged, "{receipt}");
+        } else {
+            assert!(claimed < written, "{receipt}");
+        }
+    }
 }

@@ -295,3 +295,35 @@ fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
     pod.done("promote", &["--source-lost", "-i", &all.identity()]);
     assert_eq!(roles(&all.b), ROLES);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_split_brain_stops_a_prune() {
+    let all = Installation::new("split-prune").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &["--source-lost"]);
+    pod.done("backup", &[]);
+
+    // The other region sees neither this site nor the bucket.
+    let bucket = std::path::PathBuf::from(
+        all.bucket()
+            .trim_start_matches("file://")
+            .trim_end_matches('/'),
+    );
+    for folder in [&b.folder, &bucket] {
+        std::fs::rename(folder, folder.with_extension("away")).unwrap();
+    }
+    let other = all.new_pod();
+    other.done("promote", &["--to", "src", "--source-lost"]);
+    std::fs::rename(bucket.with_extension("away"), &bucket).unwrap();
+
+    assert_says(
+        &other.run(
+            "backup prune",
+            &["-i", &all.identity(), "--keep-within", "0s"],
+        ),
+        2,
+        &["split brain"],
+    );
+}
