@@ -14,7 +14,7 @@ use crate::OPTIONS;
 use crate::backend::Backend;
 use crate::cluster::{Class, Items, difference, serial_of};
 use crate::machine::{CommandResult, Limits, Machine};
-use crate::site::{DST, SITE_NAMES, SRC};
+use crate::site::{DST, SITE_NAMES, SRC, sessions_in};
 use crate::world::{ReplicaCondition, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +71,7 @@ impl Oracle {
 
     /// Whether driftless is known to break this. It is then reported apart, and does not fail the run.
     pub fn is_known_fault(self) -> bool {
-        matches!(self, Self::InexactTime | Self::GarbageReplicated)
+        self == Self::GarbageReplicated
     }
 }
 
@@ -324,8 +324,12 @@ impl World {
     }
 
     fn judge_moment(&mut self, found: &Items, at: Timestamp, command: &str) {
+        self.judge_period(found, [at, at], command);
+    }
+
+    fn judge_period(&mut self, found: &Items, [from, to]: [Timestamp; 2], command: &str) {
         let slack = self.clock_slack();
-        if let Some(wrong) = self.difference_from_period(found, at - slack, at + slack) {
+        if let Some(wrong) = self.difference_from_period(found, from - slack, to + slack) {
             self.flag(Oracle::InexactTime, format!("after `{command}`, {wrong}"));
         }
     }
@@ -405,7 +409,11 @@ impl World {
         }
 
         if let Some(at) = at {
-            self.judge_moment(&found, at, line);
+            // etcd tells no commit times, so the receipt names a period in which the damage began.
+            let is_period = matches!(self.sites[self.primary].backend, Backend::Etcd(..))
+                && receipt["held"].is_object();
+            let from = time_of(&receipt["last_change"]).filter(|_| is_period);
+            self.judge_period(&found, [from.unwrap_or(at), at], line);
         } else if let Some(complete) = time_of(&receipt["last_change"])
             && receipt["data_at_risk_estimated"] != true
             && let Some(wrong) =
@@ -558,6 +566,77 @@ impl World {
         };
         if let Some(wrong) = wrong {
             self.flag(Oracle::WrongRestore, wrong);
+        }
+        if self.has_logs && self.damage.is_none() {
+            self.judge_members(now);
+        }
+    }
+
+    /// Checks that the backup gets the audit events and recordings that the primary had at the time `now`.
+    fn judge_members(&mut self, now: Timestamp) {
+        let has_members = |status: &Value| {
+            let members = &status["pipelines"][0]["backup"]["members"];
+            ["audit", "recordings"]
+                .iter()
+                .all(|name| time_of(&members[name]) > Some(now))
+        };
+        if !within(OPTIONS.patience, || self.statuses().iter().any(has_members)) {
+            return self.flag(Oracle::BackupStalled, "its events or recordings lag".into());
+        }
+
+        let folder = tempfile::tempdir_in(&self.root).unwrap();
+        let line = format!(
+            "restore --from {} --identity identity --to-audit file://{to}/log --to-recordings file://{to}/recordings",
+            self.backup_uri(),
+            to = folder.path().display()
+        );
+        let result = self.laptop.command(&line, Limits::Long, None);
+        self.report.count("restores of events and recordings");
+        if let Some(lost) = self.sessions[self.primary]
+            .difference(&sessions_in(folder.path()))
+            .next()
+        {
+            self.flag(
+                Oracle::WrongRestore,
+                format!("{lost} is missing: {}", result.summary()),
+            );
+        }
+    }
+
+    /// Restores a copy, changes it, and backs it up to the `uri` of production. A plain `restore` must not take that.
+    pub fn back_up_copy(&mut self) {
+        let folder = tempfile::tempdir_in(&self.root).unwrap();
+        let path = folder.path().display();
+        let line = format!(
+            "restore --from {} --identity identity --to sqlite://{path}",
+            self.backup_uri()
+        );
+        if !self.laptop.command(&line, self.limits(), None).is_success() {
+            return;
+        }
+
+        let mark = "/apps/rehearsal".to_owned();
+        Backend::Sqlite(SqliteDb::at(folder.path())).write(&FromIterator::from_iter([(
+            mark.clone(),
+            Some("{}".into()),
+        )]));
+        self.lab.replace();
+        self.lab.configure(&format!(
+            "- name: state\n  src: {{ type: sqlite, path: {path} }}\n{}",
+            self.backup_section()
+        ));
+        if self.lab.command("backup", Limits::Long, None).is_success() {
+            self.report.count("backups of a copy");
+        }
+
+        if self
+            .read_backup(None)
+            .is_ok_and(|found| found.contains_key(&mark))
+        {
+            self.flag(
+                Oracle::WrongRestore,
+                "a rehearsal has become production".into(),
+            );
         }
     }
 }

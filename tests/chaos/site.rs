@@ -145,19 +145,23 @@ impl Site {
         .unwrap();
     }
 
-    /// Names all audit events and recordings.
     pub fn sessions(&self) -> BTreeSet<String> {
-        let logs = read_files(&self.folder().join("log"), "log");
-        let events = logs
-            .iter()
-            .flat_map(|log| log.lines())
-            .flat_map(serde_json::from_str::<Value>);
-        let events = events.map(|event| format!("event {}", event["uid"]));
-        let recordings = read_files(&self.folder().join("recordings"), "tar");
-        events
-            .chain(recordings.iter().map(|id| format!("recording {id}")))
-            .collect()
+        sessions_in(&self.folder())
     }
+}
+
+/// Names all audit events and recordings.
+pub fn sessions_in(folder: &Path) -> BTreeSet<String> {
+    let logs = read_files(&folder.join("log"), "log");
+    let events = logs
+        .iter()
+        .flat_map(|log| log.lines())
+        .flat_map(serde_json::from_str::<Value>);
+    let events = events.map(|event| format!("event {}", event["uid"]));
+    let recordings = read_files(&folder.join("recordings"), "tar");
+    events
+        .chain(recordings.iter().map(|id| format!("recording {id}")))
+        .collect()
 }
 
 impl Drop for Site {

@@ -81,6 +81,8 @@ pub enum Step {
     Rehearse,
     /// An earlier moment is restored into a scratch backend.
     Recall,
+    /// A restored copy is changed, and backed up as production is.
+    Branch,
     /// The older half of the backup is removed.
     Prune,
     /// The operator does what driftless prints, until the cluster is protected. Every sequence ends with this.
@@ -152,6 +154,7 @@ const STEPS: &[(&str, Step, [usize; 3])] = {
         ("restore-replica", Restore(Replica), [2, 4, 1]),
         ("revert", Revert, [4, 0, 0]),
         ("rehearse", Rehearse, [2, 1, 1]),
+        ("branch", Branch, [2, 2, 2]),
         ("prune", Prune, [2, 1, 2]),
         ("recall", Recall, [2, 1, 1]),
         ("protect", Protect, [4, 6, 10]),

@@ -46,12 +46,14 @@ pub struct World {
     pub machines: [Machine; 2],
     /// A machine with the identity, and without a file.
     pub laptop: Machine,
+    /// A machine that rehearses with a copy.
+    pub lab: Machine,
     /// The machine of an auth server at `src`. A gate asks about `dst`, so its file has the sites swapped.
     pub src_gate: Machine,
     pub sites: [Site; 2],
     pub report: SequenceReport,
     recipient: String,
-    has_logs: bool,
+    pub has_logs: bool,
     has_filter: bool,
     serial: u64,
 
@@ -101,6 +103,7 @@ impl World {
             transcript: transcript.clone(),
             machines: ["first", "second"].map(machine),
             laptop: machine("laptop"),
+            lab: machine("lab"),
             src_gate: machine("src-gate"),
             sites: [SRC, DST].map(|index| Site::start(index, sequence.backends[index], root)),
             report: SequenceReport::default(),
@@ -224,6 +227,7 @@ impl World {
             Step::Restore(role) => self.restore(self.site(role))?,
             Step::Revert => self.revert()?,
             Step::Rehearse => self.judge_shipping(),
+            Step::Branch => self.back_up_copy(),
             Step::Prune => self.prune(),
             Step::Recall => self.judge_bookmark(),
             Step::Protect => self.protect()?,
@@ -249,11 +253,7 @@ impl World {
         self.src_gate.configure(&state(dst, src));
 
         let mut yaml = state(src, dst);
-        yaml += &format!(
-            "  backup: {{ uri: '{}', recipients: [{}] }}\n",
-            self.backup_uri(),
-            self.recipient
-        );
+        yaml += &self.backup_section();
         if self.has_filter {
             yaml += "  drop: [presence]\n";
         }
@@ -273,6 +273,14 @@ impl World {
         self.machines
             .iter()
             .for_each(|machine| machine.configure(&yaml));
+    }
+
+    pub fn backup_section(&self) -> String {
+        format!(
+            "  backup: {{ uri: '{}', recipients: [{}] }}\n",
+            self.backup_uri(),
+            self.recipient
+        )
     }
 
     pub fn backup_uri(&self) -> String {
