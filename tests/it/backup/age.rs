@@ -170,7 +170,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     site.timing("backup=200ms,tick=200ms");
     beat(&case, 10_000, 1);
     let running = case.start();
-    let first = until_shipped(site);
+    let first: Timestamp = until_shipped(site).parse().unwrap();
     assert!(running.stop(PATIENCE).success());
 
     let measure = || {
@@ -179,6 +179,10 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
 
         site.until_caught_up(PATIENCE);
         let at = until_shipped(site);
+        // A slow machine has dropped the first minutes by now.
+        let first = first
+            .max(Timestamp::now() - SignedDuration::from_mins(18))
+            .to_string();
         let run =
             |verb, options: &[&str]| seconds(|| assert_says(&site.run(verb, options), 0, &[]));
         [
