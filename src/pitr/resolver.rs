@@ -135,6 +135,14 @@ impl BackupHistory {
         Ok(download)
     }
 
+    /// Returns the last time that the backup proves before `time`, if that lies in a gap or after its end.
+    pub(crate) async fn last_time_before(&self, time: Timestamp) -> Result<Option<Timestamp>> {
+        let timeline = self.timelines.span_at(Some(time))?.timeline;
+        let nearest =
+            read::download(&self.backup, timeline, Window::at(time), WindowFit::Nearest).await?;
+        Ok(nearest.last.complete.filter(|complete| *complete < time))
+    }
+
     /// Downloads the newest state, whatever the brake has made of it.
     pub(crate) async fn end(&self) -> Result<Arc<Download>> {
         Box::pin(self.download(Window::default())).await
@@ -268,7 +276,8 @@ pub(crate) async fn prove_in_journal(
 ) -> Result<()> {
     let proving = async {
         wait_for_journal(config, reader, log, time).await?;
-        refuse_in_pause(log, &shared::observed(config, reader).pauses, time).await
+        let pauses = pauses_around(config, reader, None, time.as_microsecond());
+        refuse_in_pause(log, &pauses, time).await
     };
     proving.await.map_err(|error| offer_backup(error, reader))
 }
@@ -434,6 +443,40 @@ pub(crate) async fn before_backlog(log: &Log, at: Micros) -> Option<Timestamp> {
     commit_time(first - 1).filter(|_| at - first > COMMIT_DELAY)
 }
 
+fn usual_delay(config: &Config) -> Micros {
+    CapturePause::threshold(&config.timing.periods).as_micros() as Micros
+}
+
+/// Returns the pauses of `download`, or else of the journal of `reader`. A capture records one only when it has caught
+/// up, so the time `at` may lie in one that has not ended.
+fn pauses_around(
+    config: &Config,
+    reader: &AnyPipeline,
+    download: Option<&Download>,
+    at: Micros,
+) -> Vec<CapturePause> {
+    let (mut pauses, complete) = if let Some(download) = download {
+        (
+            download.pauses.clone(),
+            download.last.complete.map(Timestamp::as_microsecond),
+        )
+    } else {
+        let observed = shared::observed(config, reader);
+        (observed.pauses, observed.complete)
+    };
+
+    if let Some(from) = complete
+        && reader.src.traits().lacks_commit_times
+        && at - from > usual_delay(config)
+    {
+        pauses.push(CapturePause {
+            from,
+            until: wall_clock(),
+        });
+    }
+    pauses
+}
+
 /// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
 pub(crate) fn earliest_commit(
     config: &Config,
@@ -445,16 +488,12 @@ pub(crate) fn earliest_commit(
         return at;
     }
 
-    let pauses = match log.and_then(|log| log.download.as_ref()) {
-        Some(download) => download.pauses.clone(),
-        None => shared::observed(config, reader).pauses,
-    };
-    let delay = CapturePause::threshold(&config.timing.periods).as_micros() as Micros;
-    pauses
+    let download = log.and_then(|log| log.download.as_deref());
+    pauses_around(config, reader, download, at)
         .iter()
         .filter(|pause| pause.contains(at))
         .map(|pause| pause.from)
-        .fold(at - delay, Micros::min)
+        .fold(at - usual_delay(config), Micros::min)
 }
 
 /// Returns `None` for a time before the beginning of `log`.

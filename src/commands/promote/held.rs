@@ -15,11 +15,11 @@ use super::{FailoverOptions, Replica, Source};
 use crate::backup::judge;
 use crate::commands::promote::{Observed, complete_until};
 use crate::commands::resume::{self, Held};
-use crate::config::{Config, Pipeline};
+use crate::config::{Backup, Config, Pipeline};
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::work;
-use crate::pitr::resolver::before_backlog;
+use crate::pitr::resolver::{BackupHistory, before_backlog};
 
 impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
@@ -54,9 +54,17 @@ impl Replica {
                  undoes them from the backup"
                     ))
                 }
-                Some(_) => receipt.replica_errors.push(format!(
-                    "{doubt}; only a history of that time can undo them"
-                )),
+                Some(at) => {
+                    let remedy = match Box::pin(backed_up_before(config, &route, &self.options, at))
+                        .await
+                    {
+                        Some(earlier) => format!(
+                            "no history has that time, and `--at {earlier}` takes the backup's last state before it"
+                        ),
+                        None => "only a history of that time can undo them".to_owned(),
+                    };
+                    receipt.replica_errors.push(format!("{doubt}; {remedy}"));
+                }
                 None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
                 )),
@@ -181,6 +189,21 @@ impl Replica {
                 .await?
                 .is_some_and(is_pending))
     }
+}
+
+/// Returns where the backup ends before the time `at`, as after a change of pods. `None` if it cannot be read.
+async fn backed_up_before(
+    config: &Config,
+    route: &Route,
+    options: &FailoverOptions,
+    at: Timestamp,
+) -> Option<Timestamp> {
+    let backup = Backup {
+        keys: options.identity.clone()?,
+        ..route.pipeline.backup.clone()?
+    };
+    let history = BackupHistory::open(config, backup, None).await.ok()?;
+    history.last_time_before(at).await.ok()?
 }
 
 /// Returns the replica's hold, with the moment before its damage if a journal shows it.

@@ -258,3 +258,55 @@ fn after_a_purge_in_a_backlog_the_receipt_claims_no_later_time_than_the_replica_
         }
     }
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn damage_that_begins_between_two_pods_leads_to_the_last_state_of_the_first() {
+    let case = Case::new("between_pods", "sqlite", None, REPLICA);
+    let site = &case.site;
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    let good = case.source.dump(now_us());
+
+    sh(site, "rm -r state");
+    case.source.unset(&user(0));
+    let _running = case.start();
+    site.until_caught_up(PATIENCE);
+    (1..12).for_each(|n| case.source.unset(&user(n)));
+    held(site);
+
+    let refused = site.run("promote", &["--source-lost", "-i", "identity"]);
+    assert_says(&refused, 2, &["the backup's last state"]);
+    let at = refused
+        .stderr
+        .rsplit('`')
+        .find_map(|piece| piece.strip_prefix("--at "))
+        .unwrap();
+    site.done("promote", &["--at", at, "-i", "identity"]);
+    assert_same(
+        &good,
+        &Side::sqlite(&site.folder().join("replica"), None).dump(now_us()),
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_backlog_of_etcd_that_only_a_promotion_has_read_is_a_pause_too() {
+    let case = Case::new("open_pause", "etcd", None, REPLICA);
+    let site = &case.site;
+    site.timing("backup=500ms,tick=200ms");
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    purge_users(&case);
+    let at = Timestamp::now() + SignedDuration::from_secs(2);
+    until("the clock moves on", || Timestamp::now() > at);
+
+    assert_says(&site.run("promote", &[]), 2, &["items in users"]);
+    assert_says(
+        &site.run("show", &["user/u0", "--at", &at.to_string()]),
+        2,
+        &["is unknown"],
+    );
+}
