@@ -264,7 +264,7 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
     assert!(running.stop(PATIENCE).success());
 
     // A long history is read in parts.
-    let listed = case.read("history", &[]).stdout;
+    let listed = case.read("history", &["--with-secrets"]).stdout;
     assert_eq!(listed.matches("/step").count(), steps, "{listed}");
     assert_eq!(listed.matches("this part").count() > 1, is_full, "{listed}");
 
