@@ -78,6 +78,8 @@ struct OpenJob {
     stand_in: Option<Box<StandIn>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
     leader: Option<StatusHandle>,
+    /// Cancelled once it has ended. Its phase is also `Stopped` for a moment when it loses a topic's partition.
+    ended: CancellationToken,
 }
 
 enum Sides {
@@ -132,6 +134,7 @@ impl OpenJob {
                 &self.status,
                 &ended,
             );
+            self.ended.cancel();
 
             let has_peer = || {
                 !term.is_cancelled() && peers.iter().any(|peer| peer.get().phase != Phase::Stopped)
@@ -235,6 +238,7 @@ impl Pipelines {
                 backup,
                 stand_in,
                 leader: None,
+                ended: CancellationToken::new(),
             });
         }
 
@@ -350,14 +354,15 @@ impl Pipelines {
             job.stand_in = None;
         }
         let stops = Stops::below(&CancellationToken::new());
-        let mut statuses = self.statuses();
-        statuses.retain(|status| !dispensable.contains(&&*status.get().name));
+        let (statuses, ends): (Vec<_>, Vec<_>) = self
+            .jobs
+            .iter()
+            .filter(|job| !dispensable.contains(&&*job.status.get().name))
+            .map(|job| (job.status.clone(), job.ended.clone()))
+            .unzip();
 
         let one_ended = async {
-            while statuses
-                .iter()
-                .all(|status| status.get().phase != Phase::Stopped)
-            {
+            while !ends.iter().any(CancellationToken::is_cancelled) {
                 statuses
                     .iter()
                     .try_for_each(|status| hold::refuse_held(&status.get()))?;

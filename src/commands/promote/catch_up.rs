@@ -11,6 +11,7 @@ use driftless_core::telemetry::waits::{Waiting, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
+use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use futures_util::future::try_join_all;
 
@@ -417,7 +418,10 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
                 view::stale_tables(&status).collect::<Reasons>().to_string(),
             ));
         }
-        if status.phase == Phase::Stopped {
+        // Another applier may have been given the partition.
+        let may_go_on =
+            matches!(goal, Goal::Topic(_)) && !matches!(status.reason, Some(Reason::Failed(_)));
+        if status.phase == Phase::Stopped && !may_go_on {
             break;
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
