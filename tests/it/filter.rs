@@ -540,8 +540,12 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
         let Side::Pg(db) = &route.source else {
             panic!("PostgreSQL")
         };
-        db.run("truncate kv");
-        put(&route.source, &item("/a/after", "{}"));
+        // A source that is seen empty is held.
+        put(&route.source, &item("/a/before", "{}"));
+        db.run(
+            "begin; create temporary table kept as select * from kv where key = '/a/before'; \
+             update kept set key = '/a/after'; truncate kv; insert into kv select * from kept; commit",
+        );
         site.until(
             "the replica is consistent after the gap",
             PATIENCE,
