@@ -1,7 +1,7 @@
 //! Puts records into batches. The reader waits for a free batch from the pool, so a slow destination slows down the
 //! reader.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use aws_sdk_dynamodbstreams::types::Record;
@@ -80,14 +80,14 @@ impl Filler {
             .get(&self.table, &keys, Batch::unpooled())
             .await?;
         let current: HashMap<_, _> = current.rows().map(|row| (row.key, row.body)).collect();
+        let shown = still_shown(batch, &current);
+
         let mut kept = self.pool.take().await;
         kept.begin(&batch.partition, batch.base().clone(), Steps::Ordinal);
         let (table, mut rows) = (kept.table(&self.table), batch.rows().enumerate().peekable());
         for point in batch.resume_points() {
-            while let Some((_, row)) = rows.next_if(|(index, _)| *index < point.changes) {
-                let is_current =
-                    current.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
-                if row.at >= doubt.end || (is_doubtful(&row) && is_current) {
+            while let Some((index, row)) = rows.next_if(|(index, _)| *index < point.changes) {
+                if row.at >= doubt.end || (is_doubtful(&row) && shown.contains(&index)) {
                     kept.push(row.op, false, table, row.key, row.body, row.at);
                 }
             }
@@ -119,5 +119,34 @@ impl Filler {
 
     async fn send(&self, batch: Batch) -> Result<()> {
         self.out.send(Ok(batch)).await.map_err(|_| Error::stopped())
+    }
+}
+
+/// Returns the indices of the changes that have made the `current` bodies. All deletes of a key look alike, and an
+/// earlier one would put that deletion too early into the history. So only the last change of a key counts.
+fn still_shown(batch: &Batch, current: &HashMap<&[u8], &[u8]>) -> HashSet<usize> {
+    let last: HashMap<_, _> = (0..batch.len())
+        .map(|index| (batch.key(index), index))
+        .collect();
+    let is_current =
+        |row: Row<'_>| current.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
+    last.into_values()
+        .filter(|index| is_current(batch.row(*index)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_delete_does_not_stand_for_a_later_one() {
+        let mut batch = Batch::unpooled();
+        let table = batch.table(&Arc::default());
+        batch.push(Op::Delete, false, table, b"again", &[], 1);
+        batch.push(Op::Put, false, table, b"again", b"body", 2);
+        batch.push(Op::Delete, false, table, b"once", &[], 3);
+
+        assert_eq!(still_shown(&batch, &HashMap::new()), HashSet::from([2]));
     }
 }
