@@ -450,7 +450,9 @@ impl<'c> SiteRestore<'c> {
 
         let busy =
             || Error::transient("another restore of this cluster is running on this machine");
-        let folder = Scratch::new(&local, "restore")?.ok_or_else(busy)?;
+        let folder = Scratch::after_cleanup(&local, "restore")
+            .await?
+            .ok_or_else(busy)?;
         let fill = Pipeline {
             dst: folder.backend()?,
             ..pipeline.clone()

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
@@ -58,6 +59,20 @@ impl Scratch {
         fs::create_dir(&dir).map_err(failed)?;
         IN_USE.lock().push(dir.clone());
         Ok(Some(Self { dir, _lock }))
+    }
+
+    /// Like [`Scratch::new`], but outlasts a `run` that is just removing what a killed command has left.
+    pub(crate) async fn after_cleanup(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
+        /// LIMIT: attempts, three seconds in all.
+        const ATTEMPTS: u32 = 30;
+
+        for _ in 0..ATTEMPTS {
+            if let Some(folder) = Self::new(pipeline, name)? {
+                return Ok(Some(folder));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(None)
     }
 
     /// Returns the settings of the backend in the folder.

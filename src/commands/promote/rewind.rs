@@ -61,7 +61,9 @@ impl EarlierState {
             ));
         }
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
-        let folder = Scratch::new(&route.local, "rewind")?.ok_or_else(busy)?;
+        let folder = Scratch::after_cleanup(&route.local, "rewind")
+            .await?
+            .ok_or_else(busy)?;
         let mut fill = Pipeline {
             dst: folder.backend()?,
             ..route.pipeline.clone()
