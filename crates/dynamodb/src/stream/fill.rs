@@ -1,12 +1,12 @@
 //! Puts records into batches. The reader waits for a free batch from the pool, so a slow destination slows down the
 //! reader.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aws_sdk_dynamodbstreams::types::Record;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op, Position, Row, Steps, Table};
+use driftless_core::model::{Batch, Position, Steps, Table};
 use driftless_core::pool::Pool;
 use driftless_core::store::Store as _;
 use tokio::sync::mpsc;
@@ -14,12 +14,10 @@ use tokio::sync::mpsc;
 use super::offset::{
     Offset, {self},
 };
+use super::overlap::SnapshotOverlap;
 use super::record;
 use crate::layout::Keys;
 use crate::store::DynamoStore;
-
-/// LIMIT: seconds by which the time of a record may be too early. It is approximate, and may be rounded to a minute.
-const INEXACT: i64 = 120;
 
 /// Fills batches and sends them to the tail.
 pub(super) struct Filler {
@@ -29,6 +27,8 @@ pub(super) struct Filler {
     pub(super) arn: String,
     pub(super) keys: Keys,
     pub(super) table: Arc<Table>,
+    /// For each shard in which records from before the snapshot position may follow.
+    pub(super) overlaps: BTreeMap<String, SnapshotOverlap>,
 }
 
 impl Filler {
@@ -38,62 +38,98 @@ impl Filler {
     /// # Errors
     /// Corrupt for an invalid record. Stopped if the tail is gone.
     pub(super) async fn records(
-        &self,
+        &mut self,
         shard: &str,
         from: &Offset,
         is_exact: bool,
         records: Vec<Record>,
     ) -> Result<Offset> {
+        let failed = |error: Error| error.during(format!("follow shard {shard}"));
         let mut at = from.clone();
         let mut records = records.into_iter().peekable();
+
+        if let Some(snapshot) = at.snapshot()
+            && !is_exact
+            && records.peek().is_some()
+        {
+            let overlap = self
+                .overlaps
+                .entry(shard.to_owned())
+                .or_insert_with(|| SnapshotOverlap::new(snapshot));
+            let waiting = &mut overlap.waiting;
+            if waiting.resume_points().is_empty() {
+                waiting.begin(
+                    &offset::partition(&self.arn, shard),
+                    at.position(),
+                    Steps::Ordinal,
+                );
+            }
+            let table = waiting.table(&self.table);
+            while let Some(record) = records.next_if(|_| at.snapshot().is_some()) {
+                at = record::push(record, &self.keys, &at, waiting, table).map_err(failed)?;
+            }
+
+            let current = self
+                .store
+                .get(&self.table, &overlap.keys_to_compare(), Batch::unpooled())
+                .await?;
+            overlap.compare(&current);
+            if at.snapshot().is_none() {
+                self.end_overlap(shard).await?;
+            } else if !overlap.must_wait() {
+                self.send_waiting(shard).await?;
+            }
+        }
+
         while records.peek().is_some() {
             let mut batch = self.batch(shard, at.position()).await;
             let table = batch.table(&self.table);
-            let snapshot = at.snapshot().filter(|_| !is_exact);
-            at = at.with_snapshot(snapshot);
+            at = at.with_snapshot(None);
             while batch.bytes() < self.pool.batch_bytes()
                 && let Some(record) = records.next()
             {
-                let pushed = record::push(record, &self.keys, &at, &mut batch, table);
-                at = pushed.map_err(|error| error.during(format!("follow shard {shard}")))?;
-            }
-            if let Some(snapshot) = snapshot {
-                batch = self.leave_out_older(&batch, snapshot).await?;
+                at = record::push(record, &self.keys, &at, &mut batch, table).map_err(failed)?;
             }
             self.send(batch).await?;
         }
         Ok(at)
     }
 
-    /// Leaves out the changes that would overwrite a snapshot of the time `snapshot` with older states. If a record's
-    /// own time leaves a doubt, the table decides: a change that it no longer shows has a later record.
-    async fn leave_out_older(&self, batch: &Batch, snapshot: i64) -> Result<Batch> {
-        let doubt = (snapshot - INEXACT) * 1_000_000..(snapshot + 2) * 1_000_000;
-        let is_doubtful = |row: &Row<'_>| row.at == 0 || doubt.contains(&row.at);
-        let keys: Vec<_> = batch
-            .rows()
-            .filter(is_doubtful)
-            .map(|row| row.key)
-            .collect();
-        let current = self
-            .store
-            .get(&self.table, &keys, Batch::unpooled())
-            .await?;
-        let current: HashMap<_, _> = current.rows().map(|row| (row.key, row.body)).collect();
-        let shown = still_shown(batch, &current);
+    /// Sends what still waits, now that no record from before the snapshot position can follow in `shard`.
+    ///
+    /// # Errors
+    /// Stopped if the tail is gone.
+    pub(super) async fn end_overlap(&mut self, shard: &str) -> Result<()> {
+        self.send_waiting(shard).await?;
+        self.overlaps.remove(shard);
+        Ok(())
+    }
 
-        let mut kept = self.pool.take().await;
-        kept.begin(&batch.partition, batch.base().clone(), Steps::Ordinal);
-        let (table, mut rows) = (kept.table(&self.table), batch.rows().enumerate().peekable());
-        for point in batch.resume_points() {
-            while let Some((index, row)) = rows.next_if(|(index, _)| *index < point.changes) {
-                if row.at >= doubt.end || (is_doubtful(&row) && shown.contains(&index)) {
-                    kept.push(row.op, false, table, row.key, row.body, row.at);
+    /// Sends the positions of all waiting records, and the changes that the snapshot may lack.
+    async fn send_waiting(&mut self, shard: &str) -> Result<()> {
+        let Some((records, needed)) = self.overlaps.get_mut(shard).map(SnapshotOverlap::release)
+        else {
+            return Ok(());
+        };
+
+        let mut from = records.base();
+        let mut first = 0;
+        let mut points = records.resume_points().iter().peekable();
+        while points.peek().is_some() {
+            let mut batch = self.batch(shard, from.clone()).await;
+            let table = batch.table(&self.table);
+            while let Some(point) = points.next_if(|_| batch.bytes() < self.pool.batch_bytes()) {
+                for index in (first..point.changes).filter(|index| needed.contains(index)) {
+                    let row = records.row(index);
+                    batch.push(row.op, false, table, row.key, row.body, row.at);
                 }
+                batch.resume_at(point.upto.clone());
+                first = point.changes;
+                from = &point.upto;
             }
-            kept.resume_at(point.upto.clone());
+            self.send(batch).await?;
         }
-        Ok(kept)
+        Ok(())
     }
 
     /// Sends an empty batch, which says that nothing happened in a shard between `from` and `upto`.
@@ -119,34 +155,5 @@ impl Filler {
 
     async fn send(&self, batch: Batch) -> Result<()> {
         self.out.send(Ok(batch)).await.map_err(|_| Error::stopped())
-    }
-}
-
-/// Returns the indices of the changes that have made the `current` bodies. All deletes of a key look alike, and an
-/// earlier one would put that deletion too early into the history. So only the last change of a key counts.
-fn still_shown(batch: &Batch, current: &HashMap<&[u8], &[u8]>) -> HashSet<usize> {
-    let last: HashMap<_, _> = (0..batch.len())
-        .map(|index| (batch.key(index), index))
-        .collect();
-    let is_current =
-        |row: Row<'_>| current.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
-    last.into_values()
-        .filter(|index| is_current(batch.row(*index)))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_old_delete_does_not_stand_for_a_later_one() {
-        let mut batch = Batch::unpooled();
-        let table = batch.table(&Arc::default());
-        batch.push(Op::Delete, false, table, b"again", &[], 1);
-        batch.push(Op::Put, false, table, b"again", b"body", 2);
-        batch.push(Op::Delete, false, table, b"once", &[], 3);
-
-        assert_eq!(still_shown(&batch, &HashMap::new()), HashSet::from([2]));
     }
 }

@@ -156,6 +156,7 @@ impl Follower {
                 arn,
                 keys,
                 table,
+                overlaps: BTreeMap::new(),
             },
             streams: streams.clone(),
             shared: Arc::clone(shared),
@@ -576,6 +577,7 @@ impl Follower {
             pending.page(shard, &times);
         }
         if is_last {
+            self.filler.end_overlap(shard).await?;
             let (offset, seen) = (reader.offset.clone(), reader.seen);
             tracing::debug!(
                 shard,

@@ -26,6 +26,7 @@ mod lenient;
 pub(crate) mod lineage;
 pub(crate) mod offset;
 mod open;
+mod overlap;
 mod pages;
 pub(crate) mod readers;
 pub(crate) mod record;

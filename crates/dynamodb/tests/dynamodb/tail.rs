@@ -787,3 +787,22 @@ async fn a_refused_third_reader_backs_off_and_catches_up_later() {
     source.service.advance(1);
     reading.until("/a", "1").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_right_after_the_snapshot_position_is_read_although_it_was_overwritten() {
+    for moves_to_child in [false, true] {
+        let source = simulator(json!({}));
+        source.put("/a", b"older", None);
+        let reading = Reading::begin_as(&options(&source)).await;
+        source.put("/a", b"for an hour", None);
+        source.service.advance(HOUR);
+        if moves_to_child {
+            end_shards(&source, "rotate");
+        }
+        source.put("/a", b"last", None);
+
+        let mut reading = reading.again(&source).await.unwrap();
+        reading.until("/a", "last").await;
+        assert_eq!(reading.values("/a"), ["for an hour", "last"]);
+    }
+}
