@@ -123,6 +123,34 @@ impl RecentTimes {
     }
 }
 
+/// The first and the last time of each transaction that reaches into the [`WINDOW`], if they differ. No recovery point
+/// lies in between, and SQLite gives a whole backlog as one transaction.
+#[derive(Clone, Default)]
+struct LongTransactions(BTreeMap<Micros, Micros>);
+
+impl LongTransactions {
+    fn note(&mut self, first: Micros, last: Micros) {
+        if last <= first {
+            return;
+        }
+
+        self.0.insert(first, last);
+        while let Some(oldest) = self.0.first_entry()
+            && *oldest.get() < last - WINDOW
+        {
+            oldest.remove();
+        }
+    }
+
+    /// Returns when the transaction of a change with the time `at` has begun.
+    fn start_of(&self, at: Micros) -> Micros {
+        match self.0.range(..=at).next_back() {
+            Some((first, last)) if at <= *last => *first,
+            _ => at,
+        }
+    }
+}
+
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
 pub struct Brake {
@@ -136,6 +164,7 @@ pub struct Brake {
     garbled: RecentTimes,
     /// For each partition within a transaction, the time of its first change.
     open_since: BTreeMap<PartitionId, Micros>,
+    long_transactions: LongTransactions,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
@@ -154,6 +183,7 @@ impl Brake {
             overwrites,
             garbled,
             open_since: BTreeMap::new(),
+            long_transactions: LongTransactions::default(),
             is_armed: false,
             accepted: None,
         }
@@ -176,13 +206,11 @@ impl Brake {
                 open_since = None;
             }
 
-            // No recovery point lies within a transaction, and SQLite gives a whole backlog as one.
             let row = batch.row(index);
-            let at = if row.at == 0 {
-                now
-            } else {
-                *open_since.get_or_insert(row.at)
-            };
+            let at = if row.at == 0 { now } else { row.at };
+            self.long_transactions
+                .note(*open_since.get_or_insert(at), at);
+
             let covers = accepted.as_ref().map(|hold| {
                 |damage: &Damage| hold.covers(damage, &batch.partition, &batch.position(index))
             });
@@ -206,6 +234,7 @@ impl Brake {
                 .map(|(since, _)| since)
                 .chain(overwrites)
                 .fold(at, Micros::min);
+            let began = self.long_transactions.start_of(began);
             let through = reach(batch);
             batch.truncate_before(
                 deletions

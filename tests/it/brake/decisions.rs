@@ -67,6 +67,11 @@ fn codec() -> Arc<dyn Codec> {
 }
 
 fn batch(changes: &[Change]) -> Batch {
+    with_backlog(changes, 1)
+}
+
+/// The first `backlog` changes are one transaction.
+fn with_backlog(changes: &[Change], backlog: usize) -> Batch {
     let (mut batch, table, codec) = (Batch::unpooled(), Arc::default(), codec());
     let number = batch.table(&table);
     for (
@@ -104,7 +109,9 @@ fn batch(changes: &[Change]) -> Batch {
             )
             .unwrap();
         batch.push(*op, false, number, key, &body, second * 1_000_000);
-        batch.resume_at(Position::at(index.to_be_bytes()));
+        if index + 1 >= backlog {
+            batch.resume_at(Position::at(index.to_be_bytes()));
+        }
     }
     batch
 }
@@ -348,4 +355,17 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
             trips
         );
     }
+}
+
+#[test]
+fn a_purge_that_begins_at_the_end_of_a_long_backlog_counts_as_one() {
+    let mut changes = put("/apps/first", json!({}));
+    let purge = each(Op::Delete, "/tokens/", 0..12, 0).into_iter();
+    changes.extend(purge.map(|change| Change {
+        second: 3600,
+        ..change
+    }));
+
+    let hold = brake(&cluster()).judge(&mut with_backlog(&changes, 7), 0);
+    assert_eq!(hold.unwrap().before.unwrap().as_microsecond(), 999_999);
 }
