@@ -409,9 +409,9 @@ impl World {
         }
 
         if let Some(at) = at {
-            // etcd tells no commit times, so the receipt names a period in which the damage began.
+            // etcd tells no commit times, so for the brake's own moment the receipt names a period.
             let is_period = matches!(self.sites[self.primary].backend, Backend::Etcd(..))
-                && receipt["held"].is_object();
+                && time_of(&receipt["held"]["before"]) == Some(at);
             let from = time_of(&receipt["last_change"]).filter(|_| is_period);
             self.judge_period(&found, [from.unwrap_or(at), at], line);
         } else if let Some(complete) = time_of(&receipt["last_change"])
@@ -592,7 +592,9 @@ impl World {
         );
         let result = self.laptop.command(&line, Limits::Long, None);
         self.report.count("restores of events and recordings");
-        if let Some(lost) = self.sessions[self.primary]
+        if !result.is_success() {
+            self.flag(Oracle::WrongRestore, result.summary());
+        } else if let Some(lost) = self.sessions[self.primary]
             .difference(&sessions_in(folder.path()))
             .next()
         {
