@@ -27,6 +27,7 @@ use crate::backup::judge::SnapshotCensus;
 use crate::backup::members::MemberShipping;
 use crate::config::{AnyPipeline, Backup, Config, Member, Threshold};
 use crate::pipeline::shared::{self, Log};
+use crate::pitr::past;
 use crate::recovery::direction;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
@@ -160,6 +161,7 @@ fn uploader(
         timeline: timeline.map(Box::new),
         backend: src.backend().to_string(),
         dataset: src.dataset(),
+        lacks_commit_times: src.traits().lacks_commit_times,
         sites,
         host: crate::owner::host(),
         declared: None,
@@ -274,7 +276,7 @@ pub(crate) async fn back_up(
 
 /// Returns the checkpoint that shows an unfinished restore of `pipeline`, at a site without a record.
 pub(crate) fn restore_id(pipeline: &str) -> PipelineId {
-    PipelineId::new(format!("{pipeline}-restore"))
+    PipelineId::new(past::name(pipeline, "restore"))
 }
 
 /// Fails if a restore into the source of a cluster without a replica was interrupted. With one, its record says so.

@@ -204,7 +204,11 @@ async fn verify(
 /// This machine may know a timeline that has not reached the backup.
 async fn refuse_split_brain(archive: &Archive, backup: &crate::config::Backup) -> Result<()> {
     let history = BackupHistory::open(&archive.config, backup.clone(), None).await?;
-    history.timelines.ancestry().map(drop).map_err(|_| Error::config(format!("cannot prune {}: the cluster has a split brain; choose a side with `driftless promote`", backup.location)))
+    if history.timelines.ancestry().is_err() {
+        let why = "the cluster has a split brain; choose a side with `driftless promote`";
+        return Err(Error::config(why).during(format!("prune {}", backup.location)));
+    }
+    Ok(())
 }
 
 async fn prune(

@@ -26,7 +26,7 @@ use crate::pipeline::view::State;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::seek;
 use crate::recovery::direction::readers_by_timeline;
-use crate::state_dir::StateDir;
+use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// The journals that this machine has of one source.
 pub(crate) struct JournalHistory<'c> {
@@ -79,6 +79,8 @@ pub(crate) struct BackupHistory {
     pub backup: Backup,
     pub timelines: TimelineTree,
     pub head: Option<Entry>,
+    /// How far a capture may be behind without a pause.
+    usual_delay: Micros,
 }
 
 /// The state that a restore takes unless it is given a time.
@@ -114,6 +116,7 @@ impl BackupHistory {
             backup,
             timelines: TimelineTree::new(&known, chosen)?,
             head,
+            usual_delay: usual_delay(config),
         })
     }
 
@@ -130,7 +133,9 @@ impl BackupHistory {
             return Err(end.refusal("on that timeline, the backup", time));
         }
         for time in [window.since, window.until].into_iter().flatten() {
-            refuse_in_pause(&log, &download.pauses, time).await?;
+            let pause = CaptureTimes::of_backup(&download, self.usual_delay)
+                .pause_at(time.as_microsecond());
+            refuse_in_pause(&log, pause, time).await?;
         }
         Ok(download)
     }
@@ -276,8 +281,8 @@ pub(crate) async fn prove_in_journal(
 ) -> Result<()> {
     let proving = async {
         wait_for_journal(config, reader, log, time).await?;
-        let pauses = pauses_around(config, reader, None, time.as_microsecond());
-        refuse_in_pause(log, &pauses, time).await
+        let pause = CaptureTimes::of_journal(config, reader).pause_at(time.as_microsecond());
+        refuse_in_pause(log, pause, time).await
     };
     proving.await.map_err(|error| offer_backup(error, reader))
 }
@@ -390,11 +395,11 @@ async fn ends_before(
 /// Fails if changes that were read after `time` may have been made before it.
 ///
 /// The moment just before a change stays valid, because the brake and `show` name a place in the order that way.
-async fn refuse_in_pause(log: &Log, pauses: &[CapturePause], time: Timestamp) -> Result<()> {
+async fn refuse_in_pause(log: &Log, pause: Option<CapturePause>, time: Timestamp) -> Result<()> {
     let at = time.as_microsecond();
     refuse_in_backlog(log, at).await?;
 
-    let Some(pause) = pauses.iter().find(|pause| pause.contains(at)) else {
+    let Some(pause) = pause else {
         return Ok(());
     };
 
@@ -447,34 +452,52 @@ fn usual_delay(config: &Config) -> Micros {
     CapturePause::threshold(&config.timing.periods).as_micros() as Micros
 }
 
-/// Returns the pauses of `download`, or else of the journal of `reader`. A capture records one only when it has caught
-/// up, so the time `at` may lie in one that has not ended.
-fn pauses_around(
-    config: &Config,
-    reader: &AnyPipeline,
-    download: Option<&Download>,
-    at: Micros,
-) -> Vec<CapturePause> {
-    let (mut pauses, complete) = if let Some(download) = download {
-        (
-            download.pauses.clone(),
-            download.last.complete.map(Timestamp::as_microsecond),
-        )
-    } else {
-        let observed = shared::observed(config, reader);
-        (observed.pauses, observed.complete)
-    };
+/// When the capture behind a history has followed its source.
+struct CaptureTimes {
+    observed: ObservedPeriods,
+    /// How far it may be behind without a pause; `None` if the source tells commit times.
+    usual_delay: Option<Micros>,
+}
 
-    if let Some(from) = complete
-        && reader.src.traits().lacks_commit_times
-        && at - from > usual_delay(config)
-    {
-        pauses.push(CapturePause {
+impl CaptureTimes {
+    fn of_journal(config: &Config, reader: &AnyPipeline) -> Self {
+        Self {
+            observed: shared::observed(config, reader),
+            usual_delay: reader
+                .src
+                .traits()
+                .lacks_commit_times
+                .then(|| usual_delay(config)),
+        }
+    }
+
+    fn of_backup(download: &Download, usual_delay: Micros) -> Self {
+        Self {
+            observed: ObservedPeriods {
+                complete: download.last.complete.map(Timestamp::as_microsecond),
+                pauses: download.pauses.clone(),
+            },
+            usual_delay: download
+                .last
+                .origin
+                .lacks_commit_times
+                .then_some(usual_delay),
+        }
+    }
+
+    /// Returns the pause in which the time `at` lies. A capture records one only when it has caught up, so it may be
+    /// one that has not ended.
+    fn pause_at(&self, at: Micros) -> Option<CapturePause> {
+        if let Some(ended) = self.observed.pauses.iter().find(|pause| pause.contains(at)) {
+            return Some(*ended);
+        }
+
+        let from = self.observed.complete?;
+        (at - from > self.usual_delay?).then(|| CapturePause {
             from,
             until: wall_clock(),
-        });
+        })
     }
-    pauses
 }
 
 /// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
@@ -484,16 +507,15 @@ pub(crate) fn earliest_commit(
     log: Option<&Log>,
     at: Micros,
 ) -> Micros {
-    if !reader.src.traits().lacks_commit_times {
-        return at;
-    }
+    let times = match log.and_then(|log| log.download.as_deref()) {
+        Some(download) => CaptureTimes::of_backup(download, usual_delay(config)),
+        None => CaptureTimes::of_journal(config, reader),
+    };
 
-    let download = log.and_then(|log| log.download.as_deref());
-    pauses_around(config, reader, download, at)
-        .iter()
-        .filter(|pause| pause.contains(at))
-        .map(|pause| pause.from)
-        .fold(at - usual_delay(config), Micros::min)
+    let usual = at - times.usual_delay.unwrap_or(0);
+    times
+        .pause_at(at)
+        .map_or(usual, |pause| pause.from.min(usual))
 }
 
 /// Returns `None` for a time before the beginning of `log`.

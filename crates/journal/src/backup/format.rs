@@ -107,6 +107,9 @@ pub struct Origin {
     pub backend: String,
     /// What the source holds.
     pub dataset: Dataset,
+    /// Whether its changes have the times at which they were read.
+    #[serde(default)]
+    pub lacks_commit_times: bool,
 
     /// The timeline of its source. A pipeline without a second site knows none, and keeps that of
     /// the entry before.
