@@ -21,7 +21,7 @@ use super::seal::{HEADER_BYTES, Keyring, hash};
 use crate::relay::blocking;
 
 /// LIMIT: headers that are read at a time.
-pub(super) const HEADERS: usize = 32;
+pub(super) const HEADERS: usize = 64;
 /// LIMIT: whole objects that are read or written at a time.
 pub(super) const OBJECTS: usize = 3;
 /// LIMIT: entries among which a writer looks for its own. If others have written more since, it begins a new series.
