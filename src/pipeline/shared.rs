@@ -284,7 +284,10 @@ impl Log {
 
     /// Returns the time up to which a backup has every change. For a journal, see [`observed`].
     pub(crate) fn complete(&self) -> Option<Micros> {
-        Some(self.download.as_ref()?.last.complete?.as_microsecond())
+        let download = self.download.as_ref()?;
+        // A snapshot may be newer than the writer's last look at the source.
+        let complete = download.last.complete?.max(download.earliest);
+        Some(complete.as_microsecond())
     }
 
     /// Folds the journal's changes into `state`, from where `open` begins. Also returns the error that kept it from
