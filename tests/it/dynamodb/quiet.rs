@@ -123,7 +123,8 @@ fn a_comparison_confirms_the_replica_and_the_lag_stays_an_estimate() {
 
 #[test]
 fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() {
-    let story = Story::new(10, 100, 0);
+    // A record from the snapshot's own second would show the reader that another one must follow.
+    let story = Story::new(10, 100, 10);
     story.assert_consistent_with("revoked");
     let (Story { source, sink, site }, listen) = (&story, driftless_testkit::port::address());
     let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
