@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, line};
-use crate::cli::receipt;
+use crate::cli::{receipt, signals};
 use crate::commands::gate;
 use crate::commands::promote::Receipt;
 use crate::commands::resume::Held;
@@ -23,7 +23,7 @@ use crate::recovery::direction;
 use crate::{Failover, FailoverOptions, Permissions, Replicator};
 
 #[cfg(feature = "sqlite")]
-use crate::cli::{args::Drill, signals};
+use crate::cli::args::Drill;
 #[cfg(feature = "sqlite")]
 use crate::commands::drill::{self, Program, Rehearsal};
 
