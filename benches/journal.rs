@@ -586,6 +586,7 @@ async fn engine(span: Span, total: u64) -> Duration {
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
+            complete: None,
             isolates_tables: false,
             permissions: Permissions {
                 force: true,

@@ -101,6 +101,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             parallel: 1,
             mode: Mode::Mirror,
             brake: None,
+            complete: None,
             isolates_tables: false,
             permissions: Permissions {
                 force: true,

@@ -329,6 +329,7 @@ impl Judge {
             .extend(dated(damages, commit_time(self.judged_until), at));
         self.verdict.first_sight = Some(census(&next, at));
         self.brake = next;
+        self.brake.complete = Some(ended);
         self.judged_until = ended;
     }
 

@@ -53,8 +53,9 @@ pub(crate) async fn download_before(
     if download.earliest.as_second() > hold.before.unwrap_or(hold.since).as_second() + 1 {
         return Err(Error::corrupt(format!(
             "cannot choose a time: {}, and this timeline has no snapshot from before that; \
-             `--at end` restores it all the same",
-            hold.cause()
+             `--at {}` restores its first one, and `--at end` its last state",
+            hold.cause(),
+            download.earliest
         )));
     }
     Ok(download)

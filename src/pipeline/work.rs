@@ -61,6 +61,7 @@ pub(crate) fn pipeline(
             mode: route.mode(),
             // The operator has chosen a past state from a journal.
             brake: configured.brake.filter(|_| route.whole_source.is_some()),
+            complete: route.local.complete(),
             isolates_tables: !(route.is_cluster() || configured.is_audit())
                 && route.whole_source.is_some()
                 && (route.source.slot.is_some() || route.sink.database.is_some()),

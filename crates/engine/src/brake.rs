@@ -169,6 +169,8 @@ pub struct Brake {
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
     pub accepted: Option<Arc<Hold>>,
+    /// The census has every write up to this time. A stream may repeat earlier ones, which overwrite nothing.
+    pub complete: Option<Micros>,
 }
 
 impl Brake {
@@ -186,6 +188,7 @@ impl Brake {
             long_transactions: LongTransactions::default(),
             is_armed: false,
             accepted: None,
+            complete: None,
         }
     }
 
@@ -408,7 +411,9 @@ impl Brake {
             }
         }
         if let Some(at) = at.filter(|_| matches!(row.op, Op::Put | Op::Patch)) {
-            if overwrites {
+            // Commit times may be rounded down to a second.
+            let is_repeated = Some(at + SECOND) <= self.complete;
+            if overwrites && !is_repeated {
                 self.overwrites.note(at);
             }
             if (overwrites || stays == Some(false)) && self.converter.is_garbled(row) {

@@ -8,7 +8,7 @@ use driftless_core::convert::Converter;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Hold, Owner, PipelineId, Scope};
+use driftless_core::model::{Batch, Hold, Micros, Owner, PipelineId, Scope};
 use driftless_core::sink::Sink;
 use driftless_core::source::{Feed, Fut, Source, Way};
 use driftless_core::store::Store;
@@ -46,6 +46,8 @@ pub struct Settings {
     pub mode: Mode,
     /// When the brake trips; `None` turns it off. It needs [`Pipeline::control`].
     pub brake: Option<Threshold>,
+    /// Up to when an earlier process has completed the sink, if that is known.
+    pub complete: Option<Micros>,
     /// Whether a table in trouble is resynced or stopped alone. That resync passes no journal and no brake.
     pub isolates_tables: bool,
     /// What the operator allows.

@@ -243,6 +243,11 @@ pub(crate) async fn take_census(
     let mut brake = census(pipeline, threshold).await?;
     brake.is_armed = has_followed(lanes) && !pipeline.is_told_to_replace();
     brake.accepted = pipeline.status.get().hold.map(Arc::new);
+    brake.complete = pipeline
+        .status
+        .get()
+        .complete
+        .or(pipeline.settings.complete);
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }

@@ -500,6 +500,7 @@ impl Run {
                 parallel: self.shape.parallel,
                 mode: Mode::Mirror,
                 brake: None,
+                complete: None,
                 isolates_tables: false,
                 permissions: Permissions {
                     takeover,
