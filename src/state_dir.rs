@@ -93,12 +93,30 @@ pub(crate) struct TopologyCache {
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
     complete: Option<Micros>,
+    first_copy: Option<FirstCopy>,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
     cursor: String,
     /// What the clock has last shown.
     pub clock: Micros,
+}
+
+/// The period whose changes a replica has got with its first copy, and so past its brake.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct FirstCopy {
+    /// Up to when the replica before it was complete, if this machine has known one.
+    pub from: Option<Micros>,
+    /// `None` until the copy is complete.
+    pub until: Option<Micros>,
+}
+
+impl FirstCopy {
+    /// Whether the damage of `hold` has begun before the end of this period.
+    pub(crate) fn includes(&self, hold: &Hold) -> bool {
+        let began = hold.before.unwrap_or(hold.since).as_microsecond();
+        self.until.is_none_or(|until| began < until)
+    }
 }
 
 /// What the writer of a history has seen of its source.
@@ -360,7 +378,12 @@ impl StateDir {
 
     /// Saves the time up to which the copy is complete.
     pub(crate) fn save_complete(&self, at: Micros) {
-        self.note_progress(|progress| progress.complete = Some(at));
+        self.note_progress(|progress| {
+            progress.complete = Some(at);
+            if let Some(copy) = &mut progress.first_copy {
+                copy.until.get_or_insert(at);
+            }
+        });
     }
 
     /// Returns the time that [`StateDir::save_complete`] saved last.
@@ -371,7 +394,18 @@ impl StateDir {
     /// Removes the time that [`StateDir::save_complete`] saved. Call it when the copy starts over.
     pub(crate) fn forget_complete(&self) {
         // If this fails, the next call of `save_complete` replaces the old time.
-        self.note_progress(|progress| progress.complete = None);
+        self.note_progress(|progress| {
+            let interrupted = progress.first_copy.and_then(|copy| copy.from);
+            progress.first_copy = Some(FirstCopy {
+                from: progress.complete.take().or(interrupted),
+                until: None,
+            });
+        });
+    }
+
+    /// Returns the copy that has followed the last [`StateDir::forget_complete`].
+    pub(crate) fn first_copy(&self) -> Option<FirstCopy> {
+        self.progress().first_copy
     }
 
     /// Adds to what the journal of `timeline` has observed. Without earlier observations, all

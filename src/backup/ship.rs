@@ -31,7 +31,7 @@ use crate::config::{AnyPipeline, Backup, Config};
 use crate::recovery::direction::timeline_read;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
-use crate::state_dir::StateDir;
+use crate::state_dir::{FirstCopy, StateDir};
 
 /// The backup of a running pipeline.
 pub(crate) struct Shipping {
@@ -54,6 +54,8 @@ pub(crate) struct Shipping {
     inherited: OnceLock<Option<Timestamp>>,
     /// Up to when the replica has applied the changes.
     applied: Option<Timestamp>,
+    /// Whether the changes up to the end of the replica's first copy are judged.
+    is_copy_judged: bool,
     members: Arc<[MemberShipping]>,
     /// Set while this process ships the state.
     target: watch::Sender<Option<ShippingTarget>>,
@@ -95,6 +97,7 @@ impl Shipping {
             target: watch::Sender::default(),
             inherited: OnceLock::new(),
             applied: None,
+            is_copy_judged: false,
             shipper,
             backup,
             relay,
@@ -288,6 +291,7 @@ impl Shipping {
         };
         let is_vouched_for = self.sites.is_none() || primary.is_some();
 
+        let first_copy = self.local.first_copy().filter(|_| !self.is_copy_judged);
         let mut held = None;
         let decide = |brake: &mut BrakeState| {
             let Some(Judgement { verdict, .. }) = &judgement else {
@@ -300,13 +304,34 @@ impl Shipping {
                 .inherited
                 .get_or_init(|| Some(brake.accepted? - Duration::from_secs(1)));
             if let Some(replica) = &replica {
+                let passed = inherited.max(resumed);
+                if first_copy.is_some() || brake.is_in_replica {
+                    verdict.record(brake, passed, complete);
+                    note_first_copy(first_copy, replica, brake);
+                    if brake.is_in_replica {
+                        held = brake.hold.as_ref().map(hold_notice);
+                        return;
+                    }
+
+                    let judged = complete
+                        .filter(|_| verdict.is_settled())
+                        .map(Timestamp::as_microsecond);
+                    let has_ended = |copy: FirstCopy| copy.until.is_some() && copy.until <= judged;
+                    self.is_copy_judged =
+                        replica.hold.is_some() || first_copy.is_none_or(has_ended);
+                    if !self.is_copy_judged {
+                        return;
+                    }
+                }
+
                 self.applied = self.applied.max(applied_by(replica));
-                verdict.record(brake, inherited.max(self.applied), complete);
+                verdict.record(brake, passed.max(self.applied), complete);
                 note_replica(replica, brake);
                 return;
             }
 
             verdict.record(brake, inherited.max(resumed), complete);
+            brake.is_in_replica = false;
             if let Some(view) = &primary {
                 note_set_back(view.set_back(), brake);
             }
@@ -423,6 +448,16 @@ fn applied_by(replica: &Status) -> Option<Timestamp> {
             .as_ref()
             .is_some_and(|hold| hold.accepted.is_none());
     replica.complete.filter(|_| is_known).and_then(commit_time)
+}
+
+/// Notes whether the damage in `brake` has reached the replica with a first `copy`. Pure.
+fn note_first_copy(copy: Option<FirstCopy>, replica: &Status, brake: &mut BrakeState) {
+    brake.is_in_replica = brake.hold.as_ref().is_some_and(|hold| {
+        // Commit times are too rough to show that damage has come just after the copy.
+        let mut seen = replica.hold.iter().flat_map(Hold::named);
+        let is_seen = seen.any(|damage| damage.is_same_kind(&hold.damage));
+        !is_seen && (brake.is_in_replica || copy.is_some_and(|copy| copy.includes(hold)))
+    });
 }
 
 /// Adds to `brake` what the replica has applied, and why it is held. Pure.

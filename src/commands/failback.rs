@@ -290,10 +290,13 @@ impl Turn {
 
         if self.actions.contains(&Action::Release(self.replica)) {
             let timeline = self.view.topology.timeline().id();
-            self.view
-                .sites
-                .state_dir
-                .update(|state| state.failed_back = Some(timeline))?;
+            self.view.sites.state_dir.update(|state| {
+                state.failed_back = Some(timeline);
+                // The backup must know of this consent, because the copy itself accepts nothing.
+                if before.permissions.replace_copy {
+                    state.resumed = Some(Timestamp::now());
+                }
+            })?;
         }
         self.view.execute(&self.actions, &owner).await?;
         self.view.remember()?;

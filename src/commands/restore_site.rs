@@ -127,13 +127,24 @@ impl RestoreSource {
             .complete()
             .and_then(commit_time)
             .max(local.state().resumed);
-        let found = judge::first_hold(
-            self.log.clone(),
-            Arc::clone(&self.reader.src),
-            threshold,
-            accepted,
-        )
-        .await?;
+        let hold_after = |passed| {
+            judge::first_hold(
+                self.log.clone(),
+                Arc::clone(&self.reader.src),
+                threshold,
+                passed,
+            )
+        };
+        if let Some(copy) = local.first_copy()
+            && let Some(from) = copy.from
+            && let Some(hold) = hold_after(commit_time(from).max(local.state().resumed)).await?
+            && hold.before.is_some()
+            && copy.includes(&hold)
+        {
+            return Ok(Some(hold));
+        }
+
+        let found = hold_after(accepted).await?;
 
         // The replica has seen more in the gap, such as a rollback.
         let behind_gap = local

@@ -369,7 +369,7 @@ struct DamagedPrimary {
 impl DamagedPrimary {
     async fn find(sites: &ClusterSites) -> Result<Option<Self>> {
         let view = sites.observe().await;
-        let in_backup = view.damage_in_backup();
+        let in_backup = view.damage_in_backup().or(view.damage_in_both_sites());
         let Some(hold) = in_backup.clone().or(view.set_back()) else {
             return Ok(None);
         };

@@ -320,6 +320,12 @@ impl ClusterView {
         hold.filter(|hold| hold.damage != Damage::LostPromotion)
     }
 
+    /// Returns the damage that the brake of the backup has found, and that the replica has had from its first copy on.
+    pub(crate) fn damage_in_both_sites(&self) -> Option<Hold> {
+        let brake = &self.current_backup()?.brake;
+        brake.hold.clone().filter(|_| brake.is_in_replica)
+    }
+
     /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
     pub(crate) fn set_back(&self) -> Option<Hold> {
         self.topology

@@ -313,3 +313,70 @@ fn a_backlog_of_etcd_that_only_a_promotion_has_read_is_a_pause_too() {
         &["is unknown"],
     );
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
+    for (name, lost) in [
+        ("new_replica", "replica"),
+        ("new_everything", "replica state"),
+    ] {
+        let case = Case::new(name, "sqlite", None, REPLICA);
+        let site = &case.site;
+        let catch_up = || {
+            let running = case.start();
+            site.until_caught_up(PATIENCE);
+            until_shipped(site);
+            running
+        };
+        assert!(catch_up().stop(PATIENCE).success());
+        let good = case.source.dump(now_us());
+
+        sh(site, &format!("rm -r {lost}"));
+        purge_users(&case);
+        assert!(catch_up().stop(PATIENCE).success());
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
+        if lost == "replica" {
+            let copy = site.folder().join("from-journal");
+            site.done(
+                "restore",
+                &["--to", &format!("sqlite://{}", copy.display())],
+            );
+            assert_same(&good, &Side::sqlite(&copy, None).dump(now_us()));
+        }
+
+        // The next pod knows it only from the backup.
+        sh(site, "rm -r state");
+        let _running = catch_up();
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
+        assert_says(&site.run("status", &[]), 0, &["driftless resume"]);
+
+        assert_says(&site.run("resume", &[]), 0, &[]);
+        until_shipped(site);
+        case.source.assert_in(&case.restored(&[]));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn records_that_dynamodb_repeats_after_a_restart_date_no_damage() {
+    let case = Case::new("repeated", "dynamodb", None, REPLICA);
+    let site = &case.site;
+    let later = Timestamp::now() + SignedDuration::from_secs(3);
+    until("the clock moves on", || Timestamp::now() > later);
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    let copy = case.restored(&[]);
+    case.source.assert_in(&copy);
+    let good = copy.dump(now_us());
+
+    let _running = case.start();
+    site.until_caught_up(PATIENCE);
+    case.source
+        .set("/authorities/host/example.com", "encrypted");
+    held(site);
+    until_shipped(site);
+
+    assert_same(&good, &case.restored(&[]).dump(now_us()));
+}

@@ -155,6 +155,9 @@ pub struct BrakeState {
     pub accepted: Option<Timestamp>,
     /// A hold that no operator has accepted.
     pub hold: Option<Hold>,
+    /// Whether the first copy of a replica has taken in that damage, so that its progress accepts nothing.
+    #[serde(default)]
+    pub is_in_replica: bool,
     /// The last state that was judged.
     pub census: Option<Census>,
 }
