@@ -331,7 +331,7 @@ impl Shipping {
             }
 
             verdict.record(brake, inherited.max(resumed), complete);
-            brake.is_in_replica = false;
+            brake.is_in_replica &= brake.hold.is_some();
             if let Some(view) = &primary {
                 note_set_back(view.set_back(), brake);
             }
