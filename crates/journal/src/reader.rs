@@ -104,7 +104,7 @@ pub struct Reader {
     pub(crate) from: Option<Checkpoint>,
     /// The error for the damage that was found. Every later call returns it again.
     sticky_error: Option<String>,
-    /// The segments, as [`Reader::skip_heartbeats`] has listed them.
+    /// The segments, as they were last listed.
     listed: Vec<u64>,
     /// The index of the current segment, once that was looked for.
     index: Option<SegmentIndex>,
@@ -291,9 +291,6 @@ impl Reader {
 
         let segment = self.segment.as_mut()?;
         let index = self.index.get_or_insert_with(|| {
-            if self.listed.is_empty() {
-                self.listed = segments(&*self.disk).unwrap_or_default();
-            }
             let next = self.listed.iter().find(|first| **first >= self.next);
             next.and_then(|next| SegmentIndex::before(&*self.disk, &self.keys, *next))
                 .unwrap_or_default()
@@ -467,7 +464,16 @@ impl Reader {
                 continue;
             };
             let at = segment.at();
-            match segment.next(&*self.disk, &mut self.records) {
+            let following = self
+                .listed
+                .partition_point(|first| *first <= segment.head().first);
+            // To list a week's segments at the end of each would take longer than the search itself.
+            let found = if self.listed.get(following) == Some(&self.next) && segment.is_read() {
+                Ok(Found::Next)
+            } else {
+                segment.next(&*self.disk, &mut self.records)
+            };
+            match found {
                 Ok(Found::Frame(head)) => {
                     (self.frame, self.next) = (at, self.next + 1);
                     self.state.latest = self.state.latest.max(head.latest);
@@ -501,7 +507,13 @@ impl Reader {
         // names.
         let settled =
             DurableOffset::read(&*self.disk).map_or(0, |durable_offset| durable_offset.sequence);
-        let (next, all) = (self.next, segments(&*self.disk)?);
+        let next = self.next;
+        // A writer may replace its last segment, and retention shows when one is opened.
+        if !self.listed.contains(&next) || self.listed.last() == Some(&next) {
+            self.listed = segments(&*self.disk)?;
+        }
+
+        let all = &self.listed;
         if !all.contains(&next) {
             return match all.iter().find(|first| **first > next) {
                 Some(first) if *first == all[0] && self.link.is_some() => Err(outrun(next)),

@@ -53,8 +53,10 @@ pub(crate) struct Segment {
     pub(crate) window: Vec<u8>,
     /// The offset of `window` in the file.
     start: u64,
-    /// How many bytes to read at a time.
+    /// How many bytes to read at a time, at most.
     read_ahead: usize,
+    /// Where the reader has last jumped to. It reads as far ahead as it has come since.
+    sequential_from: u64,
     /// The cached length of the file.
     length: u64,
 }
@@ -99,6 +101,7 @@ impl Segment {
             window,
             start: 0,
             read_ahead: WINDOW,
+            sequential_from: 0,
             length: 0,
         }))
     }
@@ -118,6 +121,7 @@ impl Segment {
     /// Continues at the frame `next`, which begins at the offset `at`.
     pub(crate) fn go_to(&mut self, at: u64, next: u64) {
         (self.at, self.next) = (at, next);
+        self.sequential_from = at;
     }
 
     /// Reads the next frame, and puts its records into `out`.
@@ -126,6 +130,11 @@ impl Segment {
     /// Corrupt, when the frame is damaged or missing. PositionLost, when retention removed it.
     pub(crate) fn next(&mut self, disk: &dyn Disk, out: &mut Vec<u8>) -> Result<Found> {
         self.step(disk, &mut Some(out))
+    }
+
+    /// Whether all that the file has now is read.
+    pub(crate) fn is_read(&self) -> bool {
+        self.at >= self.length && self.file_length().is_ok_and(|length| length == self.at)
     }
 
     /// Reads little ahead from now on.
@@ -270,7 +279,10 @@ impl Segment {
         }
         let length = self.file_length()?;
         let left = usize::try_from(length.saturating_sub(at)).unwrap_or(usize::MAX);
-        self.window.resize(count.max(self.read_ahead).min(left), 0);
+        let ahead = at
+            .saturating_sub(self.sequential_from)
+            .clamp(SKIM as u64, self.read_ahead as u64);
+        self.window.resize(count.max(ahead as usize).min(left), 0);
         let read = self
             .file
             .read(at, &mut self.window)
