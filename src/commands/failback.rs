@@ -18,6 +18,7 @@ use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::phase::hold::{census, removals};
+use driftless_engine::preflight::holds_data;
 use driftless_engine::preflight::refusals::refusals;
 use driftless_engine::status::{Phase, StatusHandle};
 use driftless_lifecycle::{Action, Advice, Command, Overrides, Site};
@@ -25,6 +26,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup;
 use crate::commands::promote::seal::drop_slot;
 use crate::config::{Config, Pipeline, Snapshot};
 use crate::daemon::command_lock::CommandLock;
@@ -227,18 +229,25 @@ impl Turn {
             servers.before_claim(record.as_ref()).await?;
         }
 
-        // A checkpoint of an earlier timeline would be judged too, and is about to be removed.
-        if record.is_none() && route.source.topic.is_none() {
-            let found = Box::pin(refusals(&work::observer(route, after), None)).await;
-            if let Some(refusal) = found
-                .sink
-                .into_iter()
-                .find(|finding| finding.level == Level::Error)
-            {
-                return Err(refusal.to_error());
-            }
+        if route.source.topic.is_some() {
+            return Ok(());
         }
-        Ok(())
+
+        // A checkpoint of an earlier timeline would be judged too, and is about to be removed.
+        let observer = work::observer(route, after);
+        if record.is_some() {
+            return Box::pin(holds_data(&observer)).await.map(drop);
+        }
+
+        let found = Box::pin(refusals(&observer, None)).await;
+        match found
+            .sink
+            .iter()
+            .find(|finding| finding.level == Level::Error)
+        {
+            Some(refusal) => Err(refusal.to_error()),
+            None => Ok(()),
+        }
     }
 
     /// Returns what the copy would delete from the old side, if that would trip the brake.
@@ -290,13 +299,12 @@ impl Turn {
 
         if self.actions.contains(&Action::Release(self.replica)) {
             let timeline = self.view.topology.timeline().id();
-            self.view.sites.state_dir.update(|state| {
-                state.failed_back = Some(timeline);
-                // The backup must know of this consent, because the copy itself accepts nothing.
-                if before.permissions.replace_copy {
-                    state.resumed = Some(Timestamp::now());
-                }
-            })?;
+            let local = &self.view.sites.state_dir;
+            local.update(|state| state.failed_back = Some(timeline))?;
+            // The backup must know of this consent, because the copy itself accepts nothing.
+            if before.permissions.replace_copy {
+                backup::accept(local, Timestamp::now())?;
+            }
         }
         self.view.execute(&self.actions, &owner).await?;
         self.view.remember()?;

@@ -14,7 +14,9 @@ use driftless_core::model::Slice;
 use driftless_engine::reason::Reason;
 use driftless_engine::report;
 use driftless_engine::status::{Phase, Status, StatusHandle};
-use driftless_lifecycle::{Action, Certainty, Command, Direction, Refusal, Site, SiteReading};
+use driftless_lifecycle::{
+    Action, Certainty, Command, Direction, Refusal, Site, SiteReading, TimelineId,
+};
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -78,6 +80,8 @@ pub(crate) struct Controller {
     roster: watch::Sender<Roster>,
     /// How many terms in a row have had a pipeline that failed.
     failed_terms: u32,
+    /// By cluster: a failback whose copy needs the operator's options, and why.
+    refused_copies: BTreeMap<String, (Direction, String)>,
 }
 
 impl Controller {
@@ -99,6 +103,7 @@ impl Controller {
             statuses: statuses.collect(),
             roster: watch::Sender::new(roster),
             failed_terms: 0,
+            refused_copies: BTreeMap::new(),
         })
     }
 
@@ -377,7 +382,7 @@ impl Controller {
     }
 
     /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`.
-    async fn explain(&self, plan: &Plan, error: &Error) -> Option<Plan> {
+    async fn explain(&mut self, plan: &Plan, error: &Error) -> Option<Plan> {
         if error.fault() == Fault::Fenced {
             for (sites, one) in self.assigned(plan) {
                 if sites
@@ -386,6 +391,18 @@ impl Controller {
                     .unwrap_or_default()
                 {
                     return self.plan(Inquiry::Brief, Some(plan)).await.ok();
+                }
+            }
+        }
+
+        if error.fault() == Fault::Config {
+            for (sites, one) in self.clusters.iter().zip(&plan.assignments) {
+                if one.duty == Duty::Replicate
+                    && one.direction.timeline != TimelineId::INITIAL
+                    && is_unclaimed(sites, one.direction).await
+                {
+                    let refused = (one.direction, error.to_string());
+                    self.refused_copies.insert(sites.name().to_owned(), refused);
                 }
             }
         }
@@ -408,10 +425,7 @@ impl Controller {
                 && after.duty == Duty::Replicate
             {
                 let claimed = async {
-                    while matches!(
-                        sites.pipeline_owner(after.direction.source.other()).await,
-                        Ok(None)
-                    ) {
+                    while is_unclaimed(sites, after.direction).await {
                         sleep(timing.periods.tick).await;
                     }
                 };
@@ -509,11 +523,20 @@ impl Controller {
                 ));
             }
         };
-        let duty = obstacle.map_or(Duty::Replicate, |error| Duty::Protect(error.to_string()));
-        Ok(Assignment {
-            duty,
-            direction: view.topology.direction_from(source),
-        })
+        let direction = view.topology.direction_from(source);
+        let duty = match (obstacle, self.refused_copies.get(&name)) {
+            (Some(error), _) => Duty::Protect(error.to_string()),
+            (None, Some((refused, why)))
+                if *refused == direction && is_unclaimed(&view.sites, direction).await =>
+            {
+                Duty::Protect(format!(
+                    "{}. Its copy was refused: {why}",
+                    view.error(&Refusal::NoReplica(source.other()))
+                ))
+            }
+            (None, _) => Duty::Replicate,
+        };
+        Ok(Assignment { duty, direction })
     }
 
     fn is_yielding(&self, sites: &ClusterSites) -> bool {
@@ -526,6 +549,14 @@ impl Controller {
     ) -> impl Iterator<Item = (&'a ClusterSites, &'a Assignment)> {
         self.clusters.iter().zip(&plan.assignments)
     }
+}
+
+/// Whether the replica of `direction` answers that no copy has begun there.
+async fn is_unclaimed(sites: &ClusterSites, direction: Direction) -> bool {
+    matches!(
+        sites.pipeline_owner(direction.source.other()).await,
+        Ok(None)
+    )
 }
 
 fn has_stopped(status: &StatusHandle) -> bool {

@@ -886,6 +886,69 @@ fn every_machine_names_the_damage_of_a_primary_without_a_replica() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn a_failback_that_needs_consent_leaves_the_primary_protected() {
+    let all = Installation::new("refused-copy").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let dump = pod.folder().join("dump");
+    pod.done("clone", &[]);
+    replace_folder(&b.folder, &dump);
+    for command in ["promote", "failback", "promote"] {
+        pod.done(command, &[]);
+    }
+
+    // The dump has a checkpoint of the first timeline.
+    replace_folder(&dump, &b.folder);
+    for key in b.query("select key from kv").lines() {
+        put(b, key);
+    }
+    let running = pod.start("run", &[]);
+    assert_says(&pod.run("failback", &[]), 2, &["--replace-copy"]);
+    put(a, "/refused");
+    pod.wait("the backup goes on", PATIENCE, || {
+        all.backup_has("/refused")
+    });
+    assert!(!pod.log().contains("Its copy was refused"));
+
+    pod.spawn_until(
+        pod.command("failback", &["--replace-copy"]),
+        "failback-turned",
+        1,
+    )
+    .kill();
+    pod.wait("`run` has tried the copy", PATIENCE, || {
+        pod.log().contains("Its copy was refused")
+    });
+    put(a, "/killed");
+    pod.wait("the backup goes on", PATIENCE, || all.backup_has("/killed"));
+
+    pod.done("failback", &["--replace-copy"]);
+    replicates(pod, a, b, "/last");
+    assert!(running.stop(PATIENCE).success());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn consent_to_a_failback_ends_the_hold_of_the_backup() {
+    let all = Installation::new("consent").with_backup();
+    let Installation { pod, b, .. } = &all;
+    let _running = all.run();
+    pod.done("promote", &[]);
+    put(b, "/good");
+    pod.wait("the backup follows", PATIENCE, || all.backup_has("/good"));
+
+    (0..ROLES).for_each(|n| b.delete(&role(n)));
+    put(b, "/later");
+    pod.wait("the backup holds it", PATIENCE, || {
+        pod.run("status", &[]).stdout.contains("driftless resume")
+    });
+    assert!(!all.backup_has("/later"));
+
+    follow_advice(pod, &["failback"], "looks damaged", 2);
+    pod.wait("it is accepted", PATIENCE, || all.backup_has("/later"));
+}
+
+#[test]
 fn the_old_side_can_be_promoted_after_a_killed_failback() {
     let all = Installation::new("half-back");
     let Installation { pod, a, b, .. } = &all;

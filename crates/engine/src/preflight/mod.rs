@@ -28,7 +28,10 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// Returns whether the destination holds data that this pipeline did not write. Without `force`, such data is an error.
 /// With `snapshot: diff` and without `force`, an older state of the source counts as the pipeline's own data.
-pub(crate) async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
+///
+/// # Errors
+/// Config, for such data. When a side does not answer.
+pub async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let settings = &pipeline.settings;
     if settings.permissions.starts_with_diff && !settings.permissions.force {
         compare_seed(pipeline).await?;
