@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
@@ -16,8 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Hold, Micros, document};
+use driftless_core::model::{Checkpoint, Hold, Micros, commit_time, document};
 use driftless_core::timing::wall_clock;
+use driftless_engine::plan;
 use driftless_engine::status::ObjectStatus;
 use driftless_journal::relay::{CapturePause, Observation};
 use driftless_lifecycle::{Direction, PrimaryClaim, SitePair, TimelineId};
@@ -93,7 +95,7 @@ pub(crate) struct TopologyCache {
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
     complete: Option<Micros>,
-    first_copy: Option<FirstCopy>,
+    pub judged: JudgedPeriods,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
@@ -102,20 +104,35 @@ pub(crate) struct Progress {
     pub clock: Micros,
 }
 
-/// The period whose changes a replica has got with its first copy, and so past its brake.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct FirstCopy {
-    /// Up to when the replica before it was complete, if this machine has known one.
-    pub from: Option<Micros>,
-    /// `None` until the copy is complete.
-    pub until: Option<Micros>,
-}
+/// The periods in which the brake of a replica has judged the changes, one for each replica. What happened between two
+/// came with a first copy, and has passed no brake.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct JudgedPeriods(Vec<Range<Micros>>);
 
-impl FirstCopy {
-    /// Whether the damage of `hold` has begun before the end of this period.
-    pub(crate) fn includes(&self, hold: &Hold) -> bool {
-        let began = hold.before.unwrap_or(hold.since).as_microsecond();
-        self.until.is_none_or(|until| began < until)
+impl JudgedPeriods {
+    /// LIMIT: replicas that are remembered.
+    const KEPT: usize = 16;
+
+    fn note(&mut self, period: Range<Micros>) {
+        self.0.pop_if(|last| last.start == period.start);
+        self.0.push(period);
+        if self.0.len() > Self::KEPT {
+            self.0.remove(0);
+        }
+    }
+
+    /// Returns the time after which a change may have passed no brake.
+    pub(crate) fn unbroken_until(&self) -> Option<Timestamp> {
+        commit_time(self.0.first()?.end)
+    }
+
+    /// Whether all damage of `trip` lies within one period.
+    pub(crate) fn cover(&self, trip: &Hold) -> bool {
+        let began = trip.before.unwrap_or(trip.since).as_microsecond();
+        let ended = trip.since.as_microsecond();
+        self.0
+            .iter()
+            .any(|period| period.start <= began && ended <= period.end)
     }
 }
 
@@ -376,12 +393,12 @@ impl StateDir {
         self.state().differences.remove(sides)
     }
 
-    /// Saves the time up to which the copy is complete.
-    pub(crate) fn save_complete(&self, at: Micros) {
+    /// Saves the time up to which the copy with this `frontier` is complete.
+    pub(crate) fn save_complete(&self, at: Micros, frontier: &Checkpoint) {
         self.note_progress(|progress| {
             progress.complete = Some(at);
-            if let Some(copy) = &mut progress.first_copy {
-                copy.until.get_or_insert(at);
+            if let Some(armed) = plan::armed_since(frontier) {
+                progress.judged.note(armed..at);
             }
         });
     }
@@ -394,18 +411,7 @@ impl StateDir {
     /// Removes the time that [`StateDir::save_complete`] saved. Call it when the copy starts over.
     pub(crate) fn forget_complete(&self) {
         // If this fails, the next call of `save_complete` replaces the old time.
-        self.note_progress(|progress| {
-            let interrupted = progress.first_copy.and_then(|copy| copy.from);
-            progress.first_copy = Some(FirstCopy {
-                from: progress.complete.take().or(interrupted),
-                until: None,
-            });
-        });
-    }
-
-    /// Returns the copy that has followed the last [`StateDir::forget_complete`].
-    pub(crate) fn first_copy(&self) -> Option<FirstCopy> {
-        self.progress().first_copy
+        self.note_progress(|progress| progress.complete = None);
     }
 
     /// Adds to what the journal of `timeline` has observed. Without earlier observations, all

@@ -364,15 +364,27 @@ impl Judge {
 
 /// Returns one hold for the disasters in `log` that went on after the time `passed`.
 pub(crate) async fn first_hold(
+    log: Log,
+    source: Arc<dyn Settings>,
+    threshold: Threshold,
+    passed: Option<Timestamp>,
+) -> Result<Option<Hold>> {
+    first_hold_among(log, source, threshold, passed, |_| true).await
+}
+
+/// The same, for those that `count`.
+pub(crate) async fn first_hold_among(
     Log { disk, keys, .. }: Log,
     source: Arc<dyn Settings>,
     threshold: Threshold,
     passed: Option<Timestamp>,
+    count: impl Fn(&Hold) -> bool + Send + 'static,
 ) -> Result<Option<Hold>> {
     blocking("read the history", move || {
         let through = Reader::settled(&*disk);
         let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
         let read = judge.read(through);
+        judge.verdict.trips.retain(count);
         judge
             .verdict
             .hold(passed)
@@ -382,14 +394,14 @@ pub(crate) async fn first_hold(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn at(second: i64) -> Timestamp {
+    pub(in crate::backup) fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
     }
 
-    fn sight(second: i64, roles: u64) -> Verdict {
+    pub(in crate::backup) fn sight(second: i64, roles: u64) -> Verdict {
         let seen = Some(Census {
             at: at(second),
             classes: [("roles".to_owned(), roles)].into(),

@@ -1,6 +1,7 @@
 //! Backups: `backup` and `check` here; what `run` does in `ship` and `capture`; and reading them in `read`.
 
 pub(crate) mod capture;
+mod decision;
 pub(crate) mod files;
 pub(crate) mod judge;
 pub(crate) mod members;

@@ -1,11 +1,10 @@
 //! Ships a pipeline's journal while the pipeline runs. No error of a backup ends or delays the pipeline.
 
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Damage, Hold, commit_time};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
@@ -22,7 +21,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::judge::{Judge, Verdict, merged};
+use super::decision::{PassedChanges, ReplicaBrake, Witness};
+use super::judge::{Judge, Verdict};
 use super::members::{MemberShipping, ShippingTarget};
 use super::{
     branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
@@ -31,7 +31,7 @@ use crate::config::{AnyPipeline, Backup, Config};
 use crate::recovery::direction::timeline_read;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
-use crate::state_dir::{FirstCopy, StateDir};
+use crate::state_dir::StateDir;
 
 /// The backup of a running pipeline.
 pub(crate) struct Shipping {
@@ -50,12 +50,7 @@ pub(crate) struct Shipping {
     healed: Option<Timestamp>,
     /// Set until the source is known to be no unfinished restore.
     unchecked: Option<Config>,
-    /// What earlier writers had accepted, once the first manifest is read.
-    inherited: OnceLock<Option<Timestamp>>,
-    /// Up to when the replica has applied the changes.
-    applied: Option<Timestamp>,
-    /// Whether the changes up to the end of the replica's first copy are judged.
-    is_copy_judged: bool,
+    passed: PassedChanges,
     members: Arc<[MemberShipping]>,
     /// Set while this process ships the state.
     target: watch::Sender<Option<ShippingTarget>>,
@@ -95,9 +90,7 @@ impl Shipping {
         Ok(Some(Box::new(Self {
             members: members.collect::<Result<_>>()?,
             target: watch::Sender::default(),
-            inherited: OnceLock::new(),
-            applied: None,
-            is_copy_judged: false,
+            passed: PassedChanges::default(),
             shipper,
             backup,
             relay,
@@ -273,8 +266,7 @@ impl Shipping {
         let resumed = resumed(&self.local);
         let applied_earlier = replica
             .as_ref()
-            .and(self.local.complete())
-            .and_then(commit_time);
+            .and_then(|_| self.local.progress().judged.unbroken_until());
         let judgement = self.judge(resumed.max(applied_earlier)).await?;
         let complete = complete.filter(|_| {
             judgement
@@ -289,55 +281,25 @@ impl Shipping {
             Some(sites) => observe_primary(sites, self.pipeline.direction.source, patience).await,
             None => None,
         };
-        let is_vouched_for = self.sites.is_none() || primary.is_some();
+        let witness = match (replica, primary) {
+            (Some(replica), _) => Witness::Replica(ReplicaBrake::of(replica)),
+            (None, Some(view)) => Witness::Record(view.set_back()),
+            (None, None) if self.sites.is_some() => Witness::SilentRecord,
+            (None, None) => Witness::None,
+        };
 
-        let first_copy = self.local.first_copy().filter(|_| !self.is_copy_judged);
         let mut held = None;
         let decide = |brake: &mut BrakeState| {
-            let Some(Judgement { verdict, .. }) = &judgement else {
-                *brake = BrakeState::default();
-                return;
-            };
-
-            // Commit times may be rounded down to a second.
-            let inherited = *self
-                .inherited
-                .get_or_init(|| Some(brake.accepted? - Duration::from_secs(1)));
-            if let Some(replica) = &replica {
-                let passed = inherited.max(resumed);
-                if first_copy.is_some() || brake.is_in_replica {
-                    verdict.record(brake, passed, complete);
-                    note_first_copy(first_copy, replica, brake);
-                    if brake.is_in_replica {
-                        held = brake.hold.as_ref().map(hold_notice);
-                        return;
-                    }
-
-                    let judged = complete
-                        .filter(|_| verdict.is_settled())
-                        .map(Timestamp::as_microsecond);
-                    let has_ended = |copy: FirstCopy| copy.until.is_some() && copy.until <= judged;
-                    self.is_copy_judged =
-                        replica.hold.is_some() || first_copy.is_none_or(has_ended);
-                    if !self.is_copy_judged {
-                        return;
-                    }
-                }
-
-                self.applied = self.applied.max(applied_by(replica));
-                verdict.record(brake, passed.max(self.applied), complete);
-                note_replica(replica, brake);
-                return;
+            match &judgement {
+                Some(Judgement { verdict, .. }) => self
+                    .passed
+                    .decide(brake, verdict, &witness, resumed, complete),
+                None => *brake = BrakeState::default(),
             }
 
-            verdict.record(brake, inherited.max(resumed), complete);
-            brake.is_in_replica &= brake.hold.is_some();
-            if let Some(view) = &primary {
-                note_set_back(view.set_back(), brake);
-            }
-            let is_good = verdict.is_settled() && is_vouched_for && brake.hold.is_none();
-            brake.accepted = complete.filter(|_| is_good).or(brake.accepted).max(resumed);
-            held = brake.hold.as_ref().map(hold_notice);
+            // A replica reports its own hold.
+            let is_own = brake.is_in_replica || !matches!(witness, Witness::Replica(_));
+            held = brake.hold.as_ref().filter(|_| is_own).map(hold_notice);
         };
 
         let round = Round {
@@ -425,49 +387,6 @@ async fn observe_primary(
     view.topology.reading(primary).is_answer().then_some(view)
 }
 
-/// Makes a restore stop at the last accepted moment, for as long as the primary is `set_back`. Pure.
-fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
-    match set_back {
-        Some(hold) => {
-            let before = brake.accepted;
-            brake.hold.get_or_insert(Hold { before, ..hold });
-        }
-        None => {
-            brake
-                .hold
-                .take_if(|hold| hold.damage == Damage::LostPromotion);
-        }
-    }
-}
-
-/// Returns up to when a replica has applied the changes, and so accepted them. One that is starting knows nothing.
-fn applied_by(replica: &Status) -> Option<Timestamp> {
-    let is_known = replica.consistent
-        || replica
-            .hold
-            .as_ref()
-            .is_some_and(|hold| hold.accepted.is_none());
-    replica.complete.filter(|_| is_known).and_then(commit_time)
-}
-
-/// Notes whether the damage in `brake` has reached the replica with a first `copy`. Pure.
-fn note_first_copy(copy: Option<FirstCopy>, replica: &Status, brake: &mut BrakeState) {
-    brake.is_in_replica = brake.hold.as_ref().is_some_and(|hold| {
-        // Commit times are too rough to show that damage has come just after the copy.
-        let mut seen = replica.hold.iter().flat_map(Hold::named);
-        let is_seen = seen.any(|damage| damage.is_same_kind(&hold.damage));
-        !is_seen && (brake.is_in_replica || copy.is_some_and(|copy| copy.includes(hold)))
-    });
-}
-
-/// Adds to `brake` what the replica has applied, and why it is held. Pure.
-fn note_replica(replica: &Status, brake: &mut BrakeState) {
-    brake.accepted = applied_by(replica).or(brake.accepted);
-    if let Some(hold) = replica.hold.clone().filter(|hold| hold.accepted.is_none()) {
-        brake.hold = brake.hold.take().into_iter().chain([hold]).reduce(merged);
-    }
-}
-
 /// Keeps the backup's age current, also while the bucket is silent. For a pipeline without a replica, that is its lag.
 async fn report(status: &StatusHandle, every: Duration) -> Infallible {
     loop {
@@ -499,23 +418,5 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
             }
         });
         sleep(every).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_sound_record_ends_no_hold_of_a_replica() {
-        let of_replica = Damage::RolledBack("its log is older".to_owned());
-        for (damage, stays) in [(of_replica, true), (Damage::LostPromotion, false)] {
-            let mut brake = BrakeState {
-                hold: Some(Hold::new(damage, Timestamp::UNIX_EPOCH)),
-                ..BrakeState::default()
-            };
-            note_set_back(None, &mut brake);
-            assert_eq!(brake.hold.is_some(), stays);
-        }
     }
 }

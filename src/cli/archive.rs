@@ -15,7 +15,7 @@ use crate::cli::args::{ArchiveArgs, Target, TimelineArg};
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, JournalHistory, point_at};
+use crate::pitr::resolver::{BackupHistory, JournalHistory, TimeOrigin, point_at};
 
 /// What the options of such a command name.
 pub(super) struct Archive {
@@ -162,7 +162,7 @@ impl Archive {
             let Some(history) = self.backup_history(timeline).await? else {
                 return Ok(None);
             };
-            let download = history.download(window(at, at)?).await?;
+            let download = history.download(window(at, at)?, TimeOrigin::Named).await?;
             Ok::<_, Error>(Some((history, download)))
         };
         match Box::pin(downloading).await {

@@ -16,7 +16,6 @@ use crate::cli::print::{Printer, line};
 use crate::cli::{receipt, signals};
 use crate::commands::gate;
 use crate::commands::promote::Receipt;
-use crate::commands::resume::Held;
 use crate::config::{Config, Keyring};
 use crate::pipeline::source_health::Source;
 use crate::recovery::direction;
@@ -198,31 +197,25 @@ async fn choose_state(
             (receipt.awaits_choice()
                 || (receipt.held.is_some()
                     && !receipt.promoted
-                    && receipt.at.is_none()
+                    && receipt.recovery_point.is_none()
                     && !given.source_lost
                     && receipt.held_left_out))
                 && !given.accept_held
         })
         .cloned();
-    if let Some(
-        preview @ Receipt {
-            held: Some(Held { hold, .. }),
-            ..
-        },
-    ) = &undecided
-    {
-        let (shown, back) = (receipt::text(preview), hold.way_back());
+    if let Some(preview) = &undecided {
+        let shown = receipt::text(preview);
         if !std::io::stdin().is_terminal() {
             print(preview)?;
         } else if ask_yes_no(
-            &back,
-            &format!("{shown}\nUse the state before the damage ({back})?"),
+            "--source-lost",
+            &format!("{shown}\nUse the state before the damage (--source-lost)?"),
         )? {
             given.source_lost = true;
             *failover = replicator
                 .prepare_failover(FailoverOptions {
                     source_lost: true,
-                    at: hold.before.filter(|_| preview.awaits_choice()),
+
                     ..wanted
                 })
                 .await?;

@@ -25,7 +25,7 @@ use crate::pipeline::outcome::{PlannedChanges, Replayed};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
-use crate::pitr::resolver::{JournalHistory, prove_in_journal};
+use crate::pitr::resolver::{JournalHistory, TimeOrigin, prove_in_journal};
 
 pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer) -> Result<Exit> {
     let wanted = ReplayOptions {
@@ -41,7 +41,10 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
             stay_on_timeline(&history.timelines, &wanted)?;
             Some(
                 history
-                    .download(window(Some(&wanted.since), wanted.until.as_ref())?)
+                    .download(
+                        window(Some(&wanted.since), wanted.until.as_ref())?,
+                        TimeOrigin::Named,
+                    )
                     .await?,
             )
         }
@@ -73,6 +76,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
                 &source.reader,
                 &source.log,
                 until,
+                TimeOrigin::Named,
             ))
             .await?;
         }

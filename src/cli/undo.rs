@@ -21,7 +21,7 @@ use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, JournalHistory, refuse_outrun};
+use crate::pitr::resolver::{BackupHistory, JournalHistory, pause_at, refuse_outrun};
 
 fn load(args: &ArchiveArgs) -> Result<Archive> {
     Archive::load(args, |target| require_rows(super::load(target)?))
@@ -302,7 +302,7 @@ fn summary_text(
 pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     let (archive, at) = (load(&options.archive)?, bound(options.at.as_ref())?);
     block_on(async {
-        let find = |logs: &[_]| find(logs, at.as_ref(), options);
+        let find = |logs: &[_]| find(&archive, logs, at.as_ref(), options);
         let time = at.as_ref().and_then(Bound::time);
         let Some((history, download)) = archive.download_at(at.as_ref(), options.timeline).await?
         else {
@@ -337,11 +337,27 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
     })
 }
 
-fn find(logs: &[(AnyPipeline, Log)], at: Option<&Bound>, options: &Show) -> Result<Shown> {
+fn find(
+    archive: &Archive,
+    logs: &[(AnyPipeline, Log)],
+    at: Option<&Bound>,
+    options: &Show,
+) -> Result<Shown> {
     let mut all = Shown::default();
     for (pipeline, log) in logs {
-        let shown =
+        let mut shown =
             history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
+        // Such a time would be refused, and a backup takes no position.
+        if let Some(deleted) = &mut shown.deleted
+            && let Some(Bound::Time(last)) = deleted.last
+            && let Some(pause) = pause_at(&archive.config, pipeline, log, last)
+        {
+            deleted.last = Some(match log.download {
+                None => deleted.position.clone(),
+                Some(_) => Bound::Time(pause.from),
+            });
+        }
+
         all.is_single |= shown.is_single;
         all.items.extend(shown.items);
         all.deleted = all
@@ -390,6 +406,7 @@ fn absence(shown: &Shown, options: &Show) -> String {
         time,
         last,
         is_public,
+        ..
     }) = &shown.deleted
     else {
         return match shown.is_partial {

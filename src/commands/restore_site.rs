@@ -37,7 +37,9 @@ use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::{self, Log};
 use crate::pipeline::{copy, pins, probe, work};
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, JournalHistory, offer_backup, refuse_outrun};
+use crate::pitr::resolver::{
+    BackupHistory, JournalHistory, TimeOrigin, offer_backup, refuse_outrun,
+};
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::recovery::direction;
 use crate::recovery::execute::release;
@@ -123,30 +125,20 @@ impl RestoreSource {
             return Ok(None);
         };
         let local = StateDir::new(&config.state_dir, &self.reader.name);
-        let accepted = local
-            .complete()
-            .and_then(commit_time)
-            .max(local.state().resumed);
-        let hold_after = |passed| {
-            judge::first_hold(
-                self.log.clone(),
-                Arc::clone(&self.reader.src),
-                threshold,
-                passed,
-            )
-        };
-        if let Some(copy) = local.first_copy()
-            && let Some(from) = copy.from
-            && let Some(hold) = hold_after(commit_time(from).max(local.state().resumed)).await?
-            && hold.before.is_some()
-            && copy.includes(&hold)
-        {
-            return Ok(Some(hold));
-        }
-
-        let found = hold_after(accepted).await?;
+        let resumed = local.state().resumed;
+        let judged = local.progress().judged;
+        let passed = judged.unbroken_until().max(resumed);
+        let judging = judge::first_hold_among(
+            self.log.clone(),
+            Arc::clone(&self.reader.src),
+            threshold,
+            passed,
+            move |trip| !judged.cover(trip),
+        );
+        let found = judging.await?;
 
         // The replica has seen more in the gap, such as a rollback.
+        let accepted = local.complete().and_then(commit_time).max(resumed);
         let behind_gap = local
             .state()
             .gap_hold
@@ -288,7 +280,10 @@ pub(crate) async fn restore_cluster(
             };
             let history = BackupHistory::open(written, backup, options.timeline).await?;
             let (download, default) = match options.at {
-                Some(at) => (history.download(Window::at(at)).await?, None),
+                Some(at) => (
+                    history.download(Window::at(at), TimeOrigin::Named).await?,
+                    None,
+                ),
                 None => {
                     let point = Box::pin(history.default_point()).await?;
                     (point.download, point.at)

@@ -489,8 +489,7 @@ impl Resumption {
                 }
                 Fact::Held(format!(
                     "the source {loss}, so the replica may be the last good data; to make it the live backend, run \
-                     `driftless promote {}`. Only if the source is right, add `--replace-copy`",
-                    held.hold.way_back()
+                     `driftless promote --source-lost`. Only if the source is right, add `--replace-copy`",
                 ))
             };
             admit(

@@ -668,7 +668,7 @@ async fn saving_progress<T>(
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
             if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
-                route.local.save_complete(complete);
+                route.local.save_complete(complete, &status.frontier);
                 if !std::mem::replace(&mut is_noted, true) {
                     route.local.note(|state| state.replicated = route.sides());
                 }
@@ -685,7 +685,9 @@ async fn saving_progress<T>(
         result = pipeline => {
             let status = status.get();
             let is_whole = status.is_settled && was_consistent(&status.frontier);
-            status.complete_in_all().filter(|_| is_whole).inspect(|at| route.local.save_complete(*at));
+            if let Some(complete) = status.complete_in_all().filter(|_| is_whole) {
+                route.local.save_complete(complete, &status.frontier);
+            }
             result
         }
         never = note => never,

@@ -284,9 +284,7 @@ impl Log {
 
     /// Returns the time up to which a backup has every change. For a journal, see [`observed`].
     pub(crate) fn complete(&self) -> Option<Micros> {
-        let download = self.download.as_ref()?;
-        // A snapshot may be newer than the writer's last look at the source.
-        let complete = download.last.complete?.max(download.earliest);
+        let complete = self.download.as_ref()?.complete()?;
         Some(complete.as_microsecond())
     }
 

@@ -28,6 +28,15 @@ use crate::pitr::past::seek;
 use crate::recovery::direction::readers_by_timeline;
 use crate::state_dir::{ObservedPeriods, StateDir};
 
+/// Who has chosen a time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TimeOrigin {
+    /// The operator, who must get the state of that time.
+    Named,
+    /// The brake, which means the place before a change. That is known even if the time of the change is not.
+    BeforeDamage,
+}
+
 /// The journals that this machine has of one source.
 pub(crate) struct JournalHistory<'c> {
     config: &'c Config,
@@ -54,7 +63,14 @@ impl<'c> JournalHistory<'c> {
     pub(crate) async fn at(&self, time: Option<Timestamp>) -> Result<(AnyPipeline, Log)> {
         let (reader, log) = self.of_span(&self.timelines.span_at(time)?)?;
         if let Some(time) = time {
-            Box::pin(prove_in_journal(self.config, &reader, &log, time)).await?;
+            Box::pin(prove_in_journal(
+                self.config,
+                &reader,
+                &log,
+                time,
+                TimeOrigin::Named,
+            ))
+            .await?;
         }
         Ok((reader, log))
     }
@@ -121,7 +137,11 @@ impl BackupHistory {
     }
 
     /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
-    pub(crate) async fn download(&self, window: Window) -> Result<Arc<Download>> {
+    pub(crate) async fn download(
+        &self,
+        window: Window,
+        origin: TimeOrigin,
+    ) -> Result<Arc<Download>> {
         let span = self.timelines.span_at(window.since)?;
         let download =
             read::download(&self.backup, span.timeline, window, WindowFit::Exact).await?;
@@ -135,7 +155,7 @@ impl BackupHistory {
         for time in [window.since, window.until].into_iter().flatten() {
             let pause = CaptureTimes::of_backup(&download, self.usual_delay)
                 .pause_at(time.as_microsecond());
-            refuse_in_pause(&log, pause, time).await?;
+            refuse_in_pause(&log, pause, time, origin).await?;
         }
         Ok(download)
     }
@@ -145,12 +165,12 @@ impl BackupHistory {
         let timeline = self.timelines.span_at(Some(time))?.timeline;
         let nearest =
             read::download(&self.backup, timeline, Window::at(time), WindowFit::Nearest).await?;
-        Ok(nearest.last.complete.filter(|complete| *complete < time))
+        Ok(nearest.complete().filter(|complete| *complete < time))
     }
 
     /// Downloads the newest state, whatever the brake has made of it.
     pub(crate) async fn end(&self) -> Result<Arc<Download>> {
-        Box::pin(self.download(Window::default())).await
+        Box::pin(self.download(Window::default(), TimeOrigin::Named)).await
     }
 
     /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
@@ -257,6 +277,7 @@ pub(crate) async fn own_journal(
     config: &Config,
     reader: &AnyPipeline,
     time: Timestamp,
+    origin: TimeOrigin,
 ) -> Result<Log> {
     let log = Log::history_of(config, reader)?;
     let own = reader.direction.timeline;
@@ -268,7 +289,7 @@ pub(crate) async fn own_journal(
         return Err(offer_backup(error, reader));
     }
 
-    prove_in_journal(config, reader, &log, time).await?;
+    prove_in_journal(config, reader, &log, time, origin).await?;
     Ok(log)
 }
 
@@ -278,11 +299,12 @@ pub(crate) async fn prove_in_journal(
     reader: &AnyPipeline,
     log: &Log,
     time: Timestamp,
+    origin: TimeOrigin,
 ) -> Result<()> {
     let proving = async {
         wait_for_journal(config, reader, log, time).await?;
         let pause = CaptureTimes::of_journal(config, reader).pause_at(time.as_microsecond());
-        refuse_in_pause(log, pause, time).await
+        refuse_in_pause(log, pause, time, origin).await
     };
     proving.await.map_err(|error| offer_backup(error, reader))
 }
@@ -393,13 +415,16 @@ async fn ends_before(
 }
 
 /// Fails if changes that were read after `time` may have been made before it.
-///
-/// The moment just before a change stays valid, because the brake and `show` name a place in the order that way.
-async fn refuse_in_pause(log: &Log, pause: Option<CapturePause>, time: Timestamp) -> Result<()> {
+async fn refuse_in_pause(
+    log: &Log,
+    pause: Option<CapturePause>,
+    time: Timestamp,
+    origin: TimeOrigin,
+) -> Result<()> {
     let at = time.as_microsecond();
     refuse_in_backlog(log, at).await?;
 
-    let Some(pause) = pause else {
+    let Some(pause) = pause.filter(|_| origin == TimeOrigin::Named) else {
         return Ok(());
     };
 
@@ -410,19 +435,12 @@ async fn refuse_in_pause(log: &Log, pause: Option<CapturePause>, time: Timestamp
     if own.is_none() || own == last_change(until).await? {
         return Ok(());
     }
-    if own != last_change(at + 1).await? {
-        tracing::info!(
-            "this is the state before the change that was read at {time}; the source had it at some time since {}",
-            Bound::Time(pause.from)
-        );
-        return Ok(());
-    }
 
+    let [from, until] = [pause.from, pause.until].map(Bound::Time);
     Err(Error::config(format!(
-        "the state at {time} is unknown: the source tells no commit times, and was not followed between {} and {}; \
-         give one of these times",
-        Bound::Time(pause.from),
-        Bound::Time(pause.until)
+        "the state at {time} is unknown: the source tells no commit times, and was not followed between {from} and \
+         {until}; give one of these times, as in `--at {from}`. Without a time, `promote` and `restore` take the last \
+         state before any damage"
     )))
 }
 
@@ -460,6 +478,13 @@ struct CaptureTimes {
 }
 
 impl CaptureTimes {
+    fn of(config: &Config, reader: &AnyPipeline, log: Option<&Log>) -> Self {
+        match log.and_then(|log| log.download.as_deref()) {
+            Some(download) => Self::of_backup(download, usual_delay(config)),
+            None => Self::of_journal(config, reader),
+        }
+    }
+
     fn of_journal(config: &Config, reader: &AnyPipeline) -> Self {
         Self {
             observed: shared::observed(config, reader),
@@ -474,7 +499,7 @@ impl CaptureTimes {
     fn of_backup(download: &Download, usual_delay: Micros) -> Self {
         Self {
             observed: ObservedPeriods {
-                complete: download.last.complete.map(Timestamp::as_microsecond),
+                complete: download.complete().map(Timestamp::as_microsecond),
                 pauses: download.pauses.clone(),
             },
             usual_delay: download
@@ -500,6 +525,16 @@ impl CaptureTimes {
     }
 }
 
+/// Returns the pause of the capture behind `log` in which the time `at` lies.
+pub(crate) fn pause_at(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &Log,
+    at: Micros,
+) -> Option<CapturePause> {
+    CaptureTimes::of(config, reader, Some(log)).pause_at(at)
+}
+
 /// Returns the earliest time at which the source of `reader` can have made a change that has the time `at` in `log`.
 pub(crate) fn earliest_commit(
     config: &Config,
@@ -507,11 +542,7 @@ pub(crate) fn earliest_commit(
     log: Option<&Log>,
     at: Micros,
 ) -> Micros {
-    let times = match log.and_then(|log| log.download.as_deref()) {
-        Some(download) => CaptureTimes::of_backup(download, usual_delay(config)),
-        None => CaptureTimes::of_journal(config, reader),
-    };
-
+    let times = CaptureTimes::of(config, reader, log);
     let usual = at - times.usual_delay.unwrap_or(0);
     times
         .pause_at(at)

@@ -90,7 +90,7 @@ class Page(unittest.TestCase):
         self.photograph("healthy")
 
         self.enter()
-        self.shows("Brake holding", "driftless promote --at 2", "driftless resume", "authorities: 2 deleted")
+        self.shows("Brake holding", "driftless promote --source-lost", "driftless resume", "authorities: 2 deleted")
         self.assertTrue(self.is_red("h1", "color"))
         self.photograph("brake-holding")
 

@@ -364,8 +364,10 @@ impl World {
         let receipt = self.judge_promoted_site(result, self.standby())?;
         let found = self.sites[self.standby()].backend.read();
         let at = time_of(&receipt["at"]);
+        let before_damage =
+            time_of(&receipt["held"]["before"]).filter(|_| receipt["rewind"].is_object());
         // A moment before this damage may lack what an operator has given up earlier.
-        if let (Some(at), Some(damage)) = (at, &mut self.damage)
+        if let (Some(at), Some(damage)) = (at.or(before_damage), &mut self.damage)
             && at < damage.since
         {
             let then = self.history.between(at, at)[0];
@@ -409,11 +411,10 @@ impl World {
         }
 
         if let Some(at) = at {
-            // etcd tells no commit times, so for the brake's own moment the receipt names a period.
-            let is_period = matches!(self.sites[self.primary].backend, Backend::Etcd(..))
-                && time_of(&receipt["held"]["before"]) == Some(at);
-            let from = time_of(&receipt["last_change"]).filter(|_| is_period);
-            self.judge_period(&found, [from.unwrap_or(at), at], line);
+            self.judge_moment(&found, at, line);
+        } else if let Some(period) = time_of(&receipt["last_change"]).zip(before_damage) {
+            // etcd tells no commit times, so the receipt says only in which period the damage has begun.
+            self.judge_period(&found, period.into(), line);
         } else if let Some(complete) = time_of(&receipt["last_change"])
             && receipt["data_at_risk_estimated"] != true
             && let Some(wrong) =

@@ -3,7 +3,7 @@
 //! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
 //! *entries*, which [`driftless_core::model::CheckpointEntry`] lists.
 
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, WalkId};
+use driftless_core::model::{Checkpoint, CheckpointEntry, Micros, PartitionId, Position, WalkId};
 
 use crate::diff::key_digest::KeyDigest;
 
@@ -68,11 +68,11 @@ pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
-    let stays = |name: &PartitionId| {
-        matches!(
-            CheckpointEntry::of(name),
-            Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_))
-        )
+    let stays = |name: &PartitionId| match CheckpointEntry::of(name) {
+        Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)) => true,
+        // The brake compares with the sink's data.
+        Some(CheckpointEntry::Armed(_)) => !is_replaced(lanes),
+        _ => false,
     };
     let names = lanes
         .iter()
@@ -112,6 +112,15 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
     lanes
         .iter()
         .all(|lane| *lane.get(&settled) == Position::End)
+}
+
+/// Returns since when the brake has judged every change of the sink with this `frontier`.
+pub fn armed_since(frontier: &Checkpoint) -> Option<Micros> {
+    let times = frontier.entries().filter_map(|entry| match entry {
+        (CheckpointEntry::Armed(since), Position::End) => Some(since),
+        _ => None,
+    });
+    times.max()
 }
 
 /// Returns whether an entry says that the sink's data does not match the lanes' positions.

@@ -103,7 +103,7 @@ impl Refusal {
                 Advice::PromoteBeforeDamage(hold.before),
                 Advice::PromoteWithDamage(*at),
             ],
-            Self::Held(hold) => vec![Advice::PromoteBeforeDamage(hold.before), Advice::Resume],
+            Self::Held(_) => vec![Advice::PromoteBeforeDamage(None), Advice::Resume],
         }
     }
 

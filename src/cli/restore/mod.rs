@@ -132,7 +132,7 @@ async fn choose_moment(
         (at, backup)
     } else if let Some(history) = archive.backup_history(options.timeline).await? {
         let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
-        report_hold(hold.as_ref(), download.last.complete, printer)?;
+        report_hold(hold.as_ref(), download.complete(), printer)?;
         for branch in history.backup.open()?.branches().await? {
             printer.event(
                 "branch",
@@ -145,7 +145,7 @@ async fn choose_moment(
         (Bound::End, None)
     };
 
-    if let Some(complete) = backup.as_ref().map(|(_, download)| download.last.complete)
+    if let Some(complete) = backup.as_ref().map(|(_, download)| download.complete())
         && !matches!(at, Bound::Time(at) if commit_time(at) <= complete)
     {
         printer.event(

@@ -4,7 +4,7 @@
 
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Op, Row, commit_time};
+use driftless_core::model::{Batch, Checkpoint, Micros, Op, Row, commit_time};
 use driftless_core::timing::wall_clock;
 use driftless_journal::QuietStretch;
 use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
@@ -41,6 +41,8 @@ pub(crate) struct Deletion {
     pub time: Option<Timestamp>,
     /// The last moment at which it existed; `None` if the journal lacks its value.
     pub last: Option<Bound>,
+    /// The same moment, by the position before its transaction.
+    pub position: Bound,
     /// Whether its value is shown without `--with-secrets`.
     pub is_public: bool,
 }
@@ -217,11 +219,17 @@ impl<'l> Moment<'l> {
                 };
                 if let Some(lost) = lost {
                     let (name, is_public) = (items.name(lost, false)?, items.is_public(lost));
-                    let last = (lost.op == Op::Put).then(|| last_moment(lost, batch, index));
+                    let (began, position) = transaction_start(batch, index);
+                    let last = if lost.at < began {
+                        Bound::Time(began - 1)
+                    } else {
+                        position.clone()
+                    };
                     deleted = Some(Deletion {
                         name,
                         time: commit_time(row.at),
-                        last,
+                        last: (lost.op == Op::Put).then_some(last),
+                        position,
                         is_public,
                     });
                 }
@@ -293,18 +301,16 @@ impl<'l> Moment<'l> {
     }
 }
 
-/// Returns a moment between the put `lost` and its deletion, which is the change `index` of `batch`.
-fn last_moment(lost: Row<'_>, batch: &Batch, index: usize) -> Bound {
+/// Returns the time of the transaction that has the change `index` of `batch`, and the position before it.
+fn transaction_start(batch: &Batch, index: usize) -> (Micros, Bound) {
     let before = batch
         .resume_points()
         .iter()
         .rfind(|point| point.changes <= index);
     let began = batch.row(before.map_or(0, |point| point.changes)).at;
-    if lost.at < began {
-        return Bound::Time(began - 1);
-    }
-    Bound::Position(
-        Some(batch.partition.clone()),
-        before.map_or(batch.base(), |point| &point.upto).clone(),
+    let position = before.map_or(batch.base(), |point| &point.upto).clone();
+    (
+        began,
+        Bound::Position(Some(batch.partition.clone()), position),
     )
 }

@@ -37,17 +37,18 @@ impl Replica {
                 (Source::Damaged, Some(format!("it {loss}")), false);
         }
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
-        receipt.held_left_out = receipt.at.is_some() || held.loss.is_some() || !has_changes;
-        let (damage, back) = (&held.hold.damage, held.hold.way_back());
+        receipt.held_left_out =
+            receipt.recovery_point.is_some() || held.loss.is_some() || !has_changes;
+        let damage = &held.hold.damage;
         if self.earlier.is_none() && *damage == Damage::Rewind {
             receipt.refusals.insert(
                 0,
-                format!("{damage}; finish it with `driftless promote {back}`"),
+                format!("{damage}; finish it with `driftless promote --source-lost`"),
             );
         } else if self.earlier.is_none() && receipt.held_left_out && is_from_stream {
             let doubt =
                 "overwrites or deletions may have reached the replica before the brake tripped";
-            match receipt.at {
+            match receipt.recovery_point {
                 Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
                     receipt.replica_errors.push(format!(
                         "{doubt}, and this machine has no journal of that time; `--identity FILE` \
@@ -147,16 +148,16 @@ impl Replica {
         let Held { hold, loss, .. } = self.receipt.held.as_ref()?;
         if let Some(loss) = loss
             .as_ref()
-            .filter(|_| confirmed.accept_held && self.receipt.at.is_none())
+            .filter(|_| confirmed.accept_held && self.receipt.recovery_point.is_none())
         {
             return Some(Fact::Unfit(format!(
                 "`--accept-held` would leave no cluster, because the source {loss}"
             )));
         }
-        let (damage, back) = (&hold.damage, hold.way_back());
+        let damage = &hold.damage;
         let choices =
-            format!("add `{back}` for the state before that, or `--accept-held` for all changes");
-        let is_proposed = self.recovery_point().is_some() && self.receipt.at.is_none();
+            "add `--source-lost` for the state before that, or `--accept-held` for all changes";
+        let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
         (self.receipt.awaits_choice() || is_proposed).then(|| {
             Fact::Held(format!(
                 "the brake holds changes, because {damage}; {choices}"
@@ -281,11 +282,11 @@ pub(super) async fn earlier_state(
     let hold = Box::pin(resume::review(config, &route, hold, false))
         .await?
         .hold;
-    if hold.before != Some(at) {
-        return Err(error.with(format!(
-            "to promote the replica as the brake has kept it, use `{}`",
-            hold.way_back()
-        )));
+    let is_unproven = options.at.is_some() && slices[0].src.traits().lacks_commit_times;
+    if hold.before != Some(at) || is_unproven {
+        return Err(
+            error.with("for the state before the damage, run `driftless promote --source-lost`")
+        );
     }
     tracing::warn!(%error, "using the replica as the brake has kept it");
     Ok(None)

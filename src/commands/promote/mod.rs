@@ -313,7 +313,9 @@ impl Replica {
         let ((mut receipt, observed), earlier) = observed?;
         let probed = probed?;
 
-        receipt.at = at;
+        receipt.recovery_point = at;
+        receipt.at =
+            at.filter(|_| self.options.at.is_some() || !slices[0].src.traits().lacks_commit_times);
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
         receipt.source = probed.state;
         receipt.source_detail = probed.detail;
@@ -565,8 +567,9 @@ impl Observed {
             .as_ref()
             .is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
         let remedy = "; `--at TIME` brings back a state from before this resync, and `driftless history` has the times";
+        let colon = if why.is_empty() { "" } else { ": " };
         format!(
-            "the replica is not complete: {why}{}",
+            "the replica is not complete{colon}{why}{}",
             if is_resync { remedy } else { "" }
         )
     }
@@ -784,7 +787,8 @@ pub(crate) async fn promote(
         .iter_mut()
         .partition(|replica| replica.receipt.promoted);
     for replica in &mut open {
-        replica.options.accept_held |= confirmed.accept_held && replica.receipt.at.is_none();
+        replica.options.accept_held |=
+            confirmed.accept_held && replica.receipt.recovery_point.is_none();
     }
     for replica in earlier {
         Box::pin(replica.finish_earlier(config)).await?;

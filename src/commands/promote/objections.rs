@@ -25,7 +25,8 @@ pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mu
         ));
     }
     let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
-    let is_after_damage = is_checked && (receipt.at.is_some() || receipt.held.is_some());
+    let is_after_damage =
+        is_checked && (receipt.recovery_point.is_some() || receipt.held.is_some());
     if let Some(name) = receipt
         .contents
         .garbled

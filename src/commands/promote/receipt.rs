@@ -46,9 +46,12 @@ pub struct Receipt {
     /// Whether the replica does without the held changes.
     #[serde(default)]
     pub held_left_out: bool,
-    /// The time that `--at` has asked for.
+    /// The time whose state the replica gets: that of `--at`, or the moment before the damage if the source tells it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
+    /// The same by the times in the history, which every source has.
+    #[serde(skip)]
+    pub(crate) recovery_point: Option<Timestamp>,
     /// What it means to go back to `last_change`; set only by `--at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Consequences>,
@@ -130,7 +133,7 @@ impl Receipt {
 
     /// Whether the replica gets the last changes that can be had.
     pub(super) fn catches_up(&self) -> bool {
-        self.at.is_none() && !self.held_left_out
+        self.recovery_point.is_none() && !self.held_left_out
     }
 
     /// Returns the receipt for the control record, which has no room for long lists.

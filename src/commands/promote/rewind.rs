@@ -27,7 +27,7 @@ use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::Log;
 use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
-use crate::pitr::resolver::{BackupHistory, offer_backup, own_journal};
+use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
 use crate::pitr::restore::{WriteOptions, restore};
 
 /// An earlier state, ready to be written.
@@ -69,14 +69,17 @@ impl EarlierState {
             ..route.pipeline.clone()
         };
         let reader = route.pipeline.to_any();
+        let origin = options
+            .at
+            .map_or(TimeOrigin::BeforeDamage, |_| TimeOrigin::Named);
         let mut newest = None;
         let log = match fill.backup.clone().zip(identity.cloned()) {
-            None => Box::pin(own_journal(config, &reader, at)).await?,
+            None => Box::pin(own_journal(config, &reader, at, origin)).await?,
             Some((backup, keys)) => {
                 let downloading = async {
                     let history =
                         BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
-                    let download = history.download(Window::at(at)).await?;
+                    let download = history.download(Window::at(at), origin).await?;
                     newest = Some(history.end().await.and_then(EncodedLog::of_download));
                     Ok::<_, Error>(download)
                 };
@@ -85,7 +88,7 @@ impl EarlierState {
                         fill.src = read::source(&download.last.origin, Some(&fill.src))?;
                         download.into()
                     }
-                    Err(error) => Box::pin(own_journal(config, &reader, at))
+                    Err(error) => Box::pin(own_journal(config, &reader, at, origin))
                         .await
                         .map_err(|_| error)?,
                 }

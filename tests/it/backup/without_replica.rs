@@ -320,6 +320,7 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
     for (name, lost) in [
         ("new_replica", "replica"),
         ("new_everything", "replica state"),
+        ("copied_elsewhere", "replica state"),
     ] {
         let case = Case::new(name, "sqlite", None, REPLICA);
         let site = &case.site;
@@ -334,6 +335,14 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
 
         sh(site, &format!("rm -r {lost}"));
         purge_users(&case);
+        if name == "copied_elsewhere" {
+            // This pod makes the copy, and dies before it reaches the bucket.
+            sh(site, "mv bucket away; touch bucket");
+            let running = site.start("run", &[]);
+            site.until_caught_up(PATIENCE);
+            running.kill();
+            sh(site, "rm -r bucket state; mv away bucket");
+        }
         assert!(catch_up().stop(PATIENCE).success());
         assert_same(&good, &case.restored(&[]).dump(now_us()));
         if lost == "replica" {
@@ -349,7 +358,9 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
         sh(site, "rm -r state");
         let _running = catch_up();
         assert_same(&good, &case.restored(&[]).dump(now_us()));
-        assert_says(&site.run("status", &[]), 0, &["driftless resume"]);
+        site.wait("the status asks for consent", PATIENCE, || {
+            site.run("status", &[]).stdout.contains("driftless resume")
+        });
 
         assert_says(&site.run("resume", &[]), 0, &[]);
         until_shipped(site);

@@ -321,7 +321,7 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     assert_says(
         &site.run("resume", &[]),
         2,
-        &["promote --at", "--replace-copy"],
+        &["promote --source-lost", "--replace-copy"],
     );
     assert_says(
         &site.run("promote", &["--source-lost", "--accept-held"]),
@@ -374,7 +374,10 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
     for source in ["--servers-stopped", "--source-lost"] {
         let (case, _running) = Case::sqlite("held-choice", "");
         case.delete_slowly();
-        let at = format!("--at {}", held(&case.site)["before"].as_str().unwrap());
+        let rewind = format!(
+            "rewind dst to {}",
+            held(&case.site)["before"].as_str().unwrap()
+        );
         case.lock_while_held();
         for options in [
             &["--servers-stopped", "--dry-run"][..],
@@ -383,14 +386,14 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
             assert_says(
                 &case.site.run("promote", options),
                 2,
-                &["1 locks", &at, "--accept-held"],
+                &["1 locks", "--source-lost", "--accept-held"],
             );
         }
         // To give up the source is a choice.
         assert_says(
             &case.site.run("promote", &["--source-lost", "--dry-run"]),
             0,
-            &[&at.replace("--at", "rewind dst to"), "lock/held"],
+            &[&rewind, "lock/held"],
         );
 
         case.site.done("promote", &[source, "--accept-held"]);
@@ -728,14 +731,26 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
     case.source.set("/roles/good", "planted-role");
     (0..12).for_each(|n| case.source.unset(&user(n)));
     let _running = case.site.start("run", &[]);
-    let promoted = receipt(&case.site.run(
-        "promote",
-        &[
-            "--at",
-            held(&case.site)["before"].as_str().unwrap(),
-            "--json",
-        ],
-    ));
+
+    // The users were gone by then: that is only when their deletion was read.
+    let hold = held(&case.site);
+    let named = case
+        .site
+        .run("promote", &["--at", hold["before"].as_str().unwrap()]);
+    assert_says(&named, 2, &["is unknown", "promote --source-lost"]);
+
+    let absent = case.site.run("show", &["user/u0"]);
+    let (_, last) = absent.stderr.rsplit_once("--at ").unwrap();
+    assert_says(
+        &case
+            .site
+            .run("show", &["user/u0", "--at", last.trim().trim_matches('\'')]),
+        0,
+        &[],
+    );
+
+    let promoted = receipt(&case.site.run("promote", &["--source-lost", "--json"]));
+    assert!(promoted["at"].is_null(), "{promoted}");
     assert!(
         case.sink.keys("/roles/").contains("/roles/good") && case.users() == 12,
         "{}",

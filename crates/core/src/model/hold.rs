@@ -293,14 +293,6 @@ impl Hold {
         let all: Vec<_> = self.named().map(Damage::to_string).collect();
         all.join(", and ")
     }
-
-    /// Returns the option of `promote` that chooses the state before the damage.
-    pub fn way_back(&self) -> String {
-        self.before.map_or_else(
-            || "--source-lost".to_owned(),
-            |before| format!("--at {before}"),
-        )
-    }
 }
 
 impl fmt::Display for Damage {
@@ -330,7 +322,8 @@ impl fmt::Display for Damage {
 /// Writes what is held, and the two choices.
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (since, damage, back) = (self.since, self.cause(), self.way_back());
+        let since = self.since;
+        let damage = self.cause();
         // Without the stream, driftless has only seen that the sides differ.
         let doubt = if self.before.is_none() {
             " (unless someone has changed the replica)"
@@ -343,7 +336,7 @@ impl fmt::Display for Hold {
         )?;
         write!(
             f,
-            "to fail over to the state before that, run `driftless promote {back}`. "
+            "to fail over to the state before that, run `driftless promote --source-lost`. "
         )?;
         write!(f, "Only if the source is right, run `driftless resume`")
     }

@@ -50,10 +50,18 @@ pub(super) fn record_consistent(
     }
     // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
     let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
-    let is_recorded = *frontier.get(&entry) == Position::End;
-    // The first complete replica may come from a resync, too.
-    let entries = [entry, CheckpointEntry::Loaded.id()].map(|entry| (entry, Position::End));
-    let seq = if is_recorded {
+    let mut entries = Vec::new();
+    if *frontier.get(&entry) != Position::End {
+        // The first complete replica may come from a resync, too.
+        entries.push((entry, Position::End));
+        entries.push((CheckpointEntry::Loaded.id(), Position::End));
+    }
+    if claimed.dispatcher.brake.is_some() && plan::armed_since(frontier).is_none() {
+        let armed = CheckpointEntry::Armed(claimed.pipeline.clock.wall());
+        entries.push((armed.id(), Position::End));
+    }
+
+    let seq = if entries.is_empty() {
         None
     } else {
         Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?)

@@ -242,12 +242,9 @@ pub(crate) async fn take_census(
     };
     let mut brake = census(pipeline, threshold).await?;
     brake.is_armed = has_followed(lanes) && !pipeline.is_told_to_replace();
-    brake.accepted = pipeline.status.get().hold.map(Arc::new);
-    brake.complete = pipeline
-        .status
-        .get()
-        .complete
-        .or(pipeline.settings.complete);
+    let status = pipeline.status.get();
+    brake.accepted = status.hold.map(Arc::new);
+    brake.complete = status.complete.or(pipeline.settings.complete);
     claimed.dispatcher.brake = Some(brake);
     Ok(())
 }

@@ -65,6 +65,14 @@ pub struct Download {
     pub files: BTreeMap<PathBuf, SavedFile>,
 }
 
+impl Download {
+    /// Returns the time up to which it has every change.
+    pub fn complete(&self) -> Option<Timestamp> {
+        // A snapshot may be newer than the writer's last look at the source.
+        Some(self.last.complete?.max(self.earliest))
+    }
+}
+
 /// Searches the log backwards, from snapshot to snapshot.
 pub(super) struct Search<'r> {
     repository: &'r Repository,
