@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
-use std::ops::Range;
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
@@ -17,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Hold, Micros, commit_time, document};
+use driftless_core::model::{Checkpoint, Hold, Micros, document};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::ObjectStatus;
@@ -95,45 +94,14 @@ pub(crate) struct TopologyCache {
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
     complete: Option<Micros>,
-    pub judged: JudgedPeriods,
+    /// See [`plan::last_consent`].
+    pub consent: Option<Micros>,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
     cursor: String,
     /// What the clock has last shown.
     pub clock: Micros,
-}
-
-/// The periods in which the brake of a replica has judged the changes, one for each replica. What happened between two
-/// came with a first copy, and has passed no brake.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct JudgedPeriods(Vec<Range<Micros>>);
-
-impl JudgedPeriods {
-    /// LIMIT: replicas that are remembered.
-    const KEPT: usize = 16;
-
-    fn note(&mut self, period: Range<Micros>) {
-        self.0.pop_if(|last| last.start == period.start);
-        self.0.push(period);
-        if self.0.len() > Self::KEPT {
-            self.0.remove(0);
-        }
-    }
-
-    /// Returns the time after which a change may have passed no brake.
-    pub(crate) fn unbroken_until(&self) -> Option<Timestamp> {
-        commit_time(self.0.first()?.end)
-    }
-
-    /// Whether all damage of `trip` lies within one period.
-    pub(crate) fn cover(&self, trip: &Hold) -> bool {
-        let began = trip.before.unwrap_or(trip.since).as_microsecond();
-        let ended = trip.since.as_microsecond();
-        self.0
-            .iter()
-            .any(|period| period.start <= began && ended <= period.end)
-    }
 }
 
 /// What the writer of a history has seen of its source.
@@ -397,9 +365,7 @@ impl StateDir {
     pub(crate) fn save_complete(&self, at: Micros, frontier: &Checkpoint) {
         self.note_progress(|progress| {
             progress.complete = Some(at);
-            if let Some(armed) = plan::armed_since(frontier) {
-                progress.judged.note(armed..at);
-            }
+            progress.consent = plan::last_consent(frontier).or(progress.consent);
         });
     }
 

@@ -1,7 +1,6 @@
 //! Decides what a manifest says of the brake: which changes are good, and before which a restore stops. Pure.
 //!
-//! A hold ends only by an operator's consent: given to the backup, or to the brake of the replica. The progress of a
-//! replica shows the latter, but only from the time at which its record says that its brake was armed.
+//! A hold ends only by an operator's consent: given to the backup, or to the brake of the replica.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use driftless_engine::status::Status;
 use driftless_journal::backup::BrakeState;
 use jiff::Timestamp;
 
-use super::judge::{Verdict, merged};
+use super::judge::{ReplicaConsent, Verdict, merged};
 
 /// Commit times may be rounded down by this much.
 const ROUNDING: Duration = Duration::from_secs(1);
@@ -28,10 +27,7 @@ pub(super) enum Witness {
 
 /// What the brake of a replica has done. One that is starting knows nothing.
 pub(super) struct ReplicaBrake {
-    /// Since when it has judged the changes.
-    armed: Option<Timestamp>,
-    /// Up to when it has let them pass.
-    applied: Option<Timestamp>,
+    consent: ReplicaConsent,
     hold: Option<Hold>,
 }
 
@@ -42,20 +38,15 @@ impl ReplicaBrake {
             .as_ref()
             .is_some_and(|hold| hold.accepted.is_none());
         Self {
-            armed: plan::armed_since(&replica.frontier).and_then(commit_time),
-            applied: replica
-                .complete
-                .filter(|_| replica.consistent || is_held)
-                .and_then(commit_time),
+            consent: ReplicaConsent {
+                given: plan::last_consent(&replica.frontier).and_then(commit_time),
+                applied: replica
+                    .complete
+                    .filter(|_| replica.consistent || is_held)
+                    .and_then(commit_time),
+            },
             hold: replica.hold,
         }
-    }
-
-    fn has_tripped_for(&self, damage: &Damage) -> bool {
-        self.hold.iter().flat_map(Hold::named).any(|own| {
-            own.is_same_kind(damage)
-                || matches!((own, damage), (Damage::Source(_), Damage::Source(_)))
-        })
     }
 }
 
@@ -83,53 +74,51 @@ impl PassedChanges {
         self.until = self.until.max(resumed);
         verdict.record(brake, self.until, complete);
         brake.is_in_replica &= brake.hold.is_some();
-        let judged = complete.filter(|_| verdict.is_settled());
 
         let Witness::Replica(replica) = witness else {
             if let Witness::Record(set_back) = witness {
                 note_set_back(set_back.clone(), brake);
             }
-            let is_good = brake.hold.is_none() && !matches!(witness, Witness::SilentRecord);
-            brake.accepted = judged.filter(|_| is_good).or(brake.accepted).max(resumed);
+            let is_good = verdict.is_settled()
+                && brake.hold.is_none()
+                && !matches!(witness, Witness::SilentRecord);
+            brake.accepted = complete.filter(|_| is_good).or(brake.accepted).max(resumed);
             return;
         };
 
-        if self.judge_first_copy(brake, replica, judged) {
-            self.until = self.until.max(replica.armed).max(replica.applied);
-            verdict.record(brake, self.until, complete);
-            brake.accepted = replica.applied.or(brake.accepted);
+        // A later consent was for other damage.
+        if !brake.is_in_replica {
+            self.apply_consent(brake, verdict, replica, complete);
         }
         if let Some(hold) = replica.hold.clone().filter(|hold| hold.accepted.is_none()) {
             brake.hold = brake.hold.take().into_iter().chain([hold]).reduce(merged);
         }
     }
 
-    /// Returns whether the first copy of `replica` is known to have brought no damage that waits for consent. Notes in
-    /// `brake` if it has. The journal is `judged` up to some time.
-    fn judge_first_copy(
-        &self,
+    /// Takes from `brake` the damage that an operator has accepted for the `replica`, and notes if that has got the
+    /// damage without consent.
+    fn apply_consent(
+        &mut self,
         brake: &mut BrakeState,
+        verdict: &Verdict,
         replica: &ReplicaBrake,
-        judged: Option<Timestamp>,
-    ) -> bool {
-        let Some(armed) = replica.armed.filter(|_| !brake.is_in_replica) else {
-            return false;
-        };
-        if Some(armed) <= self.until {
-            return true;
+        complete: Option<Timestamp>,
+    ) {
+        let consent = replica.consent;
+        self.until = self.until.max(consent.given);
+        verdict.record(brake, self.until, complete);
+        if let Some(covered) = brake.hold.take_if(|hold| verdict.is_covered(hold, consent)) {
+            self.until = Some(covered.since);
         }
 
-        let earlier = brake
-            .hold
-            .as_ref()
-            .filter(|hold| hold.before.unwrap_or(hold.since) < armed);
-        match earlier {
-            None => Some(armed) <= judged || replica.hold.is_some(),
-            // The brake dates damage early, so it may have come after the copy.
-            Some(hold) if replica.has_tripped_for(&hold.damage) => true,
+        match &brake.hold {
             Some(hold) => {
-                brake.is_in_replica = replica.applied > Some(hold.since + ROUNDING);
-                false
+                brake.is_in_replica =
+                    replica.hold.is_none() && consent.applied > Some(hold.since + ROUNDING);
+            }
+            None => {
+                let good = consent.applied.min(verdict.judged_until(complete));
+                brake.accepted = good.or(brake.accepted);
             }
         }
     }
@@ -155,7 +144,7 @@ mod tests {
     use super::*;
     use crate::backup::judge::tests::{at, sight};
 
-    /// A round: its time, the roles in the source, when the replica's brake was armed, whether that holds a purge,
+    /// A round: its time, the roles in the source, the last consent for the replica, whether that holds a purge,
     /// and up to when an operator has resumed the backup.
     type Round = (i64, u64, Option<i64>, bool, Option<i64>);
 
@@ -163,8 +152,8 @@ mod tests {
     fn stop_after(rounds: &[Round], restarts: bool) -> Option<i64> {
         let mut brake = BrakeState::default();
         let mut passed = PassedChanges::default();
-        for &(now, roles, armed, is_held, resumed) in
-            [(10, 100, Some(5), false, None)].iter().chain(rounds)
+        for &(now, roles, given, is_held, resumed) in
+            [(10, 100, None, false, None)].iter().chain(rounds)
         {
             let purge = Damage::Deletions {
                 class: "roles".to_owned(),
@@ -172,8 +161,10 @@ mod tests {
                 of: 100,
             };
             let replica = Witness::Replica(ReplicaBrake {
-                armed: armed.map(at),
-                applied: armed.map(|_| at(if is_held { now - 3 } else { now })),
+                consent: ReplicaConsent {
+                    given: given.map(at),
+                    applied: Some(at(if is_held { now - 3 } else { now })),
+                },
                 hold: is_held.then(|| Hold::new(purge, at(now))),
             });
 
@@ -193,37 +184,36 @@ mod tests {
 
     #[test]
     fn only_consent_ends_a_hold() {
-        let following = |now, roles, armed| (now, roles, Some(armed), false, None);
-        let held = |now, roles, armed| (now, roles, Some(armed), true, None);
-        let copying = (20, 50, None, false, None);
-        let copied = following(30, 50, 25);
+        let following = |now, roles, consent| (now, roles, consent, false, None);
+        let held = |now, roles| (now, roles, None, true, None);
+        let [copied, noticed] = [20, 30].map(|now| following(now, 50, None));
 
         let cases: [(&str, &[Round], _); 7] = [
-            ("held", &[held(20, 50, 5)], Some(10)),
-            ("accepted", &[held(20, 50, 5), following(30, 50, 5)], None),
+            ("held", &[held(20, 50)], Some(10)),
             (
-                "just after a copy",
-                &[held(20, 50, 15), following(30, 50, 15)],
+                "accepted",
+                &[held(20, 50), following(30, 50, Some(25))],
                 None,
             ),
             (
-                "copied by another pod",
-                &[copied, following(40, 50, 25)],
-                Some(10),
+                "accepted within the gap",
+                &[following(20, 50, Some(15))],
+                None,
             ),
+            ("never held", &[copied, noticed], Some(10)),
             (
-                "copied twice",
-                &[copying, copied, following(40, 50, 35)],
+                "an earlier consent",
+                &[following(20, 50, Some(5))],
                 Some(10),
             ),
             (
                 "a later purge is accepted",
-                &[copying, copied, held(40, 9, 25), following(50, 9, 25)],
+                &[copied, noticed, held(40, 9), following(50, 9, Some(45))],
                 Some(10),
             ),
             (
                 "resumed",
-                &[copying, copied, (40, 50, Some(25), false, Some(20))],
+                &[copied, noticed, (40, 50, None, false, Some(20))],
                 None,
             ),
         ];

@@ -36,7 +36,38 @@ pub(super) struct Verdict {
     newest: Option<Census>,
 }
 
+/// What an operator has accepted for a replica.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ReplicaConsent {
+    /// When the replica has last caught up with accepted changes.
+    pub given: Option<Timestamp>,
+    /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
+    /// replica that has lost the same items sees no damage.
+    pub applied: Option<Timestamp>,
+}
+
 impl Verdict {
+    /// Whether `consent` was given for the damage of `hold`, although that seems to end later: its gap was closed
+    /// later, or single deletions have added to an accepted purge.
+    pub(super) fn is_covered(&self, hold: &Hold, consent: ReplicaConsent) -> bool {
+        let is_in_gap = self
+            .first_sight
+            .as_ref()
+            .is_some_and(|seen| hold.since <= seen.at);
+        let is_purge = hold
+            .named()
+            .all(|damage| matches!(damage, Damage::Deletions { .. }));
+
+        Some(hold.before.unwrap_or(hold.since)) <= consent.given
+            && Some(hold.since) <= consent.applied
+            && (is_in_gap || is_purge)
+    }
+
+    /// Returns up to when the changes are judged, if the journal has all up to `complete`.
+    pub(super) fn judged_until(&self, complete: Option<Timestamp>) -> Option<Timestamp> {
+        complete.max(Some(self.newest.as_ref()?.at))
+    }
+
     /// Whether all that was read is judged. What a gap hides is not, until the next snapshot.
     pub(super) fn is_settled(&self) -> bool {
         self.newest.is_some()
@@ -369,22 +400,26 @@ pub(crate) async fn first_hold(
     threshold: Threshold,
     passed: Option<Timestamp>,
 ) -> Result<Option<Hold>> {
-    first_hold_among(log, source, threshold, passed, |_| true).await
+    first_hold_without(ReplicaConsent::default(), log, source, threshold, passed).await
 }
 
-/// The same, for those that `count`.
-pub(crate) async fn first_hold_among(
+/// The same, for those that `consent` does not cover.
+pub(crate) async fn first_hold_without(
+    consent: ReplicaConsent,
     Log { disk, keys, .. }: Log,
     source: Arc<dyn Settings>,
     threshold: Threshold,
     passed: Option<Timestamp>,
-    count: impl Fn(&Hold) -> bool + Send + 'static,
 ) -> Result<Option<Hold>> {
     blocking("read the history", move || {
         let through = Reader::settled(&*disk);
         let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
         let read = judge.read(through);
-        judge.verdict.trips.retain(count);
+        let found = judge.verdict.clone();
+        judge
+            .verdict
+            .trips
+            .retain(|trip| !found.is_covered(trip, consent));
         judge
             .verdict
             .hold(passed)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::commit_time;
 use driftless_core::source::Fut;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
@@ -266,7 +267,8 @@ impl Shipping {
         let resumed = resumed(&self.local);
         let applied_earlier = replica
             .as_ref()
-            .and_then(|_| self.local.progress().judged.unbroken_until());
+            .and(self.local.complete())
+            .and_then(commit_time);
         let judgement = self.judge(resumed.max(applied_earlier)).await?;
         let complete = complete.filter(|_| {
             judgement

@@ -215,7 +215,6 @@ async fn choose_state(
             *failover = replicator
                 .prepare_failover(FailoverOptions {
                     source_lost: true,
-
                     ..wanted
                 })
                 .await?;

@@ -26,6 +26,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::judge::ReplicaConsent;
 use crate::backup::{self, judge, read};
 use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
 use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
@@ -119,26 +120,29 @@ impl RestoreSource {
         })
     }
 
-    /// Returns the first disaster in the journal that neither the brake nor an operator has let pass.
+    /// Returns the first disaster in the journal that no operator has accepted.
     pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<Hold>> {
         let Some(threshold) = self.reader.brake else {
             return Ok(None);
         };
         let local = StateDir::new(&config.state_dir, &self.reader.name);
         let resumed = local.state().resumed;
-        let judged = local.progress().judged;
-        let passed = judged.unbroken_until().max(resumed);
-        let judging = judge::first_hold_among(
+        let accepted = local.complete().and_then(commit_time).max(resumed);
+        let consent = ReplicaConsent {
+            given: local.progress().consent.and_then(commit_time),
+            applied: accepted,
+        };
+        let source = Arc::clone(&self.reader.src);
+        let found = judge::first_hold_without(
+            consent,
             self.log.clone(),
-            Arc::clone(&self.reader.src),
+            source,
             threshold,
-            passed,
-            move |trip| !judged.cover(trip),
-        );
-        let found = judging.await?;
+            resumed.max(consent.given),
+        )
+        .await?;
 
         // The replica has seen more in the gap, such as a rollback.
-        let accepted = local.complete().and_then(commit_time).max(resumed);
         let behind_gap = local
             .state()
             .gap_hold

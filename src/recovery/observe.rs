@@ -320,7 +320,7 @@ impl ClusterView {
         hold.filter(|hold| hold.damage != Damage::LostPromotion)
     }
 
-    /// Returns the damage that the brake of the backup has found, and that the replica has had from its first copy on.
+    /// Returns the damage that the brake of the backup has found, and that the replica has got without a hold.
     pub(crate) fn damage_in_both_sites(&self) -> Option<Hold> {
         let brake = &self.current_backup()?.brake;
         brake.hold.clone().filter(|_| brake.is_in_replica)

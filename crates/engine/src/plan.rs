@@ -68,11 +68,15 @@ pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
 
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
-    let stays = |name: &PartitionId| match CheckpointEntry::of(name) {
-        Some(CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)) => true,
-        // The brake compares with the sink's data.
-        Some(CheckpointEntry::Armed(_)) => !is_replaced(lanes),
-        _ => false,
+    let stays = |name: &PartitionId| {
+        matches!(
+            CheckpointEntry::of(name),
+            Some(
+                CheckpointEntry::Loaded
+                    | CheckpointEntry::Accepted(_)
+                    | CheckpointEntry::Heartbeat(_)
+            )
+        )
     };
     let names = lanes
         .iter()
@@ -114,10 +118,10 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
         .all(|lane| *lane.get(&settled) == Position::End)
 }
 
-/// Returns since when the brake has judged every change of the sink with this `frontier`.
-pub fn armed_since(frontier: &Checkpoint) -> Option<Micros> {
+/// Returns when the sink with this `frontier` has last caught up with changes that an operator had accepted.
+pub fn last_consent(frontier: &Checkpoint) -> Option<Micros> {
     let times = frontier.entries().filter_map(|entry| match entry {
-        (CheckpointEntry::Armed(since), Position::End) => Some(since),
+        (CheckpointEntry::Accepted(at), Position::End) => Some(at),
         _ => None,
     });
     times.max()

@@ -25,6 +25,8 @@ impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
     /// be had. Otherwise the operator must choose.
     pub(super) async fn review_hold(&mut self, config: &Config) -> Result<()> {
+        let stays_as_held =
+            self.options.source_lost && !self.options.accept_held && !self.can_rewind();
         let receipt = &mut self.receipt;
         let Some((route, hold)) = first_hold(config, &self.slices).await? else {
             return Ok(());
@@ -39,6 +41,9 @@ impl Replica {
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
         receipt.held_left_out =
             receipt.recovery_point.is_some() || held.loss.is_some() || !has_changes;
+        let is_given_up = stays_as_held && !receipt.held_left_out && held.hold.accepted.is_none();
+        receipt.held_left_out |= is_given_up;
+
         let damage = &held.hold.damage;
         if self.earlier.is_none() && *damage == Damage::Rewind {
             receipt.refusals.insert(
@@ -66,6 +71,7 @@ impl Replica {
                     };
                     receipt.replica_errors.push(format!("{doubt}; {remedy}"));
                 }
+                None if is_given_up => receipt.replica_errors.push(doubt.to_owned()),
                 None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
                 )),

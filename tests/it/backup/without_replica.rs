@@ -370,6 +370,38 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_replica_that_has_lost_the_same_items_accepts_no_disaster() {
+    for (name, prefix) in [("both_wiped", "/"), ("both_purged", "/web/users/")] {
+        let case = Case::new(name, "sqlite", None, REPLICA);
+        let site = &case.site;
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+        let good = case.source.dump(now_us());
+
+        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        for key in case.source.keys(prefix) {
+            replica.unset(&key);
+            case.source.unset(&key);
+        }
+        let _running = case.start();
+        site.wait("the replica has passed the damage", PATIENCE, || {
+            site.status()["consistent"] == true
+        });
+        until_shipped(site);
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
+
+        let copy = site.folder().join("from-journal");
+        site.done(
+            "restore",
+            &["--to", &format!("sqlite://{}", copy.display())],
+        );
+        assert_same(&good, &Side::sqlite(&copy, None).dump(now_us()));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn records_that_dynamodb_repeats_after_a_restart_date_no_damage() {
     let case = Case::new("repeated", "dynamodb", None, REPLICA);
     let site = &case.site;

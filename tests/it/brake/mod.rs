@@ -614,7 +614,7 @@ fn raw_tables_may_have_the_brake() {
         sink.yaml().replace(" }", ", layout: raw }"),
     );
     site.configure(&format!(
-        "name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}"
+        "name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}\njournal: {{ enabled: true }}"
     ));
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -628,6 +628,20 @@ fn raw_tables_may_have_the_brake() {
     site.done("resume", &[]);
     site.until_caught_up(PATIENCE);
     source.assert_in(&sink);
+
+    // No history can set such a replica back, so the advised promotion takes it as it is held.
+    source.set("/added", "{}");
+    site.until_caught_up(PATIENCE);
+    db.run("delete from kv");
+    held(&site);
+    proven_now(&site);
+    assert_says(
+        &site.run("promote", &["--source-lost"]),
+        2,
+        &["before the brake tripped", "--force"],
+    );
+    site.done("promote", &["--source-lost", "--force"]);
+    assert_eq!(sink.keys("/").len(), 2);
 }
 
 #[test]

@@ -11,7 +11,7 @@
 //! | `!clone/<n>`, `!clone/<n>/<range>` | the same as `!snapshot` for `clone`, which does not pin the source |
 //! | `!settled/<n>` | `End`: the sink has become consistent in generation *n*, and stays so at later checkpoints |
 //! | `!loaded` | `End`: a complete copy was made once, so a new generation resyncs |
-//! | `!armed/<time>` | `End`: the brake has judged every change since then; earlier ones came with a first copy |
+//! | `!accepted/<time>` | `End`: the sink has then caught up with changes that an operator had accepted |
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
 //! | `!table/` | `End`: every table of the copy has a `!table/<id>` entry |
 //! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
@@ -55,8 +55,8 @@ pub enum CheckpointEntry<'a> {
     Settled(u64),
     /// The sink has held a complete copy before, so a new generation resyncs instead of copying everything.
     Loaded,
-    /// The brake has judged every change since this time, in microseconds since 1970.
-    Armed(Micros),
+    /// When the sink has last caught up with accepted changes, in microseconds since 1970.
+    Accepted(Micros),
     /// The hash of the copy's scope.
     Scope(&'a str),
     /// The id of a table that the copy covers. An extra entry with an empty id says that all tables are listed.
@@ -121,7 +121,7 @@ impl<'a> CheckpointEntry<'a> {
         match kind {
             "settled" => rest.parse().ok().map(Self::Settled),
             "loaded" => Some(Self::Loaded),
-            "armed" => rest.parse().ok().map(Self::Armed),
+            "accepted" => rest.parse().ok().map(Self::Accepted),
             "scope" => Some(Self::Scope(rest)),
             "table" => Some(Self::Table(rest)),
             "stale" => Some(Self::Stale(rest)),
@@ -179,7 +179,7 @@ impl fmt::Display for CheckpointEntry<'_> {
             Self::Range(walk, name) => write!(f, "{walk}/{name}"),
             Self::Settled(generation) => write!(f, "!settled/{generation}"),
             Self::Loaded => f.write_str("!loaded"),
-            Self::Armed(since) => write!(f, "!armed/{since}"),
+            Self::Accepted(at) => write!(f, "!accepted/{at}"),
             Self::Scope(hash) => write!(f, "!scope/{hash}"),
             Self::Table(stamp) => write!(f, "!table/{stamp}"),
             Self::Stale(name) => write!(f, "!stale/{name}"),
@@ -215,7 +215,7 @@ mod tests {
             (CheckpointEntry::Range(walks[2], ""), "!clone/7/"),
             (CheckpointEntry::Settled(7), "!settled/7"),
             (CheckpointEntry::Loaded, "!loaded"),
-            (CheckpointEntry::Armed(17), "!armed/17"),
+            (CheckpointEntry::Accepted(17), "!accepted/17"),
             (CheckpointEntry::Scope("x"), "!scope/x"),
             (CheckpointEntry::Table(""), "!table/"),
             (CheckpointEntry::Table("1/2"), "!table/1/2"),

@@ -56,15 +56,27 @@ pub(super) fn record_consistent(
         entries.push((entry, Position::End));
         entries.push((CheckpointEntry::Loaded.id(), Position::End));
     }
-    if claimed.dispatcher.brake.is_some() && plan::armed_since(frontier).is_none() {
-        let armed = CheckpointEntry::Armed(claimed.pipeline.clock.wall());
-        entries.push((armed.id(), Position::End));
+
+    let pipeline = claimed.pipeline;
+    let has_consent = pipeline.is_told_to_replace()
+        || pipeline
+            .status
+            .get()
+            .hold
+            .is_some_and(|hold| hold.accepted.is_some());
+    let mut replaced = Vec::new();
+    if has_consent && claimed.dispatcher.brake.is_some() {
+        replaced.extend(plan::last_consent(frontier).map(|at| CheckpointEntry::Accepted(at).id()));
+        entries.push((
+            CheckpointEntry::Accepted(pipeline.clock.wall()).id(),
+            Position::End,
+        ));
     }
 
     let seq = if entries.is_empty() {
         None
     } else {
-        Some(claimed.dispatcher.edit_checkpoint(&[], &entries)?)
+        Some(claimed.dispatcher.edit_checkpoint(&replaced, &entries)?)
     };
     *consistency = Consistency::Recording(
         refitted

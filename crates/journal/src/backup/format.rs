@@ -155,7 +155,7 @@ pub struct BrakeState {
     pub accepted: Option<Timestamp>,
     /// A hold that no operator has accepted.
     pub hold: Option<Hold>,
-    /// Whether the first copy of a replica has taken in that damage, so that its progress accepts nothing.
+    /// Whether the replica has got that damage without a hold. Its later holds are for other damage.
     #[serde(default)]
     pub is_in_replica: bool,
     /// The last state that was judged.
