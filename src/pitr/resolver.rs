@@ -160,12 +160,19 @@ impl BackupHistory {
         Ok(download)
     }
 
-    /// Returns the last time that the backup proves before `time`, if that lies in a gap or after its end.
+    /// Returns the last good time that the backup proves before `time`, if that lies in a gap or after its end.
     pub(crate) async fn last_time_before(&self, time: Timestamp) -> Result<Option<Timestamp>> {
         let timeline = self.timelines.span_at(Some(time))?.timeline;
         let nearest =
             read::download(&self.backup, timeline, Window::at(time), WindowFit::Nearest).await?;
-        Ok(nearest.complete().filter(|complete| *complete < time))
+        let before_damage = nearest
+            .last
+            .brake
+            .hold
+            .as_ref()
+            .and_then(|hold| hold.before);
+        let end = nearest.complete().filter(|complete| *complete < time);
+        Ok(end.map(|end| end.min(before_damage.unwrap_or(end))))
     }
 
     /// Downloads the newest state, whatever the brake has made of it.

@@ -122,14 +122,32 @@ impl Replica {
             return Ok(());
         };
 
+        if self.options.accept_held {
+            return Ok(());
+        }
+        let too_late = |hold: Hold| {
+            let refusal = Refusal::AfterDamage(earlier.at, hold.into());
+            Err(self
+                .cluster
+                .error(&refusal)
+                .during(format!("promote {}", pipeline.name)))
+        };
+
+        // The replica has dated the damage by when it was read, and a snapshot may have shown it long before.
+        if pipeline.src.traits().lacks_commit_times
+            && let Some(hold) = &download.last.brake.hold
+            && hold
+                .before
+                .is_some_and(|before| before < download.earliest.min(earlier.at))
+        {
+            return too_late(hold.clone());
+        }
+
         let applied = complete_until(observed).await?.0.and_then(commit_time);
         let passed = applied.max(download.last.brake.accepted);
         // The life cycle compares the time with that of a known disaster.
         let is_dated = |hold: &Hold| hold.accepted.is_none() && hold.before.is_some();
-        if self.options.accept_held
-            || Some(earlier.at) <= passed
-            || self.hold.as_ref().is_some_and(is_dated)
-        {
+        if Some(earlier.at) <= passed || self.hold.as_ref().is_some_and(is_dated) {
             return Ok(());
         }
 
@@ -137,16 +155,7 @@ impl Replica {
             Route::reading(config, pipeline, Arc::clone(&earlier.scratch.pipeline.dst)).await?;
         let rewind = work::observer(&route, config);
         let damages = removals(&rewind, &census(&rewind, threshold).await?).await?;
-        match Hold::naming(damages, earlier.at) {
-            Some(hold) => {
-                let refusal = Refusal::AfterDamage(earlier.at, hold.into());
-                Err(self
-                    .cluster
-                    .error(&refusal)
-                    .during(format!("promote {}", route.id)))
-            }
-            None => Ok(()),
-        }
+        Hold::naming(damages, earlier.at).map_or(Ok(()), too_late)
     }
 
     /// Returns what the hold has against a promotion.

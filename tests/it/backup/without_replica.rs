@@ -402,6 +402,30 @@ fn a_replica_that_has_lost_the_same_items_accepts_no_disaster() {
 
 #[test]
 #[ignore = "make test-long"]
+fn a_snapshot_of_etcd_has_the_damage_before_the_replica_has_read_it() {
+    let case = Case::new("read_late", "etcd", None, REPLICA);
+    let site = &case.site;
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+    let good = case.back_up();
+
+    sh(site, "rm -r state");
+    purge_users(&case);
+    let damaged = case.back_up();
+    assert_says(&site.run("promote", &[]), 2, &["the brake holds"]);
+
+    for choice in [&["--source-lost"][..], &["--at", &damaged]] {
+        let refused = site.run("promote", &[choice, &["-i", "identity"]].concat());
+        assert_says(&refused, 2, &[&format!("--at {good}")]);
+    }
+    site.done("promote", &["--at", &good, "-i", "identity"]);
+    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    assert!(replica.keys("/").contains(&user(0)));
+}
+
+#[test]
+#[ignore = "make test-long"]
 fn records_that_dynamodb_repeats_after_a_restart_date_no_damage() {
     let case = Case::new("repeated", "dynamodb", None, REPLICA);
     let site = &case.site;
