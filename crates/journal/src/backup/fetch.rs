@@ -130,14 +130,20 @@ impl<'r> Search<'r> {
                 .partition_point(|(_, time)| self.window.since.is_none_or(|since| *time <= since))
                 .max(1),
         );
-        while let Some((number, _)) = hints.pop() {
+        while let Some((number, second)) = hints.pop() {
             // Only an older snapshot helps with a damaged one, and with one that is still being written.
             let is_settled = |(_, snapshot): (_, &SnapshotInfo)| {
                 snapshot.start.number >= self.start
                     && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
             let has_all = self.catalog.within(self.window).all(is_settled);
+            // Names have whole seconds, so they do not say which of two writers had the later snapshot.
+            let may_go_further = |plan: &Plan<'_>| {
+                let end = plan.last.end().unwrap_or(plan.snapshot.time);
+                Some(end) < self.window.until && end.as_second() <= second.as_second()
+            };
             let is_done = match self.catalog.plan(self.window) {
+                Some(plan) if may_go_further(&plan) => false,
                 Some(plan) => !plan.falls_short || has_all,
                 None => has_all && self.has_passed_fork(),
             };
