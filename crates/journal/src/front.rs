@@ -52,6 +52,7 @@ struct FrameContents {
     is_eventful: bool,
     heartbeats: u64,
     has_pages: bool,
+    has_index: bool,
 }
 
 /// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
@@ -185,7 +186,10 @@ impl Front {
     /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
     pub(crate) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
         self.require_room()?;
-        if matches!(note, Note::Began { .. }) {
+        // A search reads the notes of every roll-up, with all that shares their frames.
+        let ends_roll_up =
+            matches!(note, Note::Ended { snapshot, .. } if self.roll_up == Some(*snapshot));
+        if ends_roll_up || matches!(note, Note::Began { .. }) {
             self.seal();
         }
         self.roll_if_due(0, now)?;
@@ -196,6 +200,10 @@ impl Front {
         self.contents.is_eventful |= !matches!(note, Note::Released(_));
         if matches!(note, Note::RolledUp { .. }) {
             self.roll_up = self.state.open_snapshot();
+            self.seal();
+        }
+        if ends_roll_up {
+            self.seal();
         }
         if matches!(note, Note::Gap { .. }) {
             self.roll()?;
@@ -260,7 +268,8 @@ impl Front {
     ) -> Result<u64> {
         loop {
             self.begin(now)?;
-            let room = self.options.frame_bytes.saturating_sub(self.records.len());
+            let frame_bytes = self.frame_bytes();
+            let room = frame_bytes.saturating_sub(self.records.len());
             let piece = rest.split_off(batch, room);
             let open = self
                 .open
@@ -279,12 +288,24 @@ impl Front {
             self.classify(batch, &piece, snapshot);
             self.state.latest = self.state.latest.max(self.span.latest);
             let sequence = self.next;
-            if self.records.len() >= self.options.frame_bytes {
+            if self.records.len() >= frame_bytes {
                 self.seal();
             }
             if rest.is_empty() {
                 return Ok(sequence);
             }
+        }
+    }
+
+    /// Returns the size at which the current frame is full.
+    fn frame_bytes(&self) -> usize {
+        /// LIMIT: a search reads each frame with an index twice.
+        const BESIDE_INDEX: usize = 4 << 10;
+
+        if self.contents.has_index {
+            self.options.frame_bytes.min(BESIDE_INDEX)
+        } else {
+            self.options.frame_bytes
         }
     }
 
@@ -367,6 +388,7 @@ impl Front {
         records::encode_state(&mut self.records, &self.state);
         if let Some(index) = self.closed.take() {
             index.encode(&mut self.records);
+            self.contents.has_index = true;
         }
         self.contents.is_eventful = true;
         Ok(())

@@ -194,6 +194,10 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
                 run("promote", &["--at", &first, "--dry-run"]),
             ),
             (
+                "restore",
+                run("restore", &["--to", "sqlite://unwritten", "--dry-run"]),
+            ),
+            (
                 "restart",
                 seconds(|| {
                     assert!(running.take().unwrap().stop(PATIENCE).success());
