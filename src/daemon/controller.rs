@@ -164,6 +164,12 @@ impl Controller {
         }
         let plan = &plan;
 
+        for (sites, assignment) in self.clusters.iter().zip(&plan.assignments) {
+            if assignment.duty == Duty::Replicate {
+                self.refused_copies.remove(sites.name());
+            }
+        }
+
         let stops = Stops::below(stop);
         let (pipelines, idle) = self.open_term(plan)?;
         let running: Vec<_> = pipelines.statuses();
