@@ -364,8 +364,10 @@ impl World {
         let receipt = self.judge_promoted_site(result, self.standby())?;
         let found = self.sites[self.standby()].backend.read();
         let at = time_of(&receipt["at"]);
-        let before_damage =
-            time_of(&receipt["held"]["before"]).filter(|_| receipt["rewind"].is_object());
+        let is_left_out = receipt["held_left_out"] == true && receipt["held"]["accepted"].is_null();
+        let before_damage = time_of(&receipt["held"]["before"])
+            .filter(|_| is_left_out || receipt["rewind"].is_object());
+        let is_etcd = matches!(self.sites[self.primary].backend, Backend::Etcd(..));
         // A moment before this damage may lack what an operator has given up earlier.
         if let (Some(at), Some(damage)) = (at.or(before_damage), &mut self.damage)
             && at < damage.since
@@ -410,7 +412,7 @@ impl World {
             self.flag(oracle, format!("after `{line}`, {wrong}"));
         }
 
-        if let Some(at) = at {
+        if let Some(at) = at.or(before_damage.filter(|_| !is_etcd)) {
             self.judge_moment(&found, at, line);
         } else if let Some(period) = time_of(&receipt["last_change"]).zip(before_damage) {
             // etcd tells no commit times, so the receipt says only in which period the damage has begun.
