@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Hold, Micros, document};
+use driftless_core::model::{Census, Checkpoint, Hold, Micros, document};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::ObjectStatus;
@@ -93,9 +93,9 @@ pub(crate) struct TopologyCache {
 #[serde(default)]
 pub(crate) struct Progress {
     /// The time up to which the copy is complete.
-    complete: Option<Micros>,
+    pub complete: Option<Micros>,
     /// See [`plan::last_consent`].
-    pub consent: Option<Micros>,
+    pub consent: Option<Census>,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
@@ -365,7 +365,7 @@ impl StateDir {
     pub(crate) fn save_complete(&self, at: Micros, frontier: &Checkpoint) {
         self.note_progress(|progress| {
             progress.complete = Some(at);
-            progress.consent = plan::last_consent(frontier).or(progress.consent);
+            progress.consent = plan::last_consent(frontier).or(progress.consent.take());
         });
     }
 

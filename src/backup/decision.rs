@@ -39,7 +39,7 @@ impl ReplicaBrake {
             .is_some_and(|hold| hold.accepted.is_none());
         Self {
             consent: ReplicaConsent {
-                given: plan::last_consent(&replica.frontier).and_then(commit_time),
+                given: plan::last_consent(&replica.frontier),
                 applied: replica
                     .complete
                     .filter(|_| replica.consistent || is_held)
@@ -72,6 +72,12 @@ impl PassedChanges {
             self.until = brake.accepted.map(|accepted| accepted - ROUNDING);
         }
         self.until = self.until.max(resumed);
+        // A consent that the replica gets after the damage is for other damage.
+        if let Witness::Replica(replica) = witness
+            && !brake.is_in_replica
+        {
+            self.until = self.until.max(replica.consent.given_at());
+        }
         verdict.record(brake, self.until, complete);
         brake.is_in_replica &= brake.hold.is_some();
 
@@ -86,7 +92,6 @@ impl PassedChanges {
             return;
         };
 
-        // A later consent was for other damage.
         if !brake.is_in_replica {
             self.apply_consent(brake, verdict, replica, complete);
         }
@@ -104,9 +109,7 @@ impl PassedChanges {
         replica: &ReplicaBrake,
         complete: Option<Timestamp>,
     ) {
-        let consent = replica.consent;
-        self.until = self.until.max(consent.given);
-        verdict.record(brake, self.until, complete);
+        let consent = &replica.consent;
         if let Some(covered) = brake.hold.take_if(|hold| verdict.is_covered(hold, consent)) {
             self.until = Some(covered.since);
         }
@@ -142,11 +145,11 @@ fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::judge::tests::{at, sight};
+    use crate::backup::judge::tests::{at, census, sight};
 
-    /// A round: its time, the roles in the source, the last consent for the replica, whether that holds a purge,
-    /// and up to when an operator has resumed the backup.
-    type Round = (i64, u64, Option<i64>, bool, Option<i64>);
+    /// A round: its time, the roles in the source, the last consent for the replica with the roles that it
+    /// left, whether the replica holds a purge, and up to when an operator has resumed the backup.
+    type Round = (i64, u64, Option<(i64, u64)>, bool, Option<i64>);
 
     /// Returns the time at which a restore stops after these `rounds`, if it stops early.
     fn stop_after(rounds: &[Round], restarts: bool) -> Option<i64> {
@@ -162,7 +165,7 @@ mod tests {
             };
             let replica = Witness::Replica(ReplicaBrake {
                 consent: ReplicaConsent {
-                    given: given.map(at),
+                    given: given.map(|(second, roles)| census(second, roles)),
                     applied: Some(at(if is_held { now - 3 } else { now })),
                 },
                 hold: is_held.then(|| Hold::new(purge, at(now))),
@@ -188,27 +191,37 @@ mod tests {
         let held = |now, roles| (now, roles, None, true, None);
         let [copied, noticed] = [20, 30].map(|now| following(now, 50, None));
 
-        let cases: [(&str, &[Round], _); 7] = [
+        let cases: [(&str, &[Round], _); 8] = [
             ("held", &[held(20, 50)], Some(10)),
             (
                 "accepted",
-                &[held(20, 50), following(30, 50, Some(25))],
+                &[held(20, 50), following(30, 50, Some((25, 50)))],
                 None,
             ),
             (
                 "accepted within the gap",
-                &[following(20, 50, Some(15))],
+                &[following(20, 50, Some((15, 55)))],
                 None,
+            ),
+            (
+                "more is lost within that gap",
+                &[following(20, 20, Some((15, 55)))],
+                Some(10),
             ),
             ("never held", &[copied, noticed], Some(10)),
             (
                 "an earlier consent",
-                &[following(20, 50, Some(5))],
+                &[following(20, 50, Some((5, 100)))],
                 Some(10),
             ),
             (
                 "a later purge is accepted",
-                &[copied, noticed, held(40, 9), following(50, 9, Some(45))],
+                &[
+                    copied,
+                    noticed,
+                    held(40, 9),
+                    following(50, 9, Some((45, 9))),
+                ],
                 Some(10),
             ),
             (

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::Result;
-use driftless_core::model::{Backlog, Batch, Damage, Hold, Micros, Position, commit_time};
+use driftless_core::model::{Backlog, Batch, Census, Damage, Hold, Micros, Position, commit_time};
 use driftless_core::transform::Transform;
 use driftless_engine::brake::{Brake, Threshold, WINDOW};
-use driftless_journal::backup::{BrakeState, Census};
+use driftless_journal::backup::BrakeState;
 use driftless_journal::relay::blocking;
 use driftless_journal::{Disk, Fetched, Keys, Note, Reader, snapshots};
 use jiff::Timestamp;
@@ -37,30 +37,46 @@ pub(super) struct Verdict {
 }
 
 /// What an operator has accepted for a replica.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(crate) struct ReplicaConsent {
-    /// When the replica has last caught up with accepted changes.
-    pub given: Option<Timestamp>,
+    /// What the replica had when it last caught up with accepted changes.
+    pub given: Option<Census>,
     /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
     /// replica that has lost the same items sees no damage.
     pub applied: Option<Timestamp>,
 }
 
+impl ReplicaConsent {
+    pub(super) fn given_at(&self) -> Option<Timestamp> {
+        self.given.as_ref().map(|given| given.at)
+    }
+}
+
 impl Verdict {
     /// Whether `consent` was given for the damage of `hold`, although that seems to end later: its gap was closed
-    /// later, or single deletions have added to an accepted purge.
-    pub(super) fn is_covered(&self, hold: &Hold, consent: ReplicaConsent) -> bool {
-        let is_in_gap = self
+    /// later, or single deletions have added to an accepted purge. What was lost since must be no disaster itself.
+    pub(super) fn is_covered(&self, hold: &Hold, consent: &ReplicaConsent) -> bool {
+        let Some(given) = &consent.given else {
+            return false;
+        };
+        let after_gap = self
             .first_sight
             .as_ref()
-            .is_some_and(|seen| hold.since <= seen.at);
-        let is_purge = hold
-            .named()
-            .all(|damage| matches!(damage, Damage::Deletions { .. }));
+            .filter(|seen| hold.since <= seen.at);
+        let is_accepted = |damage: &Damage| match damage {
+            Damage::Deletions { class, deleted, of } => {
+                let had = given.classes.get(class).copied().unwrap_or(0);
+                let left = of.saturating_sub(*deleted);
+                self.threshold
+                    .judge(class, had.saturating_sub(left), had)
+                    .is_none()
+            }
+            _ => after_gap.is_some_and(|seen| seen.vital >= given.vital),
+        };
 
-        Some(hold.before.unwrap_or(hold.since)) <= consent.given
+        hold.before.unwrap_or(hold.since) <= given.at
             && Some(hold.since) <= consent.applied
-            && (is_in_gap || is_purge)
+            && hold.named().all(is_accepted)
     }
 
     /// Returns up to when the changes are judged, if the journal has all up to `complete`.
@@ -169,14 +185,6 @@ pub(super) fn merged(first: Hold, next: Hold) -> Hold {
     }
 }
 
-fn census(brake: &Brake, at: Timestamp) -> Census {
-    Census {
-        at,
-        classes: brake.class_sizes(),
-        vital: brake.vital_items(),
-    }
-}
-
 /// Returns the armed brake of an empty `source`.
 fn brake_for(source: &dyn Settings, threshold: Threshold) -> Result<Brake> {
     let backend = source.registration();
@@ -203,7 +211,7 @@ impl SnapshotCensus {
     }
 
     pub(super) fn verdict(&self, at: Timestamp) -> Verdict {
-        let seen = Some(census(&self.brake.lock(), at));
+        let seen = Some(self.brake.lock().census(at.as_microsecond()));
         Verdict {
             threshold: self.threshold,
             trips: Vec::new(),
@@ -301,7 +309,7 @@ impl Judge {
     pub(super) fn verdict(&self) -> Verdict {
         let at = commit_time(self.judged_until).filter(|_| self.resync.is_none());
         Verdict {
-            newest: at.map(|at| census(&self.brake, at)),
+            newest: at.map(|at| self.brake.census(at.as_microsecond())),
             ..self.verdict.clone()
         }
     }
@@ -358,7 +366,7 @@ impl Judge {
         self.verdict
             .trips
             .extend(dated(damages, commit_time(self.judged_until), at));
-        self.verdict.first_sight = Some(census(&next, at));
+        self.verdict.first_sight = Some(next.census(ended));
         self.brake = next;
         self.brake.complete = Some(ended);
         self.judged_until = ended;
@@ -393,24 +401,15 @@ impl Judge {
     }
 }
 
-/// Returns one hold for the disasters in `log` that went on after the time `passed`.
+/// Returns one hold for the disasters in `log` that went on after the time `passed`, and that `consent` does not cover.
 pub(crate) async fn first_hold(
-    log: Log,
-    source: Arc<dyn Settings>,
-    threshold: Threshold,
-    passed: Option<Timestamp>,
-) -> Result<Option<Hold>> {
-    first_hold_without(ReplicaConsent::default(), log, source, threshold, passed).await
-}
-
-/// The same, for those that `consent` does not cover.
-pub(crate) async fn first_hold_without(
-    consent: ReplicaConsent,
     Log { disk, keys, .. }: Log,
     source: Arc<dyn Settings>,
     threshold: Threshold,
     passed: Option<Timestamp>,
+    consent: ReplicaConsent,
 ) -> Result<Option<Hold>> {
+    let passed = passed.max(consent.given_at());
     blocking("read the history", move || {
         let through = Reader::settled(&*disk);
         let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
@@ -419,7 +418,7 @@ pub(crate) async fn first_hold_without(
         judge
             .verdict
             .trips
-            .retain(|trip| !found.is_covered(trip, consent));
+            .retain(|trip| !found.is_covered(trip, &consent));
         judge
             .verdict
             .hold(passed)
@@ -436,12 +435,16 @@ pub(super) mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    pub(in crate::backup) fn sight(second: i64, roles: u64) -> Verdict {
-        let seen = Some(Census {
+    pub(in crate::backup) fn census(second: i64, roles: u64) -> Census {
+        Census {
             at: at(second),
             classes: [("roles".to_owned(), roles)].into(),
             vital: 3,
-        });
+        }
+    }
+
+    pub(in crate::backup) fn sight(second: i64, roles: u64) -> Verdict {
+        let seen = Some(census(second, roles));
         Verdict {
             threshold: Threshold::default(),
             trips: Vec::new(),

@@ -78,7 +78,14 @@ pub(crate) async fn pending(
         return Ok(None);
     };
     let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
-    judge::first_hold(log.clone(), Arc::clone(&pipeline.src), threshold, accepted).await
+    judge::first_hold(
+        log.clone(),
+        Arc::clone(&pipeline.src),
+        threshold,
+        accepted,
+        judge::ReplicaConsent::default(),
+    )
+    .await
 }
 
 /// Returns the disaster that waits for an operator in the history of a pipeline that has no replica.

@@ -301,7 +301,7 @@ impl Turn {
             let timeline = self.view.topology.timeline().id();
             let local = &self.view.sites.state_dir;
             local.update(|state| state.failed_back = Some(timeline))?;
-            // The backup must know of this consent, because the copy itself accepts nothing.
+            // The replica records this consent only once it has its copy, and `backup` never asks it.
             if before.permissions.replace_copy {
                 backup::accept(local, Timestamp::now())?;
             }

@@ -126,25 +126,19 @@ impl RestoreSource {
             return Ok(None);
         };
         let local = StateDir::new(&config.state_dir, &self.reader.name);
-        let resumed = local.state().resumed;
-        let accepted = local.complete().and_then(commit_time).max(resumed);
+        let state = local.state();
+        let progress = local.progress();
+        let accepted = progress.complete.and_then(commit_time).max(state.resumed);
         let consent = ReplicaConsent {
-            given: local.progress().consent.and_then(commit_time),
+            given: progress.consent,
             applied: accepted,
         };
         let source = Arc::clone(&self.reader.src);
-        let found = judge::first_hold_without(
-            consent,
-            self.log.clone(),
-            source,
-            threshold,
-            resumed.max(consent.given),
-        )
-        .await?;
+        let found =
+            judge::first_hold(self.log.clone(), source, threshold, state.resumed, consent).await?;
 
         // The replica has seen more in the gap, such as a rollback.
-        let behind_gap = local
-            .state()
+        let behind_gap = state
             .gap_hold
             .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted);
         let behind_gap = behind_gap.map(|(_, hold)| Hold {

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use driftless_core::convert::Converter;
 use driftless_core::model::{
-    Backlog, Batch, Checkpoint, Damage, Hold, Micros, Op, PartitionId, Position, Row, commit_time,
+    Backlog, Batch, Census, Checkpoint, Damage, Hold, Micros, Op, PartitionId, Position, Row,
+    commit_time,
 };
 use foldhash::quality::FixedState;
 
@@ -269,18 +270,18 @@ impl Brake {
         backlog.through.merge(&reach(batch));
     }
 
-    /// Returns how many items without expiry each class has.
-    pub fn class_sizes(&self) -> BTreeMap<String, u64> {
+    /// Returns how many items there are. `now` is the time of that state.
+    pub fn census(&self, now: Micros) -> Census {
         let size = |class: &ClassCensus| class.items(class.keys.len());
-        self.classes
-            .iter()
-            .map(|(name, class)| (name.clone(), size(class)))
-            .collect()
-    }
-
-    /// Returns how many vital items there are.
-    pub fn vital_items(&self) -> usize {
-        self.vital.len()
+        Census {
+            at: commit_time(now).unwrap_or_default(),
+            classes: self
+                .classes
+                .iter()
+                .map(|(name, class)| (name.clone(), size(class)))
+                .collect(),
+            vital: self.vital.len(),
+        }
     }
 
     /// Returns a brake with the same threshold, for an empty replica.

@@ -3,7 +3,11 @@
 //! A *generation* is a first copy or a resync. A checkpoint holds positions of the source, and the engine's own
 //! *entries*, which [`driftless_core::model::CheckpointEntry`] lists.
 
-use driftless_core::model::{Checkpoint, CheckpointEntry, Micros, PartitionId, Position, WalkId};
+use std::collections::BTreeMap;
+
+use driftless_core::model::{
+    Census, Checkpoint, CheckpointEntry, PartitionId, Position, WalkId, commit_time,
+};
 
 use crate::diff::key_digest::KeyDigest;
 
@@ -73,7 +77,8 @@ pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
             CheckpointEntry::of(name),
             Some(
                 CheckpointEntry::Loaded
-                    | CheckpointEntry::Accepted(_)
+                    | CheckpointEntry::Accepted(..)
+                    | CheckpointEntry::Left(..)
                     | CheckpointEntry::Heartbeat(_)
             )
         )
@@ -118,13 +123,39 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
         .all(|lane| *lane.get(&settled) == Position::End)
 }
 
-/// Returns when the sink with this `frontier` has last caught up with changes that an operator had accepted.
-pub fn last_consent(frontier: &Checkpoint) -> Option<Micros> {
-    let times = frontier.entries().filter_map(|entry| match entry {
-        (CheckpointEntry::Accepted(at), Position::End) => Some(at),
-        _ => None,
-    });
-    times.max()
+/// Returns what the sink with this `frontier` had when it last caught up with changes that an operator had accepted.
+/// Classes that are too small to trip the brake are missing.
+pub fn last_consent(frontier: &Checkpoint) -> Option<Census> {
+    let mut accepted = None;
+    let mut classes = BTreeMap::new();
+    for entry in frontier.entries() {
+        match entry {
+            (CheckpointEntry::Accepted(at, vital), Position::End) => {
+                accepted = accepted.max(Some((at, vital)))
+            }
+            (CheckpointEntry::Left(items, class), Position::End) => {
+                classes.insert(class.to_owned(), items);
+            }
+            _ => {}
+        }
+    }
+
+    let (at, vital) = accepted?;
+    Some(Census {
+        at: commit_time(at)?,
+        classes,
+        vital,
+    })
+}
+
+/// Returns the entries from which [`last_consent`] reads `census`.
+pub(crate) fn consent_entries(census: &Census) -> Vec<PartitionId> {
+    let accepted = CheckpointEntry::Accepted(census.at.as_microsecond(), census.vital);
+    let classes = census
+        .classes
+        .iter()
+        .map(|(class, items)| CheckpointEntry::Left(*items, class));
+    classes.chain([accepted]).map(CheckpointEntry::id).collect()
 }
 
 /// Returns whether an entry says that the sink's data does not match the lanes' positions.

@@ -25,8 +25,7 @@ impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
     /// be had. Otherwise the operator must choose.
     pub(super) async fn review_hold(&mut self, config: &Config) -> Result<()> {
-        let stays_as_held =
-            self.options.source_lost && !self.options.accept_held && !self.can_rewind();
+        let stays_as_held = !self.options.accept_held && !self.can_rewind();
         let receipt = &mut self.receipt;
         let Some((route, hold)) = first_hold(config, &self.slices).await? else {
             return Ok(());
@@ -41,8 +40,8 @@ impl Replica {
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
         receipt.held_left_out =
             receipt.recovery_point.is_some() || held.loss.is_some() || !has_changes;
-        let is_given_up = stays_as_held && !receipt.held_left_out && held.hold.accepted.is_none();
-        receipt.held_left_out |= is_given_up;
+        let stays_as_held = stays_as_held && held.hold.accepted.is_none();
+        receipt.held_left_out |= stays_as_held && self.options.source_lost;
 
         let damage = &held.hold.damage;
         if self.earlier.is_none() && *damage == Damage::Rewind {
@@ -71,7 +70,7 @@ impl Replica {
                     };
                     receipt.replica_errors.push(format!("{doubt}; {remedy}"));
                 }
-                None if is_given_up => receipt.replica_errors.push(doubt.to_owned()),
+                None if stays_as_held => receipt.replica_errors.push(doubt.to_owned()),
                 None => receipt.warn(format!(
                     "{doubt}; before a promotion, `--at` undoes them from a journal"
                 )),
@@ -82,7 +81,8 @@ impl Replica {
     }
 
     /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
-    /// was away, or the process died before it could record the hold.
+    /// was away, or the process died before it could record the hold. What the replica has already, going back
+    /// cannot bring.
     pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
         let (Some(earlier), Some(threshold), None) = (
             &self.earlier,
@@ -94,7 +94,14 @@ impl Replica {
         let applied = complete_until(observed).await?.0.and_then(commit_time);
         if applied < Some(earlier.at) && !self.options.accept_held {
             let source = Arc::clone(&earlier.scratch.pipeline.src);
-            let found = judge::first_hold(earlier.log.clone(), source, threshold, applied).await;
+            let found = judge::first_hold(
+                earlier.log.clone(),
+                source,
+                threshold,
+                applied,
+                judge::ReplicaConsent::default(),
+            )
+            .await;
             // Every frame up to that time was just restored, so damage lies after it.
             self.hold = found.or_else(|error| {
                 if error.fault() == Fault::Corrupt {
@@ -133,9 +140,8 @@ impl Replica {
                 .during(format!("promote {}", pipeline.name)))
         };
 
-        // The replica has dated the damage by when it was read, and a snapshot may have shown it long before.
-        if pipeline.src.traits().lacks_commit_times
-            && let Some(hold) = &download.last.brake.hold
+        // The replica may have dated the damage by when it was read, or not seen it at all. The snapshot has it even so.
+        if let Some(hold) = &download.last.brake.hold
             && hold
                 .before
                 .is_some_and(|before| before < download.earliest.min(earlier.at))

@@ -361,6 +361,7 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
         site.wait("the status asks for consent", PATIENCE, || {
             site.run("status", &[]).stdout.contains("driftless resume")
         });
+        assert_says(&site.run("status", &[]), 0, &["driftless resume"]);
 
         assert_says(&site.run("resume", &[]), 0, &[]);
         until_shipped(site);
@@ -397,6 +398,54 @@ fn a_replica_that_has_lost_the_same_items_accepts_no_disaster() {
             &["--to", &format!("sqlite://{}", copy.display())],
         );
         assert_same(&good, &Side::sqlite(&copy, None).dump(now_us()));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
+    let case = Case::new("purged_twice", "sqlite", None, REPLICA);
+    let site = &case.site;
+    let role = |n: usize| format!("/roles/team-{n}/params");
+    (0..60).for_each(|n| case.source.set(&role(n), ROLE));
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+    let from_journal = |name: &str| {
+        let copy = site.folder().join(name);
+        site.done(
+            "restore",
+            &["--to", &format!("sqlite://{}", copy.display())],
+        );
+        Side::sqlite(&copy, None)
+    };
+
+    (0..13).for_each(|n| case.source.unset(&role(n)));
+    held(site);
+    site.done("resume", &[]);
+    site.until_caught_up(PATIENCE);
+    case.source.unset(&role(13));
+    site.until_caught_up(PATIENCE);
+    until_shipped(site);
+    assert!(running.stop(PATIENCE).success());
+    case.source.assert_in(&case.restored(&[]));
+    case.source.assert_in(&from_journal("after-one"));
+
+    // The replica loses them too, so its brake sees nothing.
+    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    for key in (14..60).map(role) {
+        replica.unset(&key);
+        case.source.unset(&key);
+    }
+    let running = case.start();
+    site.wait("the replica has passed the damage", PATIENCE, || {
+        site.status()["consistent"] == true
+    });
+    until_shipped(site);
+    assert!(running.stop(PATIENCE).success());
+
+    for copy in [case.restored(&[]), from_journal("after-two")] {
+        let keys = copy.keys("/roles/");
+        assert!((14..60).all(|n| keys.contains(&role(n))), "{keys:?}");
     }
 }
 

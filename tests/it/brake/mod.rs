@@ -602,10 +602,20 @@ fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_may_have_the_brake() {
-    let site = Site::new("held-raw", "");
+    hold_raw_tables("held_raw", "");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn raw_tables_with_a_journal_may_have_the_brake() {
+    hold_raw_tables("held_raw_journal", "journal: { enabled: true }");
+}
+
+fn hold_raw_tables(name: &str, more: &str) {
+    let site = Site::new(name, "");
     let (source, sink) = (
-        side(&site, "postgresql", "held_raw", Some(&cluster_items())),
-        side(&site, "postgresql", "held_raw_dst", None),
+        side(&site, "postgresql", name, Some(&cluster_items())),
+        side(&site, "postgresql", &format!("{name}_dst"), None),
     );
     let (src, dst) = (
         source
@@ -614,7 +624,7 @@ fn raw_tables_may_have_the_brake() {
         sink.yaml().replace(" }", ", layout: raw }"),
     );
     site.configure(&format!(
-        "name: held-raw\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}\njournal: {{ enabled: true }}"
+        "name: {name}\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}\n{more}"
     ));
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -634,7 +644,6 @@ fn raw_tables_may_have_the_brake() {
     site.until_caught_up(PATIENCE);
     db.run("delete from kv");
     held(&site);
-    proven_now(&site);
     assert_says(
         &site.run("promote", &["--source-lost"]),
         2,
@@ -752,6 +761,16 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
         .site
         .run("promote", &["--at", hold["before"].as_str().unwrap()]);
     assert_says(&named, 2, &["is unknown", "promote --source-lost"]);
+    let advised = named
+        .stderr
+        .split('`')
+        .find_map(|piece| piece.strip_prefix("--at "))
+        .unwrap();
+    assert_says(
+        &case.site.run("promote", &["--at", advised, "--dry-run"]),
+        0,
+        &[],
+    );
 
     let absent = case.site.run("show", &["user/u0"]);
     let (_, last) = absent.stderr.rsplit_once("--at ").unwrap();

@@ -11,7 +11,8 @@
 //! | `!clone/<n>`, `!clone/<n>/<range>` | the same as `!snapshot` for `clone`, which does not pin the source |
 //! | `!settled/<n>` | `End`: the sink has become consistent in generation *n*, and stays so at later checkpoints |
 //! | `!loaded` | `End`: a complete copy was made once, so a new generation resyncs |
-//! | `!accepted/<time>` | `End`: the sink has then caught up with changes that an operator had accepted |
+//! | `!accepted/<time>/<n>` | `End`: the sink has then caught up with accepted changes, which left *n* vital items |
+//! | `!left/<n>/<class>` | `End`: they left *n* items without expiry in this class |
 //! | `!scope/<hash>` | `End`: hash of what the copy covers: its tables, exclusions and masks |
 //! | `!table/` | `End`: every table of the copy has a `!table/<id>` entry |
 //! | `!table/<id>` | a table of the copy; the position is a fingerprint of its definition, or `End` if unknown |
@@ -55,8 +56,11 @@ pub enum CheckpointEntry<'a> {
     Settled(u64),
     /// The sink has held a complete copy before, so a new generation resyncs instead of copying everything.
     Loaded,
-    /// When the sink has last caught up with accepted changes, in microseconds since 1970.
-    Accepted(Micros),
+    /// When the sink has last caught up with accepted changes, in microseconds since 1970, and how many vital items
+    /// they have left.
+    Accepted(Micros, usize),
+    /// How many items without expiry they have left in a class.
+    Left(u64, &'a str),
     /// The hash of the copy's scope.
     Scope(&'a str),
     /// The id of a table that the copy covers. An extra entry with an empty id says that all tables are listed.
@@ -121,7 +125,14 @@ impl<'a> CheckpointEntry<'a> {
         match kind {
             "settled" => rest.parse().ok().map(Self::Settled),
             "loaded" => Some(Self::Loaded),
-            "accepted" => rest.parse().ok().map(Self::Accepted),
+            "accepted" => {
+                let (at, vital) = rest.split_once('/')?;
+                Some(Self::Accepted(at.parse().ok()?, vital.parse().ok()?))
+            }
+            "left" => {
+                let (items, class) = rest.split_once('/')?;
+                Some(Self::Left(items.parse().ok()?, class))
+            }
             "scope" => Some(Self::Scope(rest)),
             "table" => Some(Self::Table(rest)),
             "stale" => Some(Self::Stale(rest)),
@@ -179,7 +190,8 @@ impl fmt::Display for CheckpointEntry<'_> {
             Self::Range(walk, name) => write!(f, "{walk}/{name}"),
             Self::Settled(generation) => write!(f, "!settled/{generation}"),
             Self::Loaded => f.write_str("!loaded"),
-            Self::Accepted(at) => write!(f, "!accepted/{at}"),
+            Self::Accepted(at, vital) => write!(f, "!accepted/{at}/{vital}"),
+            Self::Left(items, class) => write!(f, "!left/{items}/{class}"),
             Self::Scope(hash) => write!(f, "!scope/{hash}"),
             Self::Table(stamp) => write!(f, "!table/{stamp}"),
             Self::Stale(name) => write!(f, "!stale/{name}"),
@@ -215,7 +227,8 @@ mod tests {
             (CheckpointEntry::Range(walks[2], ""), "!clone/7/"),
             (CheckpointEntry::Settled(7), "!settled/7"),
             (CheckpointEntry::Loaded, "!loaded"),
-            (CheckpointEntry::Accepted(17), "!accepted/17"),
+            (CheckpointEntry::Accepted(17, 3), "!accepted/17/3"),
+            (CheckpointEntry::Left(40, "a/b"), "!left/40/a/b"),
             (CheckpointEntry::Scope("x"), "!scope/x"),
             (CheckpointEntry::Table(""), "!table/"),
             (CheckpointEntry::Table("1/2"), "!table/1/2"),

@@ -5,6 +5,7 @@
 //! ends at a position *and* at a number of items. A resync has no positions, and a source may deliver a backlog as one
 //! transaction, whose changes all count from its beginning.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use jiff::Timestamp;
@@ -65,6 +66,17 @@ pub struct Backlog {
     pub removals: Option<Vec<Damage>>,
     /// The position up to which the command has looked.
     pub through: Checkpoint,
+}
+
+/// How many items a store had. With it, a reader without the earlier changes can tell what was lost since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Census {
+    /// When it had them.
+    pub at: Timestamp,
+    /// The items without expiry, by class.
+    pub classes: BTreeMap<String, u64>,
+    /// The items without which there is no cluster.
+    pub vital: usize,
 }
 
 /// How much an operator agrees to.

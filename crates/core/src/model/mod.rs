@@ -31,7 +31,7 @@ pub use entries::{CheckpointEntry, WalkId};
 pub use event::Event;
 pub use finding::{Finding, Level, Unseen};
 pub use hash::bucket;
-pub use hold::{Acceptance, Backlog, Consent, Damage, Hold};
+pub use hold::{Acceptance, Backlog, Census, Consent, Damage, Hold};
 pub use item::{Item, Micros, commit_time, time};
 pub use loopback::is_loopback;
 pub use position::{PartitionId, Position};

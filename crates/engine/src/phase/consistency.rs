@@ -65,12 +65,25 @@ pub(super) fn record_consistent(
             .hold
             .is_some_and(|hold| hold.accepted.is_some());
     let mut replaced = Vec::new();
-    if has_consent && claimed.dispatcher.brake.is_some() {
-        replaced.extend(plan::last_consent(frontier).map(|at| CheckpointEntry::Accepted(at).id()));
-        entries.push((
-            CheckpointEntry::Accepted(pipeline.clock.wall()).id(),
-            Position::End,
-        ));
+    if has_consent
+        && let (Some(brake), Some(threshold)) = (&claimed.dispatcher.brake, pipeline.settings.brake)
+    {
+        let mut census = brake.census(pipeline.clock.wall());
+        census
+            .classes
+            .retain(|_, items| *items >= threshold.min_items);
+        let consent = plan::consent_entries(&census);
+
+        // A crash may have left entries in some of the lanes.
+        replaced.extend(frontier.entries().filter_map(|(entry, _)| {
+            matches!(
+                entry,
+                CheckpointEntry::Accepted(..) | CheckpointEntry::Left(..)
+            )
+            .then(|| entry.id())
+        }));
+        replaced.retain(|entry| !consent.contains(entry));
+        entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
     }
 
     let seq = if entries.is_empty() {
@@ -87,18 +100,20 @@ pub(super) fn record_consistent(
     Ok(())
 }
 
-/// Declares the sink consistent once its record says so. Returns whether it did.
+/// Whether the sink's record says that it is consistent, and the status does not yet.
+pub(super) fn is_recorded(claimed: &ClaimedLanes<'_>, consistency: &Consistency) -> bool {
+    let Consistency::Recording(seq) = *consistency else {
+        return false;
+    };
+    seq.is_none_or(|seq| claimed.dispatcher.frontier().has_passed(seq))
+}
+
+/// Declares the sink consistent. Call it once that [`is_recorded`].
 pub(super) fn declare_consistent(
     claimed: &mut ClaimedLanes<'_>,
     consistency: &mut Consistency,
     refitted: Option<&Refitted>,
-) -> bool {
-    let Consistency::Recording(seq) = *consistency else {
-        return false;
-    };
-    if seq.is_some_and(|seq| !claimed.dispatcher.frontier().has_passed(seq)) {
-        return false;
-    }
+) {
     *consistency = Consistency::Done;
     refitted.inspect(|tables| tables.publish(claimed.pipeline));
     match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
@@ -111,7 +126,6 @@ pub(super) fn declare_consistent(
         status.is_settled = true;
     });
     claimed.publish(claimed.pipeline.clock.now());
-    true
 }
 
 pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {

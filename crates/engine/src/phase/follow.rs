@@ -18,7 +18,7 @@ use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
 use crate::lane::take::new_rows;
 use crate::phase::consistency::{
-    Consistency, declare_consistent, publish_state, record_consistent,
+    Consistency, declare_consistent, is_recorded, publish_state, record_consistent,
 };
 use crate::phase::lineage_watch::LineageWatch;
 use crate::phase::resync::Comparer;
@@ -128,9 +128,11 @@ pub(crate) async fn run(
         tasks.request_needed_head(claimed);
         record_consistent(claimed, &mut tasks.consistency, refitted)?;
         if matches!(tasks.consistency, Consistency::Recording(_)) {
-            hold::arm(claimed).await?;
+            hold::arm(claimed);
         }
-        if declare_consistent(claimed, &mut tasks.consistency, refitted) {
+        if is_recorded(claimed, &tasks.consistency) {
+            hold::end_accepted(claimed).await?;
+            declare_consistent(claimed, &mut tasks.consistency, refitted);
             has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
             *made_progress = true;
             tasks.building = Some(

@@ -272,12 +272,16 @@ pub async fn removals(pipeline: &Pipeline, brake: &Brake) -> Result<Vec<Damage>>
     Ok(brake.judge_resync(&removed))
 }
 
-/// Arms the brake of a replica that has become consistent, and ends the hold whose changes it now has.
-pub(crate) async fn arm(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
+/// Arms the brake of a replica that has become consistent.
+pub(crate) fn arm(claimed: &mut ClaimedLanes<'_>) {
     if let Some(brake) = &mut claimed.dispatcher.brake {
         brake.is_armed = true;
         brake.accepted = None;
     }
+}
+
+/// Ends the hold whose changes the replica now has. The checkpoint must have the consent by then, or a crash loses it.
+pub(crate) async fn end_accepted(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     let hold = claimed.pipeline.status.update(|status| status.hold.clone());
     if let Some(applied) = hold.filter(|hold| hold.accepted.is_some()) {
         let end = |known: Option<Hold>| known.filter(|hold| !hold.is_same_trip(&applied));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use driftless_core::model::{Dataset, Hold};
+use driftless_core::model::{Census, Dataset, Hold};
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
 use driftless_objects::layout::Layout;
 use jiff::Timestamp;
@@ -135,17 +135,6 @@ pub enum MemberKind {
     Events,
     /// Recordings, or other objects.
     Objects(Layout),
-}
-
-/// How many items a source had. With it, a writer without the earlier changes can tell what was lost since.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Census {
-    /// When it had them.
-    pub at: Timestamp,
-    /// The items without expiry, by class.
-    pub classes: BTreeMap<String, u64>,
-    /// The items without which there is no cluster.
-    pub vital: usize,
 }
 
 /// What the brake of a pipeline has decided.
