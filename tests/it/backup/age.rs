@@ -173,6 +173,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     let first: Timestamp = until_shipped(site).parse().unwrap();
     assert!(running.stop(PATIENCE).success());
 
+    let copy = format!("sqlite://{}/copy", site.folder().display());
     let measure = || {
         site.configure(&case.yaml);
         let mut running = Some(case.start());
@@ -193,10 +194,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
                 "promote --at the beginning",
                 run("promote", &["--at", &first, "--dry-run"]),
             ),
-            (
-                "restore",
-                run("restore", &["--to", "sqlite://unwritten", "--dry-run"]),
-            ),
+            ("restore", run("restore", &["--to", &copy, "--dry-run"])),
             (
                 "restart",
                 seconds(|| {
