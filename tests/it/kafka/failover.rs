@@ -154,6 +154,13 @@ fn appliers_hold_a_wipe_that_the_topic_brings() {
         sites[0].done("status", &["-p", "apply"])["pipelines"][0]["state"] == "held"
     });
     assert_says(&sites[0].run("resume", &[]), 2, &["--replace-copy"]);
-    sites[0].done("promote", &["--source-lost"]);
+
+    // A partition whose own brake has not tripped may have applied its share of the wipe.
+    assert_says(
+        &sites[0].run("promote", &["--source-lost"]),
+        2,
+        &["before the brake tripped", "--force"],
+    );
+    sites[0].done("promote", &["--source-lost", "--force"]);
     assert_same(&before, &new.dump(now_us()));
 }
