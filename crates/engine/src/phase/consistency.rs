@@ -75,13 +75,13 @@ pub(super) fn record_consistent(
         let consent = plan::consent_entries(&census);
 
         // A crash may have left entries in some of the lanes.
-        replaced.extend(frontier.entries().filter_map(|(entry, _)| {
+        let earlier = frontier.entries().filter(|(entry, _)| {
             matches!(
                 entry,
                 CheckpointEntry::Accepted(..) | CheckpointEntry::Left(..)
             )
-            .then(|| entry.id())
-        }));
+        });
+        replaced.extend(earlier.map(|(entry, _)| entry.id()));
         replaced.retain(|entry| !consent.contains(entry));
         entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
     }
