@@ -1,7 +1,6 @@
 //! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes
 //! into the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use driftless_core::convert::Largest;
@@ -19,8 +18,6 @@ use parking_lot::Mutex;
 use crate::pipeline::shared::Log;
 use crate::registry::converter;
 
-/// LIMIT: classes in a manifest. Of more tables, it has the largest.
-const RECORDED_CLASSES: usize = 64;
 /// LIMIT: further kinds of damage that a manifest names.
 const RECORDED_DAMAGES: usize = 16;
 
@@ -30,6 +27,8 @@ pub(super) struct Verdict {
     threshold: Threshold,
     /// The disasters in their order. The `since` of each is the time of its last change.
     trips: Vec<Hold>,
+    /// When each damage of the `trips` first went too far.
+    onsets: Vec<(Timestamp, Damage)>,
     /// The last snapshot to which no changes lead.
     first_sight: Option<Census>,
     /// The newest state; `None` from a gap until the next snapshot.
@@ -47,7 +46,7 @@ pub(crate) struct ReplicaConsent {
 }
 
 impl ReplicaConsent {
-    pub(super) fn given_at(&self) -> Option<Timestamp> {
+    pub(crate) fn given_at(&self) -> Option<Timestamp> {
         self.given.as_ref().map(|given| given.at)
     }
 }
@@ -63,20 +62,29 @@ impl Verdict {
             .first_sight
             .as_ref()
             .filter(|seen| hold.since <= seen.at);
+        let began = hold.before.unwrap_or(hold.since);
+        let had_tripped = |damage: &Damage| {
+            self.onsets
+                .iter()
+                .any(|(at, known)| (began..=given.at).contains(at) && known.is_same_kind(damage))
+        };
         let is_accepted = |damage: &Damage| match damage {
-            Damage::Deletions { class, deleted, of } => {
-                let had = given.classes.get(class).copied().unwrap_or(0);
-                let left = of.saturating_sub(*deleted);
-                self.threshold
-                    .judge(class, had.saturating_sub(left), had)
-                    .is_none()
-            }
+            Damage::Deletions { class, deleted, of } => match given.classes.get(class) {
+                Some(had) => self
+                    .shrinkage(class, *had, of.saturating_sub(*deleted))
+                    .is_none(),
+                // The accepted changes may have emptied the class. Or the replica leaves it out, or it came later.
+                None => after_gap.is_some() || had_tripped(damage),
+            },
             _ => after_gap.is_some_and(|seen| seen.vital >= given.vital),
         };
 
-        hold.before.unwrap_or(hold.since) <= given.at
-            && Some(hold.since) <= consent.applied
-            && hold.named().all(is_accepted)
+        began <= given.at && Some(hold.since) <= consent.applied && hold.named().all(is_accepted)
+    }
+
+    /// Returns the damage, if `class` must not go from `had` items to `left`.
+    fn shrinkage(&self, class: &str, had: u64, left: u64) -> Option<Damage> {
+        self.threshold.judge(class, had.saturating_sub(left), had)
     }
 
     /// Returns up to when the changes are judged, if the journal has all up to `complete`.
@@ -132,10 +140,7 @@ impl Verdict {
                 .as_ref()
                 .is_none_or(|known| known.at < newest.at)
         {
-            let mut classes = Vec::from_iter(newest.classes);
-            classes.sort_by_key(|(_, size)| Reverse(*size));
-            newest.classes = classes.into_iter().take(RECORDED_CLASSES).collect();
-            brake.census = Some(newest);
+            brake.census = Some(newest.bounded());
         }
     }
 
@@ -154,7 +159,7 @@ impl Verdict {
         }
         for (class, had) in &baseline.classes {
             let left = seen.classes.get(class).copied().unwrap_or(0);
-            damages.extend(self.threshold.judge(class, had.saturating_sub(left), *had));
+            damages.extend(self.shrinkage(class, *had, left));
         }
         dated(damages, Some(baseline.at), seen.at)
     }
@@ -211,10 +216,11 @@ impl SnapshotCensus {
     }
 
     pub(super) fn verdict(&self, at: Timestamp) -> Verdict {
-        let seen = Some(self.brake.lock().census(at.as_microsecond()));
+        let seen = Some(self.brake.lock().census(at));
         Verdict {
             threshold: self.threshold,
             trips: Vec::new(),
+            onsets: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
         }
@@ -278,6 +284,7 @@ impl Judge {
             verdict: Verdict {
                 threshold,
                 trips: Vec::new(),
+                onsets: Vec::new(),
                 first_sight: None,
                 newest: None,
             },
@@ -309,7 +316,7 @@ impl Judge {
     pub(super) fn verdict(&self) -> Verdict {
         let at = commit_time(self.judged_until).filter(|_| self.resync.is_none());
         Verdict {
-            newest: at.map(|at| self.brake.census(at.as_microsecond())),
+            newest: at.map(|at| self.brake.census(at)),
             ..self.verdict.clone()
         }
     }
@@ -364,9 +371,12 @@ impl Judge {
 
         let damages = self.brake.judge_resync(&removed);
         self.verdict
+            .onsets
+            .extend(damages.iter().map(|damage| (at, damage.clone())));
+        self.verdict
             .trips
             .extend(dated(damages, commit_time(self.judged_until), at));
-        self.verdict.first_sight = Some(next.census(ended));
+        self.verdict.first_sight = Some(next.census(at));
         self.brake = next;
         self.brake.complete = Some(ended);
         self.judged_until = ended;
@@ -392,6 +402,15 @@ impl Judge {
         let trips = &mut self.verdict.trips;
         let begun = trips
             .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
+        for damage in &all.damages {
+            if !begun
+                .iter()
+                .flat_map(Hold::named)
+                .any(|known| known.is_same_kind(damage))
+            {
+                self.verdict.onsets.push((trip.since, damage.clone()));
+            }
+        }
         trips.extend(
             begun
                 .into_iter()
@@ -401,28 +420,41 @@ impl Judge {
     }
 }
 
-/// Returns one hold for the disasters in `log` that went on after the time `passed`, and that `consent` does not cover.
+/// Returns one hold for all [`disasters`].
 pub(crate) async fn first_hold(
-    Log { disk, keys, .. }: Log,
+    log: Log,
     source: Arc<dyn Settings>,
     threshold: Threshold,
     passed: Option<Timestamp>,
     consent: ReplicaConsent,
 ) -> Result<Option<Hold>> {
+    let found = disasters(log, source, threshold, passed, consent).await?;
+    Ok(found.into_iter().reduce(merged))
+}
+
+/// Returns the disasters in `log` that went on after the time `passed`, and that `consent` does not cover.
+///
+/// # Errors
+/// If the journal cannot be read to its end, and shows none before that.
+pub(crate) async fn disasters(
+    Log { disk, keys, .. }: Log,
+    source: Arc<dyn Settings>,
+    threshold: Threshold,
+    passed: Option<Timestamp>,
+    consent: ReplicaConsent,
+) -> Result<Vec<Hold>> {
     let passed = passed.max(consent.given_at());
     blocking("read the history", move || {
         let through = Reader::settled(&*disk);
         let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
         let read = judge.read(through);
-        let found = judge.verdict.clone();
-        judge
-            .verdict
-            .trips
-            .retain(|trip| !found.is_covered(trip, &consent));
-        judge
-            .verdict
-            .hold(passed)
-            .map_or(read.map(|()| None), |hold| Ok(Some(hold)))
+
+        let mut found = judge.verdict.trips.clone();
+        found.retain(|trip| Some(trip.since) > passed && !judge.verdict.is_covered(trip, &consent));
+        if found.is_empty() {
+            read?;
+        }
+        Ok(found)
     })
     .await
 }
@@ -448,8 +480,27 @@ pub(super) mod tests {
         Verdict {
             threshold: Threshold::default(),
             trips: Vec::new(),
+            onsets: Vec::new(),
             first_sight: seen.clone(),
             newest: seen,
+        }
+    }
+
+    #[test]
+    fn a_consent_that_counts_none_of_a_class_covers_only_what_had_tripped() {
+        let purge = Threshold::default().judge("users", 30, 30).unwrap();
+        let hold = dated(vec![purge.clone()], Some(at(20)), at(50)).unwrap();
+        let consent = ReplicaConsent {
+            given: Some(census(30, 100)),
+            applied: Some(at(60)),
+        };
+
+        for (onset, is_covered) in [(15, false), (25, true), (40, false)] {
+            let verdict = Verdict {
+                onsets: vec![(at(onset), purge.clone())],
+                ..sight(10, 100)
+            };
+            assert_eq!(verdict.is_covered(&hold, &consent), is_covered, "{onset}");
         }
     }
 

@@ -16,6 +16,7 @@ use driftless_core::model::{
     commit_time,
 };
 use foldhash::quality::FixedState;
+use jiff::Timestamp;
 
 /// The time within which deletions add up, in microseconds of commit time: five minutes.
 pub const WINDOW: Micros = 300 * SECOND;
@@ -270,11 +271,11 @@ impl Brake {
         backlog.through.merge(&reach(batch));
     }
 
-    /// Returns how many items there are. `now` is the time of that state.
-    pub fn census(&self, now: Micros) -> Census {
+    /// Returns how many items there are. `at` is the time of that state.
+    pub fn census(&self, at: Timestamp) -> Census {
         let size = |class: &ClassCensus| class.items(class.keys.len());
         Census {
-            at: commit_time(now).unwrap_or_default(),
+            at,
             classes: self
                 .classes
                 .iter()

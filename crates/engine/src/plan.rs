@@ -73,15 +73,13 @@ pub(crate) fn may_come_from(lanes: &[Checkpoint], identity: &str) -> bool {
 /// Returns the partitions that a new generation removes from the lanes' checkpoints.
 pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
     let stays = |name: &PartitionId| {
-        matches!(
-            CheckpointEntry::of(name),
-            Some(
-                CheckpointEntry::Loaded
-                    | CheckpointEntry::Accepted(..)
-                    | CheckpointEntry::Left(..)
-                    | CheckpointEntry::Heartbeat(_)
-            )
-        )
+        CheckpointEntry::of(name).is_some_and(|entry| {
+            is_consent(&entry)
+                || matches!(
+                    entry,
+                    CheckpointEntry::Loaded | CheckpointEntry::Heartbeat(_)
+                )
+        })
     };
     let names = lanes
         .iter()
@@ -124,7 +122,7 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
 }
 
 /// Returns what the sink with this `frontier` had when it last caught up with changes that an operator had accepted.
-/// Classes that are too small to trip the brake are missing.
+/// It is [bounded](Census::bounded), and lacks the classes that the sink had none of.
 pub fn last_consent(frontier: &Checkpoint) -> Option<Census> {
     let mut accepted = None;
     let mut classes = BTreeMap::new();
@@ -146,6 +144,14 @@ pub fn last_consent(frontier: &Checkpoint) -> Option<Census> {
         classes,
         vital,
     })
+}
+
+/// Whether [`last_consent`] reads `entry`.
+pub(crate) fn is_consent(entry: &CheckpointEntry<'_>) -> bool {
+    matches!(
+        entry,
+        CheckpointEntry::Accepted(..) | CheckpointEntry::Left(..)
+    )
 }
 
 /// Returns the entries from which [`last_consent`] reads `census`.

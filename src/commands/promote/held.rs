@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::error::{Fault, Result};
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Damage, Hold, Slice, commit_time};
 use driftless_engine::admit::{Fact, Permissions};
 use driftless_engine::phase::hold::{census, removals};
@@ -20,6 +20,7 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::work;
 use crate::pitr::resolver::{BackupHistory, before_backlog};
+use crate::state_dir::StateDir;
 
 impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
@@ -81,8 +82,7 @@ impl Replica {
     }
 
     /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
-    /// was away, or the process died before it could record the hold. What the replica has already, going back
-    /// cannot bring.
+    /// was away, or the process died before it could record the hold.
     pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
         let (Some(earlier), Some(threshold), None) = (
             &self.earlier,
@@ -114,6 +114,83 @@ impl Replica {
         Ok(())
     }
 
+    /// Refuses a state with a disaster that has reached the replica without a hold, and that nobody has accepted: a
+    /// first copy has brought it, or both sites have lost the same items. The replica has the changes up to `applied`.
+    pub(super) async fn judge_applied(
+        &mut self,
+        config: &Config,
+        applied: Option<Timestamp>,
+    ) -> Result<()> {
+        let is_rewinding = self
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.damage == Damage::Rewind);
+        if self.options.accept_held || is_rewinding || !self.can_rewind() {
+            return Ok(());
+        }
+
+        let pipeline = &self.slices[0];
+        let resumed = StateDir::new(&config.state_dir, &pipeline.name)
+            .state()
+            .resumed;
+        let mut found = Vec::from_iter(self.cluster.damage_in_both_sites());
+        if let (None, Some(applied)) = (&self.hold, applied) {
+            found.extend(self.applied_disasters(config, resumed, applied).await?);
+        }
+        self.judged_until = applied;
+
+        let at = self.recovery_point();
+        found.retain(|hold| {
+            Some(hold.since) > resumed && at.is_none_or(|at| hold.before < Some(at))
+        });
+        match found.into_iter().min_by_key(|hold| hold.before) {
+            Some(hold) => Err(self.too_late(at.or(applied).unwrap_or(hold.since), hold)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the disasters up to `applied` that the backup or the journal knows, and no consent in the replica covers.
+    async fn applied_disasters(
+        &self,
+        config: &Config,
+        resumed: Option<Timestamp>,
+        applied: Timestamp,
+    ) -> Result<Vec<Hold>> {
+        let pipeline = &self.slices[0];
+        let is_following = self.cluster.topology.is_replica(pipeline.destination());
+        let Some(threshold) = pipeline.brake.filter(|_| is_following) else {
+            return Ok(Vec::new());
+        };
+        let consent = judge::ReplicaConsent {
+            given: self.consent.clone(),
+            applied: Some(applied),
+        };
+
+        let shipped = self.cluster.current_backup().map(|entry| &entry.brake);
+        let mut found = Vec::from_iter(shipped.and_then(|brake| brake.hold.clone()));
+        found.retain(|hold| hold.before > consent.given_at());
+
+        if let Ok(log) = Log::of(config, pipeline) {
+            let accepted = shipped.and_then(|brake| brake.accepted);
+            let passed = accepted.max(resumed).max(self.judged_until);
+            let source = Arc::clone(&pipeline.src);
+            match judge::disasters(log, source, threshold, passed, consent).await {
+                Ok(disasters) => found.extend(disasters),
+                // A promotion needs no journal.
+                Err(error) => tracing::debug!(%error, "the journal shows no disaster"),
+            }
+        }
+
+        found.retain(|hold| hold.since <= applied);
+        Ok(found)
+    }
+
+    fn too_late(&self, at: Timestamp, hold: Hold) -> Error {
+        self.cluster
+            .error(&Refusal::AfterDamage(at, hold.into()))
+            .during(format!("promote {}", self.slices[0].name))
+    }
+
     /// Refuses a state from the backup that no brake has passed, if it lacks much of the replica. No change shows what
     /// was lost before a snapshot.
     pub(super) async fn judge_backed_up(
@@ -132,13 +209,7 @@ impl Replica {
         if self.options.accept_held {
             return Ok(());
         }
-        let too_late = |hold: Hold| {
-            let refusal = Refusal::AfterDamage(earlier.at, hold.into());
-            Err(self
-                .cluster
-                .error(&refusal)
-                .during(format!("promote {}", pipeline.name)))
-        };
+        let too_late = |hold| Err(self.too_late(earlier.at, hold));
 
         // The replica may have dated the damage by when it was read, or not seen it at all. The snapshot has it even so.
         if let Some(hold) = &download.last.brake.hold

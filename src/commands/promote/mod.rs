@@ -16,7 +16,8 @@ use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Claim, Damage, Finding, Hold, Layout, Level, Micros, Owner, PipelineRecord, Slice,
+    Census, Claim, Damage, Finding, Hold, Layout, Level, Micros, Owner, PipelineRecord, Slice,
+    commit_time,
 };
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -118,6 +119,10 @@ pub(crate) struct Replica {
     options: FailoverOptions,
     /// Its hold, or the one that the brake would record.
     hold: Option<Hold>,
+    /// What it had when it last caught up with accepted changes.
+    consent: Option<Census>,
+    /// Up to when its history was searched for disasters that it has got without a hold.
+    judged_until: Option<Timestamp>,
     /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
     actions: Vec<Action>,
     /// Whether it holds audit events, and is used as it is: they never hold a cluster back.
@@ -152,6 +157,8 @@ impl Replica {
             cluster,
             options: options.clone(),
             hold: None,
+            consent: None,
+            judged_until: None,
             actions: Vec::new(),
             is_left_behind: false,
         };
@@ -360,6 +367,10 @@ impl Replica {
         self.review_hold(config).await?;
         self.judge_unapplied(&observed).await?;
         Box::pin(self.judge_backed_up(config, &observed)).await?;
+        let record = observed[0].seen.record.as_ref();
+        self.consent = record.and_then(|record| plan::last_consent(&record.frontier()));
+        let applied = complete_until(&observed).await?;
+        Box::pin(self.judge_applied(config, applied.0.and_then(commit_time))).await?;
         objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
@@ -368,7 +379,7 @@ impl Replica {
                 slices[0].src.traits().lacks_commit_times,
             ),
             _ if self.receipt.source_used => (Some(wall_clock()), false),
-            _ => complete_until(&observed).await?,
+            _ => applied,
         };
         let mut until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
         if at.is_some() && self.hold.as_ref().is_some_and(|hold| hold.before == at) {
@@ -868,7 +879,19 @@ async fn bring_up_to_date(
         }
         let error = match Box::pin(catch_up(config, replicas, confirmed, stop_servers)).await {
             Err(error) if trips > 0 => error,
-            has_run => return Ok(has_run? || has_changed),
+            Err(error) => return Err(error),
+            Ok(has_run) => {
+                for replica in replicas.iter_mut().filter(|replica| replica.catches_up()) {
+                    let applied = if replica.receipt.source_used {
+                        Some(Timestamp::now())
+                    } else {
+                        let local = Route::open(config, &replica.slices[0])?.local;
+                        local.complete().and_then(commit_time)
+                    };
+                    Box::pin(replica.judge_applied(config, applied)).await?;
+                }
+                return Ok(has_run || has_changed);
+            }
         };
         let mut has_tripped = false;
         for replica in &mut *replicas {

@@ -135,6 +135,15 @@ impl Case {
         (done, Side::sqlite(&folder, None))
     }
 
+    fn restored_from_journal(&self, name: &str) -> Side {
+        let copy = self.site.folder().join(name);
+        self.site.done(
+            "restore",
+            &["--to", &format!("sqlite://{}", copy.display())],
+        );
+        Side::sqlite(&copy, None)
+    }
+
     fn restored(&self, options: &[&str]) -> Side {
         let (done, side) = self.restore(options);
         assert_says(&done, 0, &["restored the state"]);

@@ -346,12 +346,10 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
         assert!(catch_up().stop(PATIENCE).success());
         assert_same(&good, &case.restored(&[]).dump(now_us()));
         if lost == "replica" {
-            let copy = site.folder().join("from-journal");
-            site.done(
-                "restore",
-                &["--to", &format!("sqlite://{}", copy.display())],
+            assert_same(
+                &good,
+                &case.restored_from_journal("from-journal").dump(now_us()),
             );
-            assert_same(&good, &Side::sqlite(&copy, None).dump(now_us()));
         }
 
         // The next pod knows it only from the backup.
@@ -363,7 +361,11 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
         });
         assert_says(&site.run("status", &[]), 0, &["driftless resume"]);
 
+        let promote = || site.run("promote", &["--source-lost", "--dry-run"]);
+        assert_says(&promote(), 2, &["too late"]);
+
         assert_says(&site.run("resume", &[]), 0, &[]);
+        assert_says(&promote(), 0, &[]);
         until_shipped(site);
         case.source.assert_in(&case.restored(&[]));
     }
@@ -392,12 +394,61 @@ fn a_replica_that_has_lost_the_same_items_accepts_no_disaster() {
         until_shipped(site);
         assert_same(&good, &case.restored(&[]).dump(now_us()));
 
-        let copy = site.folder().join("from-journal");
-        site.done(
-            "restore",
-            &["--to", &format!("sqlite://{}", copy.display())],
+        assert_same(
+            &good,
+            &case.restored_from_journal("from-journal").dump(now_us()),
         );
-        assert_same(&good, &Side::sqlite(&copy, None).dump(now_us()));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_promotion_takes_no_purge_of_both_sites_unasked() {
+    for (name, accepts) in [
+        ("both_shipped", false),
+        ("both_accepted", true),
+        ("both_new_pod", false),
+        ("both_no_backup", false),
+        ("both_unread", false),
+    ] {
+        let case = Case::new(name, "sqlite", None, REPLICA);
+        let site = &case.site;
+        let catch_up = || {
+            let running = case.start();
+            site.until_caught_up(PATIENCE);
+            until_shipped(site);
+            assert!(running.stop(PATIENCE).success());
+        };
+        catch_up();
+
+        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        (0..12).for_each(|n| replica.unset(&user(n)));
+        purge_users(&case);
+        if name != "both_unread" {
+            catch_up();
+        }
+        let mut identity = &[][..];
+        match name {
+            "both_new_pod" => {
+                sh(site, "rm -r state");
+                identity = &["-i", "identity"];
+            }
+            "both_no_backup" => drop(sh(site, "rm -r bucket")),
+            _ => {}
+        }
+
+        assert_says(&site.run("promote", &[]), 2, &["too late", "users"]);
+        let refused = site.run("promote", &["--source-lost"]);
+        assert_says(&refused, 2, &["too late", "users"]);
+
+        let advice = refused
+            .stderr
+            .lines()
+            .filter_map(|line| line.split_once("driftless promote "));
+        let (_, advised) = Vec::from_iter(advice)[usize::from(accepts)];
+        let options: Vec<_> = advised.split(' ').take(2 + usize::from(accepts)).collect();
+        site.done("promote", &[&options, identity].concat());
+        assert_eq!(replica.keys("/").contains(&user(0)), !accepts, "{name}");
     }
 }
 
@@ -410,14 +461,6 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
     (0..60).for_each(|n| case.source.set(&role(n), ROLE));
     let running = case.start();
     site.until_caught_up(PATIENCE);
-    let from_journal = |name: &str| {
-        let copy = site.folder().join(name);
-        site.done(
-            "restore",
-            &["--to", &format!("sqlite://{}", copy.display())],
-        );
-        Side::sqlite(&copy, None)
-    };
 
     (0..13).for_each(|n| case.source.unset(&role(n)));
     held(site);
@@ -428,7 +471,8 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
     until_shipped(site);
     assert!(running.stop(PATIENCE).success());
     case.source.assert_in(&case.restored(&[]));
-    case.source.assert_in(&from_journal("after-one"));
+    case.source
+        .assert_in(&case.restored_from_journal("after-one"));
 
     // The replica loses them too, so its brake sees nothing.
     let replica = Side::sqlite(&site.folder().join("replica"), None);
@@ -443,7 +487,7 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
     until_shipped(site);
     assert!(running.stop(PATIENCE).success());
 
-    for copy in [case.restored(&[]), from_journal("after-two")] {
+    for copy in [case.restored(&[]), case.restored_from_journal("after-two")] {
         let keys = copy.keys("/roles/");
         assert!((14..60).all(|n| keys.contains(&role(n))), "{keys:?}");
     }

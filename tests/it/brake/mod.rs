@@ -644,6 +644,9 @@ fn hold_raw_tables(name: &str, more: &str) {
     site.until_caught_up(PATIENCE);
     db.run("delete from kv");
     held(&site);
+    if more.contains("journal") {
+        proven_now(&site);
+    }
     assert_says(
         &site.run("promote", &["--source-lost"]),
         2,

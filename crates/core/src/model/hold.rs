@@ -5,6 +5,7 @@
 //! ends at a position *and* at a number of items. A resync has no positions, and a source may deliver a backlog as one
 //! transaction, whose changes all count from its beginning.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -77,6 +78,23 @@ pub struct Census {
     pub classes: BTreeMap<String, u64>,
     /// The items without which there is no cluster.
     pub vital: usize,
+}
+
+impl Census {
+    /// LIMIT: classes in a manifest or a checkpoint.
+    const RECORDED_CLASSES: usize = 64;
+
+    /// Returns the part that fits into a record: of more than 64 classes, the largest.
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        let mut classes = Vec::from_iter(self.classes);
+        classes.sort_by_key(|(_, size)| Reverse(*size));
+        classes.truncate(Self::RECORDED_CLASSES);
+        Self {
+            classes: classes.into_iter().collect(),
+            ..self
+        }
+    }
 }
 
 /// How much an operator agrees to.

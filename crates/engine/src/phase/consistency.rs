@@ -1,7 +1,7 @@
 //! The steps by which a followed sink becomes consistent.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
+use driftless_core::model::{Checkpoint, CheckpointEntry, Position, commit_time};
 use driftless_core::source::Evidence;
 
 use crate::claimed_lanes::ClaimedLanes;
@@ -66,22 +66,14 @@ pub(super) fn record_consistent(
             .is_some_and(|hold| hold.accepted.is_some());
     let mut replaced = Vec::new();
     if has_consent
-        && let (Some(brake), Some(threshold)) = (&claimed.dispatcher.brake, pipeline.settings.brake)
+        && let Some(brake) = &claimed.dispatcher.brake
+        && let Some(now) = commit_time(pipeline.clock.wall())
     {
-        let mut census = brake.census(pipeline.clock.wall());
-        census
-            .classes
-            .retain(|_, items| *items >= threshold.min_items);
-        let consent = plan::consent_entries(&census);
+        let consent = plan::consent_entries(&brake.census(now).bounded());
 
         // A crash may have left entries in some of the lanes.
-        let earlier = frontier.entries().filter(|(entry, _)| {
-            matches!(
-                entry,
-                CheckpointEntry::Accepted(..) | CheckpointEntry::Left(..)
-            )
-        });
-        replaced.extend(earlier.map(|(entry, _)| entry.id()));
+        let earlier = frontier.entries().map(|(entry, _)| entry);
+        replaced.extend(earlier.filter(plan::is_consent).map(CheckpointEntry::id));
         replaced.retain(|entry| !consent.contains(entry));
         entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
     }
