@@ -28,6 +28,16 @@ pub struct Failover {
 impl Failover {
     /// Observes the clusters of the `written` file, and previews their promotion.
     pub(crate) async fn prepare(written: &Config, options: FailoverOptions) -> Result<Self> {
+        let mut failover = Box::pin(Self::observe(written, options)).await?;
+
+        // Only now has the backup answered.
+        for replica in &mut failover.replicas {
+            Box::pin(replica.judge_applied(&failover.config)).await?;
+        }
+        Ok(failover)
+    }
+
+    async fn observe(written: &Config, options: FailoverOptions) -> Result<Self> {
         let clusters = ClusterSites::all(written)?;
         let observe = || join_all(clusters.iter().map(|sites| Box::pin(sites.observe())));
         if options.to.is_some() {

@@ -115,17 +115,13 @@ impl Replica {
     }
 
     /// Refuses a state with a disaster that has reached the replica without a hold, and that nobody has accepted: a
-    /// first copy has brought it, or both sites have lost the same items. The replica has the changes up to `applied`.
-    pub(super) async fn judge_applied(
-        &mut self,
-        config: &Config,
-        applied: Option<Timestamp>,
-    ) -> Result<()> {
+    /// first copy has brought it, or both sites have lost the same items.
+    pub(crate) async fn judge_applied(&mut self, config: &Config) -> Result<()> {
         let is_rewinding = self
             .hold
             .as_ref()
             .is_some_and(|hold| hold.damage == Damage::Rewind);
-        if self.options.accept_held || is_rewinding || !self.can_rewind() {
+        if self.receipt.promoted || self.options.accept_held || is_rewinding || !self.can_rewind() {
             return Ok(());
         }
 
@@ -134,17 +130,17 @@ impl Replica {
             .state()
             .resumed;
         let mut found = Vec::from_iter(self.cluster.damage_in_both_sites());
-        if let (None, Some(applied)) = (&self.hold, applied) {
+        if let (None, Some(applied)) = (&self.hold, self.applied) {
             found.extend(self.applied_disasters(config, resumed, applied).await?);
         }
-        self.judged_until = applied;
+        self.judged_until = self.applied;
 
         let at = self.recovery_point();
         found.retain(|hold| {
             Some(hold.since) > resumed && at.is_none_or(|at| hold.before < Some(at))
         });
         match found.into_iter().min_by_key(|hold| hold.before) {
-            Some(hold) => Err(self.too_late(at.or(applied).unwrap_or(hold.since), hold)),
+            Some(hold) => Err(self.too_late(at.or(self.applied).unwrap_or(hold.since), hold)),
             None => Ok(()),
         }
     }

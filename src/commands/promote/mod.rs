@@ -121,6 +121,8 @@ pub(crate) struct Replica {
     hold: Option<Hold>,
     /// What it had when it last caught up with accepted changes.
     consent: Option<Census>,
+    /// Up to when it has the changes, if that is known.
+    applied: Option<Timestamp>,
     /// Up to when its history was searched for disasters that it has got without a hold.
     judged_until: Option<Timestamp>,
     /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
@@ -158,6 +160,7 @@ impl Replica {
             options: options.clone(),
             hold: None,
             consent: None,
+            applied: None,
             judged_until: None,
             actions: Vec::new(),
             is_left_behind: false,
@@ -370,7 +373,7 @@ impl Replica {
         let record = observed[0].seen.record.as_ref();
         self.consent = record.and_then(|record| plan::last_consent(&record.frontier()));
         let applied = complete_until(&observed).await?;
-        Box::pin(self.judge_applied(config, applied.0.and_then(commit_time))).await?;
+        self.applied = applied.0.and_then(commit_time);
         objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
@@ -882,13 +885,13 @@ async fn bring_up_to_date(
             Err(error) => return Err(error),
             Ok(has_run) => {
                 for replica in replicas.iter_mut().filter(|replica| replica.catches_up()) {
-                    let applied = if replica.receipt.source_used {
+                    replica.applied = if replica.receipt.source_used {
                         Some(Timestamp::now())
                     } else {
                         let local = Route::open(config, &replica.slices[0])?.local;
                         local.complete().and_then(commit_time)
                     };
-                    Box::pin(replica.judge_applied(config, applied)).await?;
+                    Box::pin(replica.judge_applied(config)).await?;
                 }
                 return Ok(has_run || has_changed);
             }
