@@ -144,7 +144,11 @@ impl<'r> Search<'r> {
             };
             let is_done = match self.catalog.plan(self.window) {
                 Some(plan) if may_go_further(&plan) => false,
-                Some(plan) => !plan.falls_short || has_all,
+                Some(plan) => {
+                    let first = self.catalog.first_to_prove(self.window);
+                    let is_best = first.is_none_or(|series| series == plan.last.series);
+                    (is_best && !plan.falls_short) || has_all
+                }
                 None => has_all && self.has_passed_fork(),
             };
             if is_done {

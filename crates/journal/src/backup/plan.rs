@@ -66,8 +66,16 @@ impl Catalog {
             .into_values()
             .filter_map(|(series, snapshot)| self.follow(series, snapshot));
         let furthest = |plan: &Plan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
-        let best = plans
-            .max_by_key(|plan| (furthest(plan), plan.last.number, plan.snapshot.start.index))?;
+        let first = self.first_to_prove(window);
+        let best = plans.max_by_key(|plan| {
+            let was_first = first == Some(&plan.last.series);
+            (
+                furthest(plan),
+                was_first,
+                plan.last.number,
+                plan.snapshot.start.index,
+            )
+        })?;
         let reached = furthest(&best);
         let is_cut = self
             .entries
@@ -82,6 +90,16 @@ impl Catalog {
             falls_short,
             ..best
         })
+    }
+
+    /// Returns the series that was the first to have all of `window`. Another may have read that time in a backlog,
+    /// which is less exact.
+    pub(super) fn first_to_prove(&self, window: Window) -> Option<&str> {
+        let until = window.until?;
+        let (entry, _) = self
+            .within(window)
+            .find(|(entry, _)| entry.complete >= Some(until))?;
+        Some(&entry.series)
     }
 
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
@@ -185,6 +203,7 @@ mod tests {
             ("AaBa", "", 0, None, "124"),
             ("AaaB", "", 0, None, "4"),
             ("ABab", "", 0, None, "24"),
+            ("AaBbba", "", 0, Some(4), "345"),
             ("Aaaa", "missing", 3, None, "12 short"),
             ("Aaaa", "missing", 3, Some(2), "12"),
             ("Aaaa", "damaged", 4, None, "123 short"),
