@@ -319,9 +319,57 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
         [
             "conn_string: postgresql://b/state",
             "gcp_connection_name: p:west:b",
-            "audit_events_uri: postgresql://b/audit#retention_period=61320h&cleanup_interval=2h"
+            "audit_events_uri: postgresql://b/audit#retention_period=61320h&cleanup_interval=2h",
+            "audit_sessions_uri: file:///var/lib/teleport/log/records"
         ]
     );
+}
+
+#[test]
+fn values_are_taken_out_of_the_manifests_of_flux_and_argo() {
+    let values = "{chartMode: aws, aws: {region: us-east-1, backendTable: state, auditLogTable: events, sessionRecordingBucket: tapes}}";
+    let options = "--helm-values in.yaml --to us-west-2 -o out.yaml";
+    for manifest in [
+        format!("kind: HelmRepository\n---\nkind: HelmRelease\nspec:\n  values: {values}\n"),
+        format!("kind: Application\nspec: {{source: {{helm: {{valuesObject: {values}}}}}}}"),
+        format!(
+            "kind: Application\nspec:\n  sources:\n  - ref: git\n  - helm:\n      values: |\n        {}\n",
+            values[1..values.len() - 1].replacen(", ", "\n        ", 1)
+        ),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        crate::promote::assert_says(&init(folder.path(), &manifest, options), 0, &[]);
+        let standby = std::fs::read_to_string(folder.path().join("out-standby.yaml")).unwrap();
+        assert!(
+            standby.contains("tapes-us-west-2") && !standby.contains("spec"),
+            "{standby}"
+        );
+    }
+
+    let partial =
+        format!("kind: HelmRelease\nspec: {{valuesFrom: [{{name: more}}], values: {values}}}");
+    assert_refused(
+        &init(tempfile::tempdir().unwrap().path(), &partial, options),
+        "`valuesFrom`",
+    );
+}
+
+#[test]
+fn stores_without_tls_get_the_keys_that_each_program_demands() {
+    let cluster = teleport_yaml(&["audit_sessions_uri: s3://rec?endpoint=http://minio.svc:9000"]);
+    let (config, _) = standby(&cluster, "--teleport-config in.yaml --to /srv/replica");
+    assert!(config.contains("minio.svc:9000&insecure=true"), "{config}");
+
+    let (_, changed) = standby(
+        &teleport_yaml(&["type: sqlite"]),
+        "--teleport-config in.yaml --to-state etcd://127.0.0.1:2379/teleport?insecure=true --to-audit postgresql://b/audit",
+    );
+    for key in [
+        "insecure: true",
+        "audit_sessions_uri: file:///var/lib/teleport/log/records",
+    ] {
+        assert!(changed.iter().any(|line| line == key), "{changed:?}");
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ import sandbox
 from backup import Backup
 from chart import Chart
 from eks import Eks
-from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite, TwoPods
+from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite, ToEtcd, TwoPods
 from firestore import FromFirestore, ToFirestore
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
 from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
@@ -16,7 +16,7 @@ from two_servers import ThreeReaders, TwoServers
 from undo import Undo
 
 PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders,
-          FromFirestore, ToFirestore, Standalone, TwoPods)
+          FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -274,6 +274,18 @@ class Sqlite(OnDisk):
             self.assertEqual(self.standby.names("locks"), ["mallory"])
 
 
+class ToEtcd(OnDisk):
+    """The standby's file is taken as `init` writes it, for an etcd without TLS."""
+
+    def build(self):
+        self.serve(2379, "etcd", "--data-dir", "etcd")
+        self.destination = ["--to", self.folder / "replica", "--to-state", "etcd://127.0.0.1:2379/teleport?insecure=true"]
+        self.build_on("", own_disk=False)
+
+    def findings(self):
+        return [finding for finding in super().findings() if "`insecure` is set" not in finding]
+
+
 class Rotation(OnDisk):
     def rehearse(self):
         self.home.rotate("init")

@@ -44,6 +44,14 @@ pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String
     })
 }
 
+/// Returns a file with these `entries`, in block style.
+pub fn document(entries: &serde_json::Map<String, Json>) -> String {
+    entries
+        .iter()
+        .map(|(key, value)| block(0, key, value) + "\n")
+        .collect()
+}
+
 fn put(target: &mut Json, path: &[&str], value: &Json) {
     match (path, &mut *target) {
         ([], _) => target.clone_from(value),

@@ -92,6 +92,14 @@ impl Cluster {
         }
     }
 
+    /// Whether it has an external audit log, with which Teleport insists on `audit_sessions_uri`, and lacks that.
+    pub(crate) fn lacks_sessions_uri(&self) -> bool {
+        let is_external =
+            |log: &Store| log.retention().is_some() || matches!(log, Store::Athena { .. });
+        let uri = self.config["teleport"]["storage"]["audit_sessions_uri"].as_str();
+        self.audit.iter().any(is_external) && uri.is_none_or(str::is_empty)
+    }
+
     /// Returns the folder of the state, if the pods of a chart have no volume there.
     pub(crate) fn unmounted_state(&self) -> Option<String> {
         let (Some(chart), Store::Sqlite(keys)) = (&self.chart, &self.state) else {

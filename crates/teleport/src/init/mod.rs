@@ -5,6 +5,7 @@
 
 mod backup;
 pub(crate) mod cluster;
+mod gitops;
 mod helm;
 pub(crate) mod keys;
 mod plan;
@@ -170,6 +171,7 @@ fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {
     let shown = file.display().to_string();
     let text =
         read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
+    let text = gitops::values(&shown, &text)?.unwrap_or(text);
     Ok((Cluster::parse(&shown, &text, format)?, text))
 }
 

@@ -72,6 +72,7 @@ pub(super) fn write(
     draft.audit()?;
     draft.recordings()?;
     draft.region()?;
+    draft.required_keys()?;
     let unmounted = draft.read()?.unmounted_state();
     draft.notes.extend(unmounted.map(|folder| {
         format!("its pods find the replica only if you mount {folder}, with `extraVolumes` and `extraVolumeMounts`")
@@ -251,6 +252,36 @@ impl<'a> Draft<'a> {
             self.notes.push(format!(
                 "it has no `{FEED}`; add one unless the user of `conn_string` may replicate"
             ));
+        }
+        Ok(())
+    }
+
+    /// Adds the keys that Teleport demands with the new stores, and that change nothing.
+    fn required_keys(&mut self) -> Result<()> {
+        let standby = self.read()?;
+        if let Store::Objects(folder) = &standby.recordings
+            && standby.lacks_sessions_uri()
+        {
+            self.set_storage("audit_sessions_uri", folder.to_string())?;
+        }
+
+        let is_insecure = matches!(self.replica(Part::State, &self.cluster.state), Some(Store::Etcd(keys)) if keys.get("insecure").is_some() && keys.str("insecure") != Some("false"));
+        if let Store::Etcd(keys) = &standby.state
+            && keys.get("tls_ca_file").is_none()
+        {
+            // Teleport uses TLS for a peer without a scheme, whatever `insecure` says.
+            let with_scheme = |peer: String| {
+                if is_insecure && !peer.contains("://") {
+                    format!("http://{peer}")
+                } else {
+                    peer
+                }
+            };
+            let peers: Vec<_> = keys.texts("peers")?.into_iter().map(with_scheme).collect();
+            if peers.iter().all(|peer| peer.starts_with("http://")) {
+                self.set_storage("peers", peers)?;
+                self.set_storage("insecure", true)?;
+            }
         }
         Ok(())
     }

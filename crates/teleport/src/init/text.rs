@@ -326,7 +326,13 @@ fn keys(store: &Store, more: &[&str]) -> Keys {
         Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
         Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
         Store::Files(keys) => ("files", keys.clone()),
-        Store::Objects(uri) => ("objects", Keys::default().set_text("uri", uri.to_string())),
+        Store::Objects(uri) => {
+            let mut uri = uri.clone();
+            if is_unencrypted(&uri.parameters()) {
+                uri = uri.with("insecure", Some("true"));
+            }
+            ("objects", Keys::default().set_text("uri", uri.to_string()))
+        }
         Store::Athena { .. } | Store::Unsupported(_) => {
             unreachable!("a plan copies only databases and objects")
         }
@@ -382,6 +388,7 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
             vec![
                 (uri.scheme == "s3" && !has("region"), NO_REGION),
                 (has("credentialsPath"), KEY_FILE),
+                (is_unencrypted(&uri.parameters()), HTTP),
             ]
         }
         _ => Vec::new(),
