@@ -59,8 +59,8 @@ dist: ## an archive with the program and a Debian package with its service, in t
 	@scripts/needs.sh build
 	@scripts/dist.sh
 
-schema: ## writes the JSON Schema of the configuration, for editors and the chart (needs jq)
-	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib schema_tests
+schema: ## writes the JSON Schema of the configuration, for editors and the chart, and the table of kinds (needs jq)
+	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib -- schema_tests catalog::tests
 	@scripts/chart.sh update
 
 images: ## makes the README's screenshot, recording and chart

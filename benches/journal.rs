@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::Converter;
+use driftless_core::damage::RawPolicy;
 use driftless_core::error::Error;
 use driftless_core::model::{
     Batch, Checkpoint, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table,
@@ -599,6 +600,7 @@ async fn engine(span: Span, total: u64) -> Duration {
         source_identity: None,
         sink: Arc::new(sink.clone()),
         sink_store: Arc::new(EmptyStore),
+        damage_policy: Arc::new(RawPolicy(Arc::clone(&converter))),
         converter,
         guard: None,
         demotion: None,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::convert::Converter;
+use driftless_core::damage::RawPolicy;
 use driftless_core::model::{Owner, PipelineId, Scope};
 use driftless_core::sink::{Limits, Sink as _};
 use driftless_core::source::Source;
@@ -114,6 +115,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
         source_identity: None,
         sink: Arc::new(sink.clone()),
         sink_store: Arc::new(BenchSource::new(1, 8, 0, 1)),
+        damage_policy: Arc::new(RawPolicy(Arc::clone(&converter))),
         converter,
         guard: None,
         demotion: None,

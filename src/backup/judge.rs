@@ -3,20 +3,19 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Largest;
-use driftless_core::endpoint::Settings;
 use driftless_core::error::Result;
 use driftless_core::model::{Backlog, Batch, Census, Damage, Hold, Micros, Position, commit_time};
 use driftless_core::transform::Transform;
-use driftless_engine::brake::{Brake, Threshold, WINDOW};
+use driftless_engine::brake::{Brake, BrakeRules, Threshold, WINDOW};
 use driftless_journal::backup::BrakeState;
 use driftless_journal::relay::blocking;
 use driftless_journal::{Disk, Fetched, Keys, Note, Reader, snapshots};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
-use crate::registry::converter;
+use crate::registry::damage_policy;
 
 /// LIMIT: further kinds of damage that a manifest names.
 const RECORDED_DAMAGES: usize = 16;
@@ -24,7 +23,7 @@ const RECORDED_DAMAGES: usize = 16;
 /// What the brake has found in a journal, or in one snapshot.
 #[derive(Clone)]
 pub(super) struct Verdict {
-    threshold: Threshold,
+    rules: BrakeRules,
     /// The disasters in their order. The `since` of each is the time of its last change.
     trips: Vec<Hold>,
     /// When each damage of the `trips` first went too far.
@@ -71,7 +70,12 @@ impl Verdict {
         let is_accepted = |damage: &Damage| match damage {
             Damage::Deletions { class, deleted, of } => match given.classes.get(class) {
                 Some(had) => self
-                    .shrinkage(class, *had, of.saturating_sub(*deleted))
+                    .shrinkage(
+                        class,
+                        *had,
+                        of.saturating_sub(*deleted),
+                        self.newest.as_ref().unwrap_or(given),
+                    )
                     .is_none(),
                 // The accepted changes may have emptied the class. Or the replica leaves it out, or it came later.
                 None => after_gap.is_some() || had_tripped(damage),
@@ -82,9 +86,11 @@ impl Verdict {
         began <= given.at && Some(hold.since) <= consent.applied && hold.named().all(is_accepted)
     }
 
-    /// Returns the damage, if `class` must not go from `had` items to `left`.
-    fn shrinkage(&self, class: &str, had: u64, left: u64) -> Option<Damage> {
-        self.threshold.judge(class, had.saturating_sub(left), had)
+    /// Returns the damage, if `class` must not go from `had` items to `left`, beside the `others`.
+    fn shrinkage(&self, class: &str, had: u64, left: u64, others: &Census) -> Option<Damage> {
+        let has_items = |name: &str| name != class && others.classes.get(name) > Some(&0);
+        self.rules
+            .judge(class, had.saturating_sub(left), had, has_items)
     }
 
     /// Returns up to when the changes are judged, if the journal has all up to `complete`.
@@ -154,12 +160,12 @@ impl Verdict {
         let mut damages = Vec::new();
         if seen.vital < baseline.vital {
             damages.push(Damage::Source(
-                "has lost the cluster's name or the keys of an authority".to_owned(),
+                "has lost the cluster's name or private keys".to_owned(),
             ));
         }
         for (class, had) in &baseline.classes {
             let left = seen.classes.get(class).copied().unwrap_or(0);
-            damages.extend(self.shrinkage(class, *had, left));
+            damages.extend(self.shrinkage(class, *had, left, seen));
         }
         dated(damages, Some(baseline.at), seen.at)
     }
@@ -190,35 +196,37 @@ pub(super) fn merged(first: Hold, next: Hold) -> Hold {
     }
 }
 
-/// Returns the armed brake of an empty `source`.
-fn brake_for(source: &dyn Settings, threshold: Threshold) -> Result<Brake> {
-    let backend = source.registration();
-    let mut brake = Brake::new(
-        converter(backend, backend, source.layout(), &Largest::default())?,
-        threshold,
-    );
+/// Returns the rules for the changes that `pipeline` captures.
+pub(crate) fn rules_of(pipeline: &AnyPipeline, threshold: Threshold) -> Result<BrakeRules> {
+    let policy = damage_policy(&*pipeline.src, &pipeline.brake_kinds)?;
+    Ok(BrakeRules { policy, threshold })
+}
+
+/// Returns the armed brake of an empty source.
+fn armed_brake(rules: &BrakeRules) -> Brake {
+    let mut brake = Brake::new(rules.clone());
     brake.is_armed = true;
-    Ok(brake)
+    brake
 }
 
 /// Takes the census of a store while a snapshot reads it.
 pub(super) struct SnapshotCensus {
     brake: Mutex<Brake>,
-    threshold: Threshold,
+    rules: BrakeRules,
 }
 
 impl SnapshotCensus {
-    pub(super) fn new(source: &dyn Settings, threshold: Threshold) -> Result<Arc<Self>> {
-        Ok(Arc::new(Self {
-            brake: Mutex::new(brake_for(source, threshold)?),
-            threshold,
-        }))
+    pub(super) fn new(rules: BrakeRules) -> Arc<Self> {
+        Arc::new(Self {
+            brake: Mutex::new(armed_brake(&rules)),
+            rules,
+        })
     }
 
     pub(super) fn verdict(&self, at: Timestamp) -> Verdict {
         let seen = Some(self.brake.lock().census(at));
         Verdict {
-            threshold: self.threshold,
+            rules: self.rules.clone(),
             trips: Vec::new(),
             onsets: Vec::new(),
             first_sight: seen.clone(),
@@ -256,8 +264,7 @@ impl Judge {
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         keys: Keys,
-        source: &dyn Settings,
-        threshold: Threshold,
+        rules: BrakeRules,
         passed: Option<Timestamp>,
     ) -> Result<Self> {
         let mut earlier = snapshots(&disk, &keys).unwrap_or_default();
@@ -272,7 +279,7 @@ impl Judge {
             _ => Reader::at_beginning(Arc::clone(&disk), keys.clone())?,
         };
 
-        let empty = brake_for(source, threshold)?;
+        let empty = armed_brake(&rules);
         Ok(Self {
             disk,
             keys,
@@ -282,7 +289,7 @@ impl Judge {
             resync: Some([empty.clone(), empty.clone()]),
             empty,
             verdict: Verdict {
-                threshold,
+                rules,
                 trips: Vec::new(),
                 onsets: Vec::new(),
                 first_sight: None,
@@ -423,12 +430,11 @@ impl Judge {
 /// Returns one hold for all [`disasters`].
 pub(crate) async fn first_hold(
     log: Log,
-    source: Arc<dyn Settings>,
-    threshold: Threshold,
+    rules: BrakeRules,
     passed: Option<Timestamp>,
     consent: ReplicaConsent,
 ) -> Result<Option<Hold>> {
-    let found = disasters(log, source, threshold, passed, consent).await?;
+    let found = disasters(log, rules, passed, consent).await?;
     Ok(found.into_iter().reduce(merged))
 }
 
@@ -438,15 +444,14 @@ pub(crate) async fn first_hold(
 /// If the journal cannot be read to its end, and shows none before that.
 pub(crate) async fn disasters(
     Log { disk, keys, .. }: Log,
-    source: Arc<dyn Settings>,
-    threshold: Threshold,
+    rules: BrakeRules,
     passed: Option<Timestamp>,
     consent: ReplicaConsent,
 ) -> Result<Vec<Hold>> {
     let passed = passed.max(consent.given_at());
     blocking("read the history", move || {
         let through = Reader::settled(&*disk);
-        let mut judge = Judge::open(disk, keys, &*source, threshold, passed)?;
+        let mut judge = Judge::open(disk, keys, rules, passed)?;
         let read = judge.read(through);
 
         let mut found = judge.verdict.trips.clone();
@@ -463,6 +468,10 @@ pub(crate) async fn disasters(
 pub(super) mod tests {
     use super::*;
 
+    struct EveryRow;
+
+    impl driftless_core::damage::DamagePolicy for EveryRow {}
+
     pub(in crate::backup) fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
     }
@@ -478,7 +487,10 @@ pub(super) mod tests {
     pub(in crate::backup) fn sight(second: i64, roles: u64) -> Verdict {
         let seen = Some(census(second, roles));
         Verdict {
-            threshold: Threshold::default(),
+            rules: BrakeRules {
+                policy: Arc::new(EveryRow),
+                threshold: Threshold::default(),
+            },
             trips: Vec::new(),
             onsets: Vec::new(),
             first_sight: seen.clone(),
@@ -488,7 +500,11 @@ pub(super) mod tests {
 
     #[test]
     fn a_consent_that_counts_none_of_a_class_covers_only_what_had_tripped() {
-        let purge = Threshold::default().judge("users", 30, 30).unwrap();
+        let purge = Damage::Deletions {
+            class: "users".to_owned(),
+            deleted: 30,
+            of: 30,
+        };
         let hold = dated(vec![purge.clone()], Some(at(20)), at(50)).unwrap();
         let consent = ReplicaConsent {
             given: Some(census(30, 100)),

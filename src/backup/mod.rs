@@ -80,8 +80,7 @@ pub(crate) async fn pending(
     let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
     judge::first_hold(
         log.clone(),
-        Arc::clone(&pipeline.src),
-        threshold,
+        judge::rules_of(pipeline, threshold)?,
         accepted,
         judge::ReplicaConsent::default(),
     )
@@ -316,7 +315,7 @@ async fn take_snapshot(
 ) -> Result<BackedUp> {
     let mut source = config.open_source(primary)?;
     let census = threshold(primary)
-        .map(|threshold| SnapshotCensus::new(&*primary.src, threshold))
+        .map(|threshold| judge::rules_of(primary, threshold).map(SnapshotCensus::new))
         .transpose()?;
     if let Some(census) = &census {
         source.transform(&(Arc::clone(census) as _));

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::decision::{PassedChanges, ReplicaBrake, Witness};
-use super::judge::{Judge, Verdict};
+use super::judge::{Judge, Verdict, rules_of};
 use super::members::{MemberShipping, ShippingTarget};
 use super::{
     branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
@@ -179,13 +179,13 @@ impl Shipping {
         };
 
         let kept = Arc::clone(&self.judge);
-        let src = Arc::clone(&self.pipeline.src);
+        let rules = rules_of(&self.pipeline, threshold);
         Box::pin(blocking("read the journal", move || {
             let mut kept = kept.lock();
             let settled = Reader::settled(&*disk);
             let judge = kept
                 .take()
-                .map_or_else(|| Judge::open(disk, keys, &*src, threshold, passed), Ok)?;
+                .map_or_else(|| Judge::open(disk, keys, rules?, passed), Ok)?;
             let judge = kept.insert(judge);
 
             // The shipper meets the same damage, and reports it.

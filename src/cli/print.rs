@@ -565,6 +565,12 @@ pub(super) fn write(text: &(impl AsRef<[u8]> + ?Sized)) -> Result<bool> {
     }
 }
 
+/// Prints a line for the operator to stderr, while stdout goes to another program.
+pub(super) fn tell(text: &str) {
+    // Nobody reads a closed stderr.
+    drop(std::io::stderr().write_all(line(text).as_bytes()));
+}
+
 /// Returns at most `width` characters of `text`, ending in `…` if it was longer.
 pub(super) fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {

@@ -3,10 +3,14 @@
 
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Layout;
+use driftless_core::timing::wall_clock;
 use driftless_journal::backup::{Window, WindowFit};
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
+use driftless_teleport::resource::parts_of_bot;
+use driftless_teleport::undo::{ClusterItems, ResourceDocument, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -14,9 +18,9 @@ use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, json_line, line, number, write};
+use crate::cli::print::{Printer, json_line, line, number, tell, write};
 use crate::cli::{block_on, require_rows};
-use crate::commands::history::show::{Deletion, Shown};
+use crate::commands::history::show::{Deletion, Shown, undoable_items};
 use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
@@ -300,53 +304,193 @@ fn summary_text(
 }
 
 pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
-    let (archive, at) = (load(&options.archive)?, bound(options.at.as_ref())?);
+    let archive = load(&options.archive)?;
+    let at = bound(options.at.as_ref())?;
+
     block_on(async {
-        let find = |logs: &[_]| find(&archive, logs, at.as_ref(), options);
-        let time = at.as_ref().and_then(Bound::time);
-        let Some((history, download)) = archive.download_at(at.as_ref(), options.timeline).await?
-        else {
-            let mut logs = Vec::new();
-            for written in archive.one_source()? {
-                let history =
-                    JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
-                let (reader, log) = history.at(time).await?;
-                if at.is_none() && options.timeline.chosen.is_none() {
-                    Box::pin(refuse_outrun(&archive.config, &reader, &log)).await?;
-                }
-                logs.push((reader, log));
-            }
-            return print_items(&find(&logs)?, options, printer);
+        let Some(what) = &options.what else {
+            return Box::pin(show_changed(&archive, at.as_ref(), options, printer)).await;
         };
-        let window = window(at.as_ref(), at.as_ref())?;
-        let mut found = find(&[archive.reader_of(download)?])?;
-        let timeline = history.timelines.span_at(time)?.timeline;
-        if found.items.is_empty()
-            && found.deleted.is_none()
-            && let Ok(day) = read::download(
-                &history.backup,
-                timeline,
-                with_day_before(window),
-                WindowFit::Nearest,
-            )
-            .await
-        {
-            found.deleted = find(&[archive.reader_of(day)?])?.deleted;
+
+        let mut all = Vec::new();
+        for what in parts_of_bot(what).map_or_else(|| vec![what.clone()], Vec::from) {
+            all.push(Box::pin(find_whole(&archive, &what, at.as_ref(), options)).await?);
         }
-        print_items(&found, options, printer)
+        for shown in &all {
+            print_items(shown, what, printer)?;
+            print_remedies(&shown.remedies, printer)?;
+        }
+        Ok(Exit::Done)
     })
+}
+
+/// Opens the journals that have the moment `at`, or downloads it. Also returns the backup that it came from.
+async fn logs_at(
+    archive: &Archive,
+    at: Option<&Bound>,
+    options: &Show,
+) -> Result<(Vec<(AnyPipeline, Log)>, Option<BackupHistory>)> {
+    if let Some((history, download)) = archive.download_at(at, options.timeline).await? {
+        return Ok((vec![archive.reader_of(download)?], Some(history)));
+    }
+
+    let mut logs = Vec::new();
+    for written in archive.one_source()? {
+        let history = JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
+        let (reader, log) = history.at(at.and_then(Bound::time)).await?;
+        if at.is_none() && options.timeline.chosen.is_none() {
+            Box::pin(refuse_outrun(&archive.config, &reader, &log)).await?;
+        }
+        logs.push((reader, log));
+    }
+    Ok((logs, None))
+}
+
+/// Returns all of `what`, or fails. Without a time, one deleted item comes in its last version.
+async fn find_whole(
+    archive: &Archive,
+    what: &str,
+    at: Option<&Bound>,
+    options: &Show,
+) -> Result<Shown> {
+    let (mut logs, backup) = logs_at(archive, at, options).await?;
+    let mut found = find(archive, &logs, what, at, options)?;
+
+    if let Some(history) = backup.filter(|_| found.items.is_empty() && found.deleted.is_none()) {
+        let timeline = history
+            .timelines
+            .span_at(at.and_then(Bound::time))?
+            .timeline;
+        let day = with_day_before(window(at, at)?);
+        if let Ok(day) = read::download(&history.backup, timeline, day, WindowFit::Nearest).await {
+            logs = vec![archive.reader_of(day)?];
+            found.deleted = find(archive, &logs, what, at, options)?.deleted;
+        }
+    }
+
+    // Where this fails, the refusal below has the command that asks for more, or says why.
+    if at.is_none()
+        && found.items.is_empty()
+        && let Some(Deletion {
+            name,
+            time,
+            last: Some(last),
+            ..
+        }) = &found.deleted
+        && let Ok(version) = find(archive, &logs, what, Some(last), options)
+        && version.is_single
+    {
+        tracing::warn!(
+            "{name} was deleted at {}; this is its version of {last}",
+            when(*time)
+        );
+        return Ok(version);
+    }
+
+    if found.items.is_empty() {
+        return Err(Error::config(absence(&found, options)));
+    }
+    if found.is_partial && !found.is_single {
+        return Err(Error::config(format!(
+            "cannot show all of them: {NO_SNAPSHOT}; name one that `driftless history` lists"
+        )));
+    }
+    Ok(found)
+}
+
+/// Prints what takes a cluster from the end of its history back to `at`.
+async fn show_changed(
+    archive: &Archive,
+    at: Option<&Bound>,
+    options: &Show,
+    printer: Printer,
+) -> Result<Exit> {
+    let state_at = async |at| {
+        let mut items = ClusterItems::new();
+        for (pipeline, log) in Box::pin(logs_at(archive, at, options)).await?.0 {
+            if pipeline.src.layout() != Layout::Cluster {
+                return Err(Error::config(format!(
+                    "cannot show what has changed: {} has no resources of Teleport; use `history --diff`",
+                    pipeline.name
+                )));
+            }
+            items.append(&mut undoable_items(&log, &*pipeline.src, at)?);
+        }
+        Ok(items)
+    };
+    let plan = UndoPlan::new(
+        &state_at(at).await?,
+        &state_at(None).await?,
+        wall_clock(),
+        options.with_secrets,
+    );
+
+    if let Some(secret) = plan
+        .documents
+        .iter()
+        .find(|one| one.is_secret && !options.with_secrets)
+    {
+        return Err(Error::config(format!(
+            "cannot show all that has changed: {} may hold secrets; add --with-secrets",
+            secret.name
+        )));
+    }
+
+    for ResourceDocument { name, value, .. } in &plan.documents {
+        printer.either(
+            &json!({ "name": name, "value": value.to_string() }),
+            &format!("{value:#}\n"),
+        )?;
+    }
+    if plan.documents.is_empty() && plan.remedies.is_empty() && !printer.json {
+        tell("Nothing was deleted or changed since then.");
+    }
+    print_remedies(&plan.remedies, printer)?;
+    for name in &plan.created {
+        print_aside(
+            &json!({ "event": "created", "name": name }),
+            &format!("{name} was created since, and stays."),
+            printer,
+        )?;
+    }
+    Ok(Exit::Done)
+}
+
+fn print_remedies(remedies: &[(String, UndoRemedy)], printer: Printer) -> Result<()> {
+    for (name, remedy) in remedies {
+        let (command, advice) = match remedy {
+            UndoRemedy::Command(command) => (Some(command), format!("Afterwards, run: {command}")),
+            UndoRemedy::Owner => (
+                None,
+                "Its integration, or a restart of Teleport, writes it again.".to_owned(),
+            ),
+            UndoRemedy::Restore => (None, "Only `driftless restore` brings it back.".to_owned()),
+        };
+        let event = json!({ "event": "left_out", "name": name, "command": command });
+        print_aside(&event, &format!("Left out: {name}. {advice}"), printer)?;
+    }
+    Ok(())
+}
+
+/// Prints what must not reach `tctl create`.
+fn print_aside(event: &serde_json::Value, text: &str, printer: Printer) -> Result<()> {
+    if printer.json {
+        return write(&json_line(event)).map(drop);
+    }
+    tell(text);
+    Ok(())
 }
 
 fn find(
     archive: &Archive,
     logs: &[(AnyPipeline, Log)],
+    what: &str,
     at: Option<&Bound>,
     options: &Show,
 ) -> Result<Shown> {
     let mut all = Shown::default();
     for (pipeline, log) in logs {
-        let mut shown =
-            history::show::show(log, &*pipeline.src, &options.what, at, options.with_secrets)?;
+        let mut shown = history::show::show(log, &*pipeline.src, what, at, options.with_secrets)?;
         // Such a time would be refused, and a backup takes no position.
         if let Some(deleted) = &mut shown.deleted
             && let Some(Bound::Time(last)) = deleted.last
@@ -360,6 +504,7 @@ fn find(
 
         all.is_single |= shown.is_single;
         all.items.extend(shown.items);
+        all.remedies.extend(shown.remedies);
         all.deleted = all
             .deleted
             .into_iter()
@@ -370,17 +515,9 @@ fn find(
     Ok(all)
 }
 
-fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
-    if all.items.is_empty() {
-        return Err(Error::config(absence(all, options)));
-    }
-    if all.is_partial && !all.is_single {
-        return Err(Error::config(format!(
-            "cannot show all of them: {NO_SNAPSHOT}; name one that `driftless history` lists"
-        )));
-    }
+fn print_items(all: &Shown, what: &str, printer: Printer) -> Result<()> {
     for (name, value) in &all.items {
-        match options.what.starts_with('/') && !printer.json {
+        match what.starts_with('/') && !printer.json {
             true => printer.bytes(value, &readable(value))?,
             false => printer.either(
                 &json!({ "name": name, "value": text(value) }),
@@ -388,7 +525,7 @@ fn print_items(all: &Shown, options: &Show, printer: Printer) -> Result<Exit> {
             )?,
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";

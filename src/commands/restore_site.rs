@@ -133,9 +133,8 @@ impl RestoreSource {
             given: progress.consent,
             applied: accepted,
         };
-        let source = Arc::clone(&self.reader.src);
-        let found =
-            judge::first_hold(self.log.clone(), source, threshold, state.resumed, consent).await?;
+        let rules = judge::rules_of(&self.reader, threshold)?;
+        let found = judge::first_hold(self.log.clone(), rules, state.resumed, consent).await?;
 
         // The replica has seen more in the gap, such as a rollback.
         let behind_gap = state

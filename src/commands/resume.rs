@@ -1,8 +1,10 @@
 //! Shows what the brake holds, and `resume`, which accepts it. The process that runs the pipeline finds the acceptance
 //! in the destination, so `resume` works from any machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use driftless_core::damage::ItemWeight;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Op, Row, commit_time,
@@ -11,15 +13,18 @@ use driftless_core::store::Store;
 use driftless_engine::admit::{Fact, admit};
 use driftless_engine::brake::Brake;
 use driftless_engine::phase::hold::{census, removals};
-use driftless_engine::reason::Reason;
+use driftless_engine::reason::{LostItems, Reason};
 use driftless_journal::Reader;
+use driftless_journal::relay::blocking;
 use driftless_lifecycle::{Action, Command};
-use driftless_teleport::cluster;
 use driftless_teleport::filter::{self, classes};
 use driftless_teleport::vital::Vitals;
+use driftless_teleport::{cluster, resource, undo};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::backup;
+use crate::commands::history::show::each_item;
 use crate::config::{Config, Pipeline};
 use crate::owner;
 use crate::pipeline::hold::{edit, pending};
@@ -28,8 +33,10 @@ use crate::pipeline::shared::Log;
 use crate::pipeline::source_health::{Source, harm};
 use crate::pipeline::view::View;
 use crate::pipeline::{pins, probe, work};
+use crate::pitr::resolver::pause_at;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
+use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.
@@ -166,7 +173,9 @@ pub(crate) async fn name_backlog(
         Reason::Held(hold) => Some(hold),
         _ => None,
     });
-    let Some(hold) = hold else { return Ok(view) };
+    let Some(hold) = &hold.cloned() else {
+        return Ok(view);
+    };
 
     // Only a process of this machine reports how many changes wait. Its journal then spares the source a scan.
     let is_captured =
@@ -182,6 +191,19 @@ pub(crate) async fn name_backlog(
         })
         .unwrap_or_else(|error| (Backlog::default(), Some(error)));
 
+    let is_alive = hold
+        .named()
+        .chain(&backlog.damages)
+        .all(|damage| matches!(damage, Damage::Deletions { .. }));
+    if let Some(before) = hold
+        .before
+        .filter(|_| is_alive && is_captured && route.is_cluster())
+        && let Ok(losses) = Box::pin(lost_resources(config, pipeline, before)).await
+        && !losses.is_empty()
+    {
+        view.reasons.extend([Reason::Undoable(before, losses)]);
+    }
+
     if !backlog
         .damages
         .iter()
@@ -192,6 +214,64 @@ pub(crate) async fn name_backlog(
     view.reasons
         .extend(unread.map(|error| Reason::HeldUnread(error.to_string())));
     Ok(view)
+}
+
+/// Returns the resources that the brake counts, and that the cluster has lost since the time `before`. Fails, or
+/// returns none, if `show` would refuse that time.
+async fn lost_resources(
+    config: &Config,
+    pipeline: &Pipeline,
+    before: Timestamp,
+) -> Result<Vec<LostItems>> {
+    /// LIMIT: names of one class in a status.
+    const NAMES: usize = 5;
+
+    let log = Log::of(config, pipeline)?;
+    if pause_at(config, &pipeline.to_any(), &log, before.as_microsecond()).is_some() {
+        return Ok(Vec::new());
+    }
+    let source = Arc::clone(&pipeline.src);
+    let policy = damage_policy(&*source, &pipeline.brake_kinds)?;
+
+    blocking("read the history", move || {
+        let mut counted: BTreeMap<String, (usize, BTreeSet<Vec<u8>>)> = BTreeMap::new();
+        each_item(
+            &log,
+            &*source,
+            Some(&Some(before).into()),
+            undo::concerns,
+            |row| {
+                if let (Some(class), Some(ItemWeight::Counted)) =
+                    (policy.class(row), policy.weight(row, false))
+                {
+                    let (of, keys) = counted.entry(class.to_owned()).or_default();
+                    *of += 1;
+                    keys.insert(row.key.to_vec());
+                }
+            },
+        )?;
+        each_item(&log, &*source, None, undo::concerns, |row| {
+            if let Some((_, keys)) = policy.class(row).and_then(|class| counted.get_mut(class))
+                && policy.weight(row, false) != Some(ItemWeight::Void)
+            {
+                keys.remove(row.key);
+            }
+        })?;
+
+        counted.retain(|_, (_, keys)| !keys.is_empty());
+        let losses = counted.into_iter().map(|(class, (of, keys))| LostItems {
+            class,
+            lost: keys.len(),
+            of,
+            names: keys
+                .iter()
+                .take(NAMES)
+                .map(|key| resource::name(key, false))
+                .collect(),
+        });
+        Ok(losses.collect())
+    })
+    .await
 }
 
 /// Finds out what waits behind `hold`. If the source may be asked and answers, it shows what the changes leave;

@@ -62,7 +62,7 @@ impl Reviewer {
         let [_, of_scratch] = scratch.codecs()?;
         each_row(&*scratch.whole_sink, |row| {
             earlier_keys.extend(keeps_foreign.then(|| row.key.to_vec()));
-            reviewer.rewind.earlier(row, &**of_scratch);
+            reviewer.rewind.earlier(row, &**of_scratch, wall_clock());
         })
         .await?;
 
@@ -90,7 +90,7 @@ impl Reviewer {
         quietly(move || {
             let mut reviewer = Self::default();
             each_item(&log, &*source, Some(&at), Rewind::concerns, |row| {
-                reviewer.rewind.earlier(row, &*codec)
+                reviewer.rewind.earlier(row, &*codec, wall_clock())
             })?;
             Ok(reviewer)
         })

@@ -10,6 +10,7 @@ use driftless_core::yaml::{Secret, Section};
 use driftless_engine::brake::Threshold;
 use driftless_lifecycle::{Direction, Site};
 use driftless_teleport::filter::rules::Rules;
+use driftless_teleport::resource;
 
 use crate::config::backup::{self, Backup};
 use crate::config::rules;
@@ -53,6 +54,8 @@ pub struct Pipeline<D = Arc<dyn Settings>> {
     pub journal: Journal,
     /// When the brake holds changes; `None` turns it off. By default it is on for a cluster's state.
     pub brake: Option<Threshold>,
+    /// What the brake counts besides its usual kinds: names of Teleport's kinds, or prefixes of keys.
+    pub brake_kinds: Vec<String>,
     /// How often `run` compares all of the replica with its source. `None` also stops watching its authorities.
     pub verify_every: Option<Duration>,
     /// Bytes of WAL that a PostgreSQL source may keep for the pipeline.
@@ -144,12 +147,14 @@ pub(super) fn read(
         .try_for_each(|dst| check_sides(&*src, &**dst))
         .map_err(|mistake| mistake.at(section))?;
     let usual = Pipeline::with_defaults(&name, src, dst);
+    let (brake, brake_kinds) = brake(section, usual.brake)?;
     let mut pipeline = Pipeline {
         backup,
         reader: section.text("reader")?.unwrap_or(name),
         lanes: lanes(section)?,
         journal: journal(section, usual.journal)?,
-        brake: brake(section, usual.brake)?,
+        brake,
+        brake_kinds,
         rules: rules::read(section, &*usual.src)?,
         parallel: read_parallel(section, usual.parallel)?,
         force: section.boolean("force")?.unwrap_or(usual.force),
@@ -307,6 +312,7 @@ impl<D: Destination> Pipeline<D> {
             snapshot: self.snapshot,
             journal: self.journal,
             brake: self.brake,
+            brake_kinds: self.brake_kinds,
             verify_every: self.verify_every,
             max_retained: self.max_retained,
             manage: self.manage,
@@ -342,6 +348,7 @@ impl<D: Destination> Pipeline<D> {
         Self {
             name: name.to_owned(),
             brake: is_standby.then(Threshold::default),
+            brake_kinds: Vec::new(),
             verify_every,
             lag_budget: Duration::from_secs(if dst.settings().is_some() { 5 } else { 60 }),
             src,
@@ -401,6 +408,9 @@ impl<D: Destination> Pipeline<D> {
             ),
             _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
+            }
+            _ if self.src.layout() == Layout::Raw && !self.brake_kinds.is_empty() => {
+                wrong("brake", "takes `kinds` only in Teleport's layout")
             }
             _ if self.brake.is_some() && fills_topic => {
                 wrong("brake", "belongs to the pipeline that applies the topic")
@@ -561,9 +571,12 @@ fn interval(
         .filter(|every| !every.is_zero()))
 }
 
-fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Threshold>> {
+fn brake(
+    section: &Section<'_>,
+    usual: Option<Threshold>,
+) -> Result<(Option<Threshold>, Vec<String>)> {
     let Some(keys) = section.section("brake")? else {
-        return Ok(usual);
+        return Ok((usual, Vec::new()));
     };
     let Threshold { percent, min_items } = Threshold::default();
     let threshold = Threshold {
@@ -575,7 +588,15 @@ fn brake(section: &Section<'_>, usual: Option<Threshold>) -> Result<Option<Thres
             .map_or(min_items, i64::unsigned_abs),
     };
     let is_enabled = keys.boolean("enabled")?.unwrap_or(usual.is_some());
-    keys.finish().map(|()| is_enabled.then_some(threshold))
+
+    let kinds = keys.texts("kinds")?.unwrap_or_default();
+    let is_known =
+        |name: &String| name.starts_with('/') || resource::kinds().any(|kind| kind == name);
+    if !kinds.iter().all(is_known) {
+        return Err(keys.wrong("kinds", "names an unknown kind; write it as `tctl` does, such as `lock`, or as a prefix of keys, such as `/locks/`"));
+    }
+    keys.finish()
+        .map(|()| (is_enabled.then_some(threshold), kinds))
 }
 
 fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use driftless_engine::reason::Reason;
+use driftless_engine::reason::{LostItems, Reason};
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -46,8 +46,27 @@ impl Serialize for Reasons {
 
 impl fmt::Display for Reasons {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.iter().map(sentence).collect::<Vec<_>>().join("; "))
+        // The safest remedy comes first.
+        let mut all = Vec::from_iter(self.iter());
+        all.sort_by_key(|reason| !matches!(reason, Reason::Undoable(..)));
+        f.write_str(&all.into_iter().map(sentence).collect::<Vec<_>>().join("; "))
     }
+}
+
+fn lost_items(
+    LostItems {
+        class,
+        lost,
+        of,
+        names,
+    }: &LostItems,
+) -> String {
+    let more = if *lost > names.len() { ", …" } else { "" };
+    format!(
+        "{lost} of {of} {} ({}{more})",
+        class.replace('_', " "),
+        names.join(", ")
+    )
 }
 
 fn sentence(reason: &Reason) -> String {
@@ -63,6 +82,14 @@ fn sentence(reason: &Reason) -> String {
         Reason::Held(hold) => hold.to_string(),
         Reason::Tampered(alarm) => {
             format!("{alarm}; find out who changed the log, then run `driftless resume`")
+        }
+        Reason::Undoable(before, losses) => {
+            let all: Vec<_> = losses.iter().map(lost_items).collect();
+            format!(
+                "the cluster has lost {}; to bring them back, run `driftless show --changed --at {before} --with-secrets | \
+                 tctl create -f`, and then `driftless resume`",
+                all.join(", and ")
+            )
         }
         Reason::HeldDamage(damages) => {
             let all: Vec<_> = damages.iter().map(ToString::to_string).collect();

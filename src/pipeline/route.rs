@@ -665,6 +665,6 @@ mod tests {
             other.layout,
             "cluster sqlite sqlite, profile test-cluster, \"/a/\" renamed to \"/b/\""
         );
-        assert_eq!(other.extent, "classes 1");
+        assert_eq!(other.extent, "classes 2");
     }
 }

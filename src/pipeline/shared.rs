@@ -9,7 +9,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::convert::Largest;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
@@ -30,7 +29,7 @@ use jiff::Timestamp;
 use crate::config::unreadable::UnreadableSource;
 use crate::config::{Config, Destination, Pipeline};
 use crate::pipeline::route::Followed;
-use crate::registry::{codec, converter};
+use crate::registry::{codec, damage_policy};
 use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Returns the folder of a pipeline's journal.
@@ -116,12 +115,11 @@ pub(crate) fn memory_share(config: &Config) -> usize {
 
 /// Returns what reads the items of `src`, if that is a cluster's state.
 pub(crate) fn items(src: &dyn Settings) -> Result<Option<Items>> {
-    let own = src.registration();
     Ok(match src.layout() {
         Layout::Raw => None,
         Layout::Cluster => Some(Items {
             codec: codec(src)?,
-            converter: converter(own, own, Layout::Cluster, &Largest::default())?,
+            policy: damage_policy(src, &[])?,
             is_presence: classes::is_presence,
         }),
     })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::damage::RawPolicy;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Owner;
 use driftless_engine::admit::Permissions;
@@ -11,6 +12,7 @@ use driftless_engine::lane::host::ThreadHost;
 use driftless_engine::pipeline::{Keep, Pipeline, Settings};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, StatusHandle};
+use driftless_teleport::damage::ClusterPolicy;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Snapshot};
@@ -84,6 +86,10 @@ pub(crate) fn pipeline(
         sink_store: Arc::clone(&route.sink.followed),
         append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
+        damage_policy: match route.codecs.clone() {
+            Some(codecs) => Arc::new(ClusterPolicy::new(codecs, configured.brake_kinds.clone())),
+            None => Arc::new(RawPolicy(Arc::clone(&route.converter))),
+        },
         guard: Some(Arc::new(route.guard())),
         demotion: route
             .enrollment()

@@ -12,9 +12,11 @@ mod tests;
 use std::sync::Arc;
 
 use driftless_core::convert::{Codec, Converter, Events, Largest};
+use driftless_core::damage::{DamagePolicy, RawPolicy};
 use driftless_core::endpoint::{Registration, Settings};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Layout;
+use driftless_teleport::damage::ClusterPolicy;
 use driftless_teleport::items::Items;
 
 /// The backends of this build, in the order in which messages name them.
@@ -103,6 +105,29 @@ pub(crate) fn converter(
         Error::config(format!("cannot copy from {source} to {sink}: {what}"))
     })?;
     Ok(raw(largest))
+}
+
+/// Returns the policy for the rows of `source` alone, as a journal has them. It also counts `more_kinds`.
+///
+/// # Errors
+/// Those of [`converter`].
+pub(crate) fn damage_policy(
+    source: &dyn Settings,
+    more_kinds: &[String],
+) -> Result<Arc<dyn DamagePolicy>> {
+    let backend = source.registration();
+    Ok(match source.layout() {
+        Layout::Cluster => Arc::new(ClusterPolicy::new(
+            [codec(source)?, codec(source)?],
+            more_kinds.to_vec(),
+        )),
+        Layout::Raw => Arc::new(RawPolicy(converter(
+            backend,
+            backend,
+            Layout::Raw,
+            &Largest::default(),
+        )?)),
+    })
 }
 
 /// Returns the functions that read and change Teleport's items as `side` stores them.

@@ -124,13 +124,7 @@ fn main() -> ExitCode {
         .iter()
         .for_each(|(oracle, trials)| report(*oracle, trials));
 
-    let has_failed = |trial: &&Trial| {
-        trial
-            .report
-            .violations
-            .keys()
-            .any(|oracle| !oracle.is_known_fault())
-    };
+    let has_failed = |trial: &&Trial| !trial.report.violations.is_empty();
     let failed = trials.iter().filter(has_failed).count();
     println!("\n{failed} of {} sequences failed", trials.len());
     ExitCode::from(u8::from(failed > 0))
@@ -217,18 +211,12 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
 /// Prints what an oracle has found, and the shortest way to it.
 fn report(oracle: Oracle, trials: &[&Trial]) {
     let name = format!("{oracle:?}");
-    let heading = if oracle.is_known_fault() {
-        "Known fault"
-    } else {
-        "VIOLATION"
-    };
     println!(
-        "\n{heading}: {name} ({}), in {} of the sequences",
+        "\nVIOLATION: {name} ({}), in {} of the sequences",
         oracle.promise(),
         trials.len()
     );
-    let shown = if oracle.is_known_fault() { 3 } else { 20 };
-    for trial in trials.iter().take(shown) {
+    for trial in trials.iter().take(20) {
         let Violation { step, detail } = &trial.report.violations[&oracle];
         println!("  {}, step {step}: {detail}", trial.name);
     }
@@ -240,7 +228,7 @@ fn report(oracle: Oracle, trials: &[&Trial]) {
     let mut sequence = failing_part(earliest, oracle).unwrap();
     let is_chosen = match &OPTIONS.shrink_only {
         Some(names) => names.split(',').any(|chosen| chosen == name),
-        None => !oracle.is_known_fault(),
+        None => true,
     };
     if is_chosen {
         sequence = shrink(sequence, oracle);

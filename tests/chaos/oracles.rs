@@ -68,11 +68,6 @@ impl Oracle {
             Self::GateShut | Self::DeadEnd | Self::Panic => "P17",
         }
     }
-
-    /// Whether driftless is known to break this. It is then reported apart, and does not fail the run.
-    pub fn is_known_fault(self) -> bool {
-        self == Self::GarbageReplicated
-    }
 }
 
 #[derive(Clone)]
@@ -237,7 +232,15 @@ impl World {
             world.judge_sites()?;
             is_held = world.is_in_state("held");
             let mut exits = world.machines.iter().flat_map(|machine| &machine.last_exit);
-            Ok(is_held || exits.any(|exit| exit.code == Some(2)))
+            // A new pod refuses a source that is not the cluster. Beside other pipelines, its process lives on.
+            let is_refused = world.statuses().iter().any(|status| {
+                let state = &status["pipelines"][0];
+                state["state"] == "stopped"
+                    && state["reason"]
+                        .to_string()
+                        .contains("driftless promote --source-lost")
+            });
+            Ok(is_held || is_refused || exits.any(|exit| exit.code == Some(2)))
         })?;
         if !is_noticed {
             return self.abort(

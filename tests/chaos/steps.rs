@@ -3,6 +3,8 @@
 //! A step names a site by its role, and is skipped where it makes no sense. So every list of steps can run, which
 //! shrinking needs.
 
+use driftless_testkit::random::SplitMix;
+
 use std::fmt;
 
 use crate::backend::BackendKind;
@@ -290,21 +292,5 @@ impl fmt::Display for Sequence {
         let logs = if self.has_logs { ",logs" } else { "" };
         write!(f, "{src},{dst}{logs}")?;
         self.steps.iter().try_for_each(|step| write!(f, " {step}"))
-    }
-}
-
-/// SplitMix64: <https://prng.di.unimi.it/splitmix64.c>.
-struct SplitMix(u64);
-
-impl SplitMix {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
-    }
-
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
     }
 }

@@ -73,8 +73,14 @@ fn refused(site: &Site, options: &[&str], why: &str) -> String {
     finished.stderr
 }
 
-/// Pastes the command that `show` prints for a deleted item into a shell.
+/// Asks for a deleted item. If that may be a secret, pastes the command that `show` prints into a shell.
 fn last_version(site: &Site, name: &str) -> Value {
+    if name.starts_with("role/") {
+        let shown = site.run("show", &[name]);
+        crate::promote::assert_says(&shown, 0, &["was deleted at 20"]);
+        return serde_json::from_str(&shown.stdout).unwrap();
+    }
+
     let said = refused(site, &[name], "it was deleted at 20");
     let command = format!("\"$0\" {}", said.split_once("run: driftless ").unwrap().1);
     let output = Command::new("sh")
@@ -472,4 +478,94 @@ fn a_raw_key_of_etcd_is_shown_without_a_snapshot() {
     let key = all[0]["name"].as_str().unwrap();
     assert!(all.len() == 2 && key.ends_with("/flag"), "{all:?}");
     assert_eq!(last_version(&site, key)["value"], etcd::base64(b"on"));
+}
+
+#[test]
+fn one_pipe_has_all_that_was_deleted_or_changed() {
+    let resource =
+        |kind: &str, name: &str| json!({"kind": kind, "metadata": {"name": name}, "spec": {}});
+    let bot = |generation: &str, role: &str| {
+        let labels =
+            json!({"teleport.internal/bot": "ci", "teleport.internal/bot-generation": generation});
+        json!({"kind": "user", "metadata": {"labels": labels}, "spec": {"roles": [role]}})
+    };
+    let deleted = [
+        item("/access_list/ops", resource("access_list", "ops")),
+        item("/access_list_member/ops/o'neil", "{}"),
+        item("/access_requests/old/params", "{}"),
+        item("/future/planted-name", "planted-value"),
+        item("/locks/eve", resource("lock", "eve")),
+        item("/scoped/scoped_role/s/qa", resource("scoped_role", "qa")),
+        item("/user_login_state/alice", "{}"),
+        item("/web/users/alice/params", resource("user", "alice")),
+        item(
+            "/web/users/alice/mfa/1",
+            json!({"totp": {"key": "planted-key"}}),
+        ),
+        item("/web/users/alice/pwd", "hash"),
+    ];
+    let others = [
+        stored("dev", "old"),
+        stored("bot-ci", "ci"),
+        item("/web/users/bob/params", "{}"),
+        item("/web/users/bot-ci/params", bot("1", "bot-ci")),
+        item("/web/users/bot-cd/params", bot("1", "bot-cd")),
+        item("/tokens/planted-token", "{}"),
+    ];
+    let (site, source) = sqlite("history-changed", &[&deleted[..], &others].concat());
+    let _running = start(&site, 1);
+    let before = proven_now(&site);
+
+    deleted.iter().for_each(|one| source.delete(&one.key));
+    source.put(&stored("dev", "root"));
+    source.put(&stored("backdoor", "root"));
+    source.put(&item("/web/users/bot-ci/params", bot("2", "backdoor")));
+    source.put(&item("/web/users/bot-cd/params", bot("2", "bot-cd")));
+    proven_now(&site);
+
+    let changed = ["--changed", "--at", &before];
+    let mut expected = [
+        role("dev", "old"),
+        resource("scoped_role", "qa"),
+        resource("user", "alice"),
+        bot("2", "bot-ci"),
+        resource("access_list", "ops"),
+        resource("lock", "eve"),
+    ];
+    let shown = site.run("show", &changed);
+    assert_eq!(objects(shown.stdout.as_bytes()), expected);
+    let member = r"tctl acl users add ops 'o'\''neil'";
+    let said = [
+        member,
+        "tctl users reset alice",
+        "Left out: /future/",
+        "role/backdoor was created",
+    ];
+    crate::promote::assert_says(&shown, 0, &said);
+    assert_eq!(shown.stderr.matches("Left out").count(), 3);
+    assert!(!shown.stderr.contains("planted"));
+
+    expected[2]["spec"]["local_auth"] =
+        json!({"password_hash": "aGFzaA==", "mfa": [{"totp": {"key": "planted-key"}}]});
+    assert_eq!(
+        show(&site, &[&changed[..], &["--with-secrets"]].concat()),
+        expected
+    );
+    assert_eq!(
+        show(&site, &["user/alice", "--with-secrets"]),
+        expected[2..3]
+    );
+    assert_eq!(
+        show(&site, &["bot/ci", "--at", &before]),
+        [role("bot-ci", "ci"), bot("1", "bot-ci")]
+    );
+    assert!(
+        site.run("show", &["access_list/ops"])
+            .stderr
+            .contains(member)
+    );
+
+    source.delete("/tokens/planted-token");
+    proven_now(&site);
+    refused(&site, &changed, "add --with-secrets");
 }

@@ -56,8 +56,6 @@ def follow(run, *checks):
         if number == len(commands):
             for check in checks:
                 check()
-        if "TIME" in command:
-            command = command.replace("TIME", re.search(r"--at\s+(\S+)", output)[1])
         print("$", command, flush=True)
         deadline = time.monotonic() + (PATIENCE if OBSERVES.search(command) else 0)
         while True:

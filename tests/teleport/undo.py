@@ -1,13 +1,27 @@
 """What was deleted by mistake comes back into a running cluster, with the commands of docs/how-to/history.md."""
 
+import base64
+import hmac
 import json
+import re
+import sqlite3
+import time
+import urllib.error
+import urllib.request
 
 import cluster
 from cluster import Machine, lock, role, user
-from sandbox import Sandbox, driftless, figure, shell, until
+from sandbox import CLUSTER, Sandbox, driftless, figure, shell, until
 
 TOKEN = {"kind": "token", "version": "v2", "metadata": {"name": "planted-join", "expires": "2096-01-01T00:00:00Z"},
          "spec": {"roles": ["Node"]}}
+
+
+def one_time_code(secret, ahead=0):
+    """RFC 6238. Teleport takes no code twice, but takes that of the next period."""
+    digest = hmac.digest(base64.b32decode(secret), (int(time.time()) // 30 + ahead).to_bytes(8, "big"), "sha1")
+    at = digest[-1] & 15
+    return f"{(int.from_bytes(digest[at:at + 4], 'big') & 0x7fffffff) % 10**6:06}"
 
 
 class Undo(Sandbox):
@@ -20,8 +34,10 @@ class Undo(Sandbox):
         return got.succeeds() and [{field: value for field, value in of["spec"].items() if "created_" not in field}
                                    for of in json.loads(got.output())]
 
-    def test_a_deleted_resource_comes_back_with_two_commands(self):
-        self.home = Machine(self, "home", cluster.configure(self, ""))
+    def protect(self):
+        config = cluster.configure(self, "")
+        config.write_text(config.read_text().replace("second_factor: webauthn", 'second_factor: "on"'))
+        self.home = Machine(self, "home", config)
         self.home.start()
         self.home.wait()
         self.home.create(role("dev", logins=["dev"]), user("alice", "access"), lock("mallory"), TOKEN)
@@ -29,7 +45,10 @@ class Undo(Sandbox):
                   "-o", "clone.yaml")
         run = self.driftless("run")
         until("the journal has a snapshot", lambda: "has a new snapshot" in run.err.read_text(), run)
+        return run
 
+    def test_a_deleted_resource_comes_back_with_one_pipe(self):
+        run = self.protect()
         for name in ("role/dev", "user/alice", "lock/mallory", "token/planted-join"):
             before = until(f"{name} exists", lambda: self.spec(name))
             self.home.tctl("rm", name)
@@ -38,12 +57,62 @@ class Undo(Sandbox):
             until("the cache knows that", lambda: name not in [f"user/{one}" for one in self.home.names("users")])
             until("the history has that", lambda: "deleted" in self.driftless("history", name).output(), run)
 
-            asked = self.driftless("show", name)
-            self.assertFalse(asked.succeeds(), asked)
-            words = asked.err.read_text().split("run: driftless ")[1].strip()
-            self.home.shell(f"{shell(driftless())} {words} | tctl create -f").output()
+            self.home.shell(shell(driftless(), "show", name, "--with-secrets", "-c", "clone.yaml") + " | tctl create -f").output()
             self.assertEqual(until(f"{name} is back", lambda: self.spec(name)), before)
 
         self.home.shell(shell(driftless(), "show", "role", "-c", "clone.yaml") + " | tctl create -f").output()
         self.assertNotIn("planted", self.driftless("history", "--since", "1h", "--diff", "/").output())
-        figure("undo: a deleted role, user, lock and token each come back with 2 commands")
+        figure("undo: a deleted role, user, lock and token each come back with 1 pipe")
+
+    def web(self, method, path, **fields):
+        token = "ab" * 32
+        headers = {"Content-Type": "application/json", "Cookie": f"__Host-grv_csrf={token}", "X-CSRF-Token": token}
+        request = urllib.request.Request(f"https://{CLUSTER}/webapi/{path}", json.dumps(fields).encode(), headers,
+                                         method=method)
+        try:
+            with self.home.web.open(request) as answer:
+                return answer.status
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+
+    def sign_up(self, name, password, roles):
+        """Accepts an invitation as a browser would. Returns the secret of its QR code."""
+        token = re.search(r"invite/(\w+)", self.home.tctl("users", "add", name, f"--roles={roles}"))[1]
+        self.assertEqual(self.web("GET", f"users/password/token/{token}"), 200)
+        with sqlite3.connect(self.folder / "data/backend/sqlite.db", timeout=60) as backend:
+            [value] = backend.execute("select value from kv where key = ?", [f"/usertoken/{token}/secrets"]).fetchone()
+        secret = re.search(rb'"opt_key":"(\w+)"', value)[1]
+        answer = self.web("PUT", "users/password/token", token=token, second_factor_token=one_time_code(secret),
+                          password=base64.b64encode(password.encode()).decode())
+        self.assertEqual(answer, 200)
+        return secret
+
+    def test_one_pipe_brings_back_a_user_with_mfa_a_bot_and_14_roles(self):
+        run = self.protect()
+        roles = [f"team-{n}" for n in range(14)]
+        self.home.create(*(role(name, logins=[name]) for name in roles))
+        until("the cache has the roles", lambda: set(roles) <= set(self.home.names("roles")))
+        secret = self.sign_up("carol", "planted-password", "team-3")
+        self.home.tctl("bots", "add", "ci", "--roles=team-4")
+        before = [self.spec("roles"), self.home.tctl("bots", "ls").count("bot-ci")]
+
+        def log_in(code):
+            return self.web("POST", "sessions/web", user="carol", second_factor_token=code, **{"pass": "planted-password"})
+
+        self.home.tctl("users", "rm", "carol")
+        self.home.tctl("bots", "rm", "ci")
+        for name in roles:
+            self.home.tctl("rm", f"role/{name}")
+        self.assertEqual(log_in(one_time_code(secret, 1)), 403)
+
+        said = r"lost 14 of \d+ roles.*?`driftless (show .*?) \| tctl create -f`"
+        advice = until("the hold offers the undo", lambda: re.search(said, self.driftless("status").output(), re.S), run)
+        self.home.shell(f"{shell(driftless())} {advice[1]} -c clone.yaml | tctl create -f").output()
+        until("all is back", lambda: [self.spec("roles"), self.home.tctl("bots", "ls").count("bot-ci")] == before)
+        self.assertEqual(log_in(one_time_code(secret, 9)), 403)
+        self.assertEqual(log_in(one_time_code(secret, 1)), 200)
+
+        self.driftless("resume").output()
+        until("the replica has all of it", lambda: self.driftless("verify").succeeds(), run)
+        figure("undo: a user with MFA, a bot and 14 roles come back with 1 pipe, and the old login works")

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::error::Result;
-use crate::model::{Changes, Event, Item, Micros, Op, Row, Table};
+use crate::model::{Changes, Event, Item, Micros, Row, Table};
 
 /// An expiry that is later than every real expiry: the year 2191, in microseconds since 1970. The value still fits into
 /// 64 bits when a backend converts it to nanoseconds.
@@ -103,55 +103,6 @@ pub trait Converter: Send + Sync {
     /// depend on nothing else, because a commit that is sent again must be the same (invariant 2).
     fn rekey(&self, _changes: &Changes) -> Option<Changes> {
         None
-    }
-
-    /// Returns the class in which the brake counts the deletion of `row`; `None` if that never trips it. Reads no body.
-    fn class<'r>(&self, row: Row<'r>) -> Option<&'r str> {
-        (!row.table.is_pseudo()).then_some(&row.table.name)
-    }
-
-    /// Returns whether a put or a patch leaves a readable row without an expiry; `None` if the patch does not say.
-    fn is_permanent(&self, row: Row<'_>, from_sink: bool) -> Option<bool> {
-        Some(row.op == Op::Patch || matches!(self.expires(row, from_sink), Ok(false)))
-    }
-
-    /// Returns whether a put or a patch of the source leaves a value that its application cannot read.
-    fn is_garbled(&self, _row: Row<'_>) -> bool {
-        false
-    }
-
-    /// Returns the value of `row`, if it has one and the cluster may depend on that one item.
-    fn vital_value(&self, _row: Row<'_>, _from_sink: bool) -> Option<Vec<u8>> {
-        None
-    }
-
-    /// Says what a cluster loses if the [`Converter::vital_value`] of `key` changes from `old` to `new`, or is deleted.
-    /// The text follows "the source". `None` if the cluster survives.
-    fn loss(&self, _key: &[u8], _old: &[u8], _new: Option<&[u8]>) -> Option<String> {
-        None
-    }
-
-    /// Returns the key under which a store records the identity of its cluster, or `None` if the layout has no such
-    /// key.
-    fn identity_key(&self) -> Option<&'static [u8]> {
-        None
-    }
-
-    /// Returns the keys of the items without which the cluster is damaged. `row` is the sink's row under
-    /// [`Converter::identity_key`]. The keys are no secrets.
-    fn vital_keys(&self, _row: Row<'_>) -> Result<Vec<String>> {
-        Ok(Vec::new())
-    }
-
-    /// Returns whether a row under one of [`Converter::vital_keys`] holds what the cluster needs.
-    fn is_intact(&self, _row: Row<'_>, _from_sink: bool) -> Result<bool> {
-        Ok(true)
-    }
-
-    /// Returns the identity of the cluster from a row under [`Converter::identity_key`], or `None` if the row does not
-    /// contain it.
-    fn identity(&self, _row: Row<'_>, _from_sink: bool) -> Result<Option<String>> {
-        Ok(None)
     }
 }
 

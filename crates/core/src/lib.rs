@@ -18,6 +18,7 @@ mod clock;
 pub mod conditional;
 pub mod control;
 pub mod convert;
+pub mod damage;
 pub mod endpoint;
 pub mod entry;
 pub mod error;

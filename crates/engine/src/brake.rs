@@ -6,11 +6,11 @@
 //!
 //! A class is compared with its largest size within [`WINDOW`]. So items that come and go never add up.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use driftless_core::convert::Converter;
+use driftless_core::damage::{DamagePolicy, ItemWeight, VitalItems};
 use driftless_core::model::{
     Backlog, Batch, Census, Checkpoint, Damage, Hold, Micros, Op, PartitionId, Position, Row,
     commit_time,
@@ -29,9 +29,9 @@ const HASHER: FixedState = FixedState::with_seed(0x62_7261_6b65);
 /// How many items without expiry a class may lose within [`WINDOW`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Threshold {
-    /// The brake trips above this share, in percent. At 100, only vital items trip it.
+    /// The brake trips above this share, in percent. At 100, only vital items and the last of an essential class trip it.
     pub percent: u8,
-    /// It never trips for fewer items.
+    /// A share trips it only with at least this many items.
     pub min_items: u64,
 }
 
@@ -41,6 +41,97 @@ impl Default for Threshold {
             percent: 20,
             min_items: 10,
         }
+    }
+}
+
+/// What trips a brake.
+#[derive(Clone)]
+pub struct BrakeRules {
+    /// What each item is worth.
+    pub policy: Arc<dyn DamagePolicy>,
+    /// How many may go.
+    pub threshold: Threshold,
+}
+
+impl BrakeRules {
+    /// Returns the damage, if `class` must not lose `deleted` `of` its items. `has_items` says whether a class has any
+    /// afterwards.
+    pub fn judge(
+        &self,
+        class: &str,
+        deleted: u64,
+        of: u64,
+        has_items: impl Fn(&str) -> bool,
+    ) -> Option<Damage> {
+        let Threshold { percent, min_items } = self.threshold;
+        let is_too_many = deleted >= min_items && deleted * 100 > of * u64::from(percent);
+
+        let is_emptied =
+            |group: &&[&str]| group.contains(&class) && !group.iter().any(|class| has_items(class));
+        let is_last =
+            deleted > 0 && deleted == of && self.policy.essential_classes().iter().any(is_emptied);
+
+        ((is_too_many || is_last) && self.policy.counts(class)).then(|| Damage::Deletions {
+            class: class.to_owned(),
+            deleted,
+            of,
+        })
+    }
+}
+
+/// The items of one [`ItemWeight`], by their classes.
+#[derive(Clone, Default)]
+struct ClassCensuses(BTreeMap<String, ClassCensus>);
+
+impl ClassCensuses {
+    /// See [`ClassCensus::insert`].
+    fn insert(&mut self, class: &str, hash: u64) -> bool {
+        match self.0.get_mut(class) {
+            Some(known) => known.insert(hash),
+            None => self.0.entry(class.to_owned()).or_default().insert(hash),
+        }
+    }
+
+    /// Removes an item that is not lost. Returns whether it was there.
+    fn withdraw(&mut self, class: &str, hash: u64) -> bool {
+        self.0.get_mut(class).is_some_and(|class| {
+            let was_there = class.keys.remove(&hash);
+            if was_there {
+                class.excuse(class.keys.len() + 1);
+            }
+            was_there
+        })
+    }
+
+    /// Removes the item of `row` from its `class`, or all that `row` clears. Calls `shrunk` for each class that has
+    /// lost any, with the number of keys that it had.
+    fn remove(
+        &mut self,
+        row: Row<'_>,
+        class: Option<&str>,
+        mut shrunk: impl FnMut(&str, &mut ClassCensus, usize),
+    ) {
+        if row.op == Op::Clear {
+            let table = &row.table.name;
+            for (name, class) in &mut self.0 {
+                if (table.is_empty() || table == name) && !class.keys.is_empty() {
+                    let size = class.keys.drain().count();
+                    shrunk(name, class, size);
+                }
+            }
+        } else if let Some(name) = class
+            && let Some(class) = self.0.get_mut(name)
+            && class.keys.remove(&HASHER.hash_one(row.key))
+        {
+            let size = class.keys.len() + 1;
+            shrunk(name, class, size);
+        }
+    }
+
+    fn size(&self, class: &str) -> u64 {
+        self.0
+            .get(class)
+            .map_or(0, |class| class.items(class.keys.len()))
     }
 }
 
@@ -156,10 +247,14 @@ impl LongTransactions {
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
 pub struct Brake {
-    converter: Arc<dyn Converter>,
-    threshold: Threshold,
-    classes: BTreeMap<String, ClassCensus>,
-    vital: BTreeMap<Vec<u8>, Vec<u8>>,
+    rules: BrakeRules,
+    counted: ClassCensuses,
+    uncounted: ClassCensuses,
+    vital: VitalItems,
+    /// The vital items among the rows that were [struck](Self::strike).
+    struck_vital: VitalItems,
+    /// The classes of the counted ones.
+    struck_classes: BTreeSet<String>,
     /// Overwrites of items without expiry. The others are overwritten all the time.
     overwrites: RecentTimes,
     /// Overwrites that have left a resource unreadable.
@@ -177,15 +272,16 @@ pub struct Brake {
 
 impl Brake {
     /// Creates the brake of an empty replica. It is not armed.
-    pub fn new(converter: Arc<dyn Converter>, threshold: Threshold) -> Self {
-        let (classes, vital, overwrites, garbled) = Default::default();
+    pub fn new(rules: BrakeRules) -> Self {
         Self {
-            converter,
-            threshold,
-            classes,
-            vital,
-            overwrites,
-            garbled,
+            rules,
+            counted: ClassCensuses::default(),
+            uncounted: ClassCensuses::default(),
+            vital: VitalItems::new(),
+            struck_vital: VitalItems::new(),
+            struck_classes: BTreeSet::new(),
+            overwrites: RecentTimes::default(),
+            garbled: RecentTimes::default(),
             open_since: BTreeMap::new(),
             long_transactions: LongTransactions::default(),
             is_armed: false,
@@ -226,9 +322,11 @@ impl Brake {
                 continue;
             };
             // A wipe that goes key by key has already passed through other classes.
-            let declines = self.classes.values().filter_map(|class| class.decline(at));
+            let classes = self.counted.0.values().chain(self.uncounted.0.values());
+            let declines = classes.filter_map(|class| class.decline(at));
             // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
-            let is_overwrite = matches!((damage, row.op), (Damage::Source(_), Op::Put | Op::Patch));
+            let is_overwrite = matches!(row.op, Op::Put | Op::Patch)
+                && (matches!(damage, Damage::Source(_)) || self.rules.policy.is_garbled(row));
             let overwrites = self
                 .overwrites
                 .first(at)
@@ -277,7 +375,8 @@ impl Brake {
         Census {
             at,
             classes: self
-                .classes
+                .counted
+                .0
                 .iter()
                 .map(|(name, class)| (name.clone(), size(class)))
                 .collect(),
@@ -285,58 +384,57 @@ impl Brake {
         }
     }
 
-    /// Returns a brake with the same threshold, for an empty replica.
+    /// Returns a brake with the same rules, for an empty replica.
     #[must_use]
     pub fn without_census(&self) -> Self {
-        Self::new(Arc::clone(&self.converter), self.threshold)
+        Self::new(self.rules.clone())
     }
 
     /// Strikes a row of the source from a copy of the census. After the last row, the copy has what a resync removes.
     pub fn strike(&mut self, row: Row<'_>) {
-        if self.converter.is_permanent(row, false) != Some(true) {
+        let policy = &self.rules.policy;
+        let weight = policy.weight(row, false);
+        if matches!(weight, None | Some(ItemWeight::Void)) {
             return;
         }
-        if let Some(class) = self
-            .converter
-            .class(row)
-            .and_then(|name| self.classes.get_mut(name))
-        {
-            class.keys.remove(&HASHER.hash_one(row.key));
+
+        if let Some(class) = policy.class(row) {
+            self.counted.withdraw(class, HASHER.hash_one(row.key));
+            if weight == Some(ItemWeight::Counted) && !self.struck_classes.contains(class) {
+                self.struck_classes.insert(class.to_owned());
+            }
         }
-        if let Some(old) = self.vital.get(row.key)
-            && self
-                .converter
-                .loss(
-                    row.key,
-                    old,
-                    self.converter.vital_value(row, false).as_deref(),
-                )
-                .is_none()
+        if let Some(value) = policy.vital_value(row, false)
+            && (self.vital.contains_key(row.key)
+                || policy.loss(row.key, &value, &VitalItems::new()).is_some())
         {
-            self.vital.remove(row.key);
+            self.struck_vital.insert(row.key.to_vec(), value);
         }
     }
 
     /// Judges a resync by what it would remove; see [`Brake::strike`]. Returns each damage that goes too far beyond
     /// what was accepted.
     pub fn judge_resync(&self, removed: &Self) -> Vec<Damage> {
-        let vital = removed
+        let rules = &self.rules;
+        let has_items = |class: &str| removed.struck_classes.contains(class);
+
+        let vital = self
             .vital
             .iter()
-            .filter_map(|(key, old)| self.converter.loss(key, old, None));
-        let classes = self.classes.iter().zip(removed.classes.values());
-        let deletions = classes.filter_map(|((name, all), removed)| {
-            self.threshold.judge(
-                name,
-                all.items(removed.keys.len()),
-                all.items(all.keys.len()),
+            .filter_map(|(key, old)| rules.policy.loss(key, old, &removed.struck_vital));
+        let deletions = self.counted.0.keys().filter_map(|class| {
+            rules.judge(
+                class,
+                removed.counted.size(class),
+                self.counted.size(class),
+                has_items,
             )
         });
         let mut damages: Vec<_> = vital.map(Damage::Source).chain(deletions).collect();
         if let Some(hold) = &self.accepted {
             damages.retain(|damage| match hold.uncovered_removal(damage) {
                 Some(Damage::Deletions { class, deleted, of }) => {
-                    self.threshold.judge(&class, deleted, of).is_some()
+                    rules.judge(&class, deleted, of, has_items).is_some()
                 }
                 rest => rest.is_some(),
             });
@@ -353,19 +451,70 @@ impl Brake {
         at: Option<Micros>,
         covers: Option<&dyn Fn(&Damage) -> bool>,
     ) -> (bool, Vec<Damage>) {
-        let stays = match row.op {
-            Op::Put | Op::Patch => self.converter.is_permanent(row, from_sink),
-            Op::Delete | Op::Clear => Some(false),
+        let weight = match row.op {
+            Op::Put | Op::Patch => self.rules.policy.weight(row, from_sink),
+            Op::Delete | Op::Clear => Some(ItemWeight::Void),
         };
-        let mut damages = self.apply_vital(row, from_sink, stays != Some(false));
+        let is_void = weight == Some(ItemWeight::Void);
+
+        let mut damages = self.apply_vital(row, from_sink, !is_void);
         if let Some(covers) = covers {
             damages.retain(|damage| !covers(damage));
         }
-        let (mut deletes, threshold) = (false, self.threshold);
-        let mut count = |name: &str, class: &mut ClassCensus, size: usize| {
-            if class.keys.len() == size {
-                return;
+        let deletes = is_void && self.apply_deletion(row, at, covers, &mut damages);
+
+        let class = weight
+            .filter(|_| !is_void)
+            .and_then(|_| self.rules.policy.class(row));
+        let overwrites = match class {
+            Some(class) => {
+                let (own, other) = match weight {
+                    Some(ItemWeight::Counted) => (&mut self.counted, &mut self.uncounted),
+                    _ => (&mut self.uncounted, &mut self.counted),
+                };
+                let hash = HASHER.hash_one(row.key);
+                own.insert(class, hash) | other.withdraw(class, hash)
             }
+            // The census does not know the keys that have no class.
+            None => !is_void,
+        };
+        if let Some(at) = at.filter(|_| matches!(row.op, Op::Put | Op::Patch)) {
+            // Commit times may be rounded down to a second.
+            let is_repeated = Some(at + SECOND) <= self.complete;
+            if overwrites && !is_repeated {
+                self.overwrites.note(at);
+            }
+            if (overwrites || is_void) && self.rules.policy.is_garbled(row) {
+                self.garbled.note(at);
+            }
+        }
+        (deletes, damages)
+    }
+
+    /// The part of [`Self::apply`] for a row that leaves no item. Adds to `damages`.
+    fn apply_deletion(
+        &mut self,
+        row: Row<'_>,
+        at: Option<Micros>,
+        covers: Option<&dyn Fn(&Damage) -> bool>,
+        damages: &mut Vec<Damage>,
+    ) -> bool {
+        let class = self.rules.policy.class(row);
+        let mut deletes = false;
+
+        // No acceptance names these. While one is applied, they belong to it.
+        self.uncounted.remove(row, class, |_, class, size| {
+            match at.filter(|_| covers.is_none()) {
+                Some(at) => {
+                    class.shrunk(size, at);
+                    deletes = true;
+                }
+                None => class.excuse(size),
+            }
+        });
+
+        let mut losses = Vec::new();
+        self.counted.remove(row, class, |name, class, size| {
             let is_accepted = covers.is_some_and(|covers| {
                 covers(&Damage::Deletions {
                     class: name.to_owned(),
@@ -376,78 +525,44 @@ impl Brake {
             let Some(at) = at.filter(|_| !is_accepted) else {
                 return class.excuse(size);
             };
-            deletes = true;
             class.shrunk(size, at);
-            let lost = class.decline(at).map_or(0, |(_, lost)| lost);
-            damages.extend(threshold.judge(name, lost, lost + class.items(class.keys.len())));
-        };
-        // The census does not know the keys that have no class.
-        let mut overwrites = stays != Some(false);
-        if row.op == Op::Clear {
-            let table = &row.table.name;
-            for (name, class) in self
-                .classes
-                .iter_mut()
-                .filter(|(name, _)| table.is_empty() || table == *name)
-            {
-                let size = class.keys.drain().count();
-                count(name, class, size);
-            }
-        } else if let Some((name, stays)) = self.converter.class(row).zip(stays) {
-            let hash = HASHER.hash_one(row.key);
-            match self.classes.get_mut(name) {
-                Some(class) if stays => overwrites = class.insert(hash),
-                None if stays => {
-                    overwrites = self
-                        .classes
-                        .entry(name.to_owned())
-                        .or_default()
-                        .insert(hash)
-                }
-                Some(class) => {
-                    let size = class.keys.len();
-                    class.keys.remove(&hash);
-                    count(name, class, size);
-                }
-                None => {}
-            }
+            deletes = true;
+            losses.extend(class.decline(at).map(|(_, lost)| (name.to_owned(), lost)));
+        });
+
+        let has_items = |class: &str| self.counted.size(class) > 0;
+        for (class, lost) in losses {
+            damages.extend(self.rules.judge(
+                &class,
+                lost,
+                lost + self.counted.size(&class),
+                has_items,
+            ));
         }
-        if let Some(at) = at.filter(|_| matches!(row.op, Op::Put | Op::Patch)) {
-            // Commit times may be rounded down to a second.
-            let is_repeated = Some(at + SECOND) <= self.complete;
-            if overwrites && !is_repeated {
-                self.overwrites.note(at);
-            }
-            if (overwrites || stays == Some(false)) && self.converter.is_garbled(row) {
-                self.garbled.note(at);
-            }
-        }
-        (deletes, damages)
+        deletes
     }
 
-    /// Updates the vital items. Returns what the cluster has lost.
+    /// Updates the vital items. Returns what is lost.
     fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Vec<Damage> {
-        let converter = &self.converter;
+        let policy = &self.rules.policy;
+        let nothing = VitalItems::new();
         if row.op == Op::Clear {
             return std::mem::take(&mut self.vital)
                 .iter()
-                .filter_map(|(key, old)| converter.loss(key, old, None))
+                .filter_map(|(key, old)| policy.loss(key, old, &nothing))
                 .map(Damage::Source)
                 .collect();
         }
-        let new = stays
-            .then(|| converter.vital_value(row, from_sink))
-            .flatten();
+
+        let new = stays.then(|| policy.vital_value(row, from_sink)).flatten();
         if stays && new.is_none() {
             return Vec::new();
         }
-        let loss = self
-            .vital
-            .remove(row.key)
-            .and_then(|old| converter.loss(row.key, &old, new.as_deref()));
-        let is_vital = |value: &Vec<u8>| converter.loss(row.key, value, None).is_some();
-        self.vital
-            .extend(new.filter(is_vital).map(|value| (row.key.to_vec(), value)));
+        let old = match new.filter(|value| policy.loss(row.key, value, &nothing).is_some()) {
+            Some(value) => self.vital.insert(row.key.to_vec(), value),
+            None => self.vital.remove(row.key),
+        };
+        let loss = old.and_then(|old| policy.loss(row.key, &old, &self.vital));
         Vec::from_iter(loss.map(Damage::Source))
     }
 }
@@ -461,16 +576,4 @@ fn reach(batch: &Batch) -> Checkpoint {
         last.clone()
     };
     Checkpoint::from_iter([(batch.partition.clone(), bound)])
-}
-
-impl Threshold {
-    /// Returns the damage, if `class` must not lose `deleted` `of` its items.
-    pub fn judge(self, class: &str, deleted: u64, of: u64) -> Option<Damage> {
-        let trips = deleted >= self.min_items && deleted * 100 > of * u64::from(self.percent);
-        trips.then(|| Damage::Deletions {
-            class: class.to_owned(),
-            deleted,
-            of,
-        })
-    }
 }

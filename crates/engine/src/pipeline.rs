@@ -5,6 +5,7 @@ use std::sync::Arc;
 use driftless_core::append_only::AppendOnly;
 use driftless_core::control::ControlStore;
 use driftless_core::convert::Converter;
+use driftless_core::damage::DamagePolicy;
 use driftless_core::endpoint::Inspect;
 use driftless_core::error::Result;
 use driftless_core::guard::Guard;
@@ -94,6 +95,8 @@ pub struct Pipeline {
     pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
     pub converter: Arc<dyn Converter>,
+    /// Says what the rows are worth, for the brake and the checks of the source.
+    pub damage_policy: Arc<dyn DamagePolicy>,
     /// Stops the pipeline before it writes over a running cluster. `None` if no cluster can run on the destination, or
     /// if the user allows such writes.
     pub guard: Option<Arc<dyn Guard>>,

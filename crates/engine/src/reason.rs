@@ -2,6 +2,7 @@
 
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::model::{Damage, Hold};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// One fact that explains the state of a pipeline.
@@ -24,6 +25,8 @@ pub enum Reason {
     Held(Box<Hold>),
     /// The replica has refused to change or remove audit events.
     Tampered(TamperAlarm),
+    /// The application lives, and could get back what it has lost since this time.
+    Undoable(Timestamp, Vec<LostItems>),
     /// The held changes would do this damage to the replica.
     HeldDamage(Vec<Damage>),
     /// More damage may wait than is named, because of this error.
@@ -92,4 +95,17 @@ pub enum Reason {
     SourceFailed(String),
     /// The destination was promoted at this time.
     Promoted(jiff::Timestamp),
+}
+
+/// The counted items that one class has lost. The numbers are exact.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostItems {
+    /// Their class.
+    pub class: String,
+    /// How many are lost.
+    pub lost: usize,
+    /// How many there were.
+    pub of: usize,
+    /// The names of the first ones, without secrets.
+    pub names: Vec<String>,
 }

@@ -240,6 +240,15 @@ pub(crate) fn resumed(pipeline: &str) {
     tracing::warn!(pipeline, "the held changes were accepted; applying them");
 }
 
+/// Reports that the source went back in time, as `sign` shows, and that the pipeline goes on.
+pub(crate) fn harmless_rollback(pipeline: &str, sign: &str) {
+    tracing::warn!(
+        pipeline,
+        sign,
+        "the source went back in time, and has lost nothing that lasts"
+    );
+}
+
 /// Reports that the source was pinned for a new generation, which is a first copy or a resync.
 pub fn began(pipeline: &str, generation: u64, resync: bool, snapshot_position: &Checkpoint) {
     tracing::info!(pipeline, generation, resync, %snapshot_position, "recorded the source's position");

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::admit::Fact;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
+use crate::diff::rollback_loss::RollbackLoss;
 use crate::phase::copy_once::{self, Copied};
 use crate::phase::follow::Ended;
 use crate::phase::gap::Gap;
@@ -364,6 +365,20 @@ async fn check_resync(
 ) -> Result<Option<Hold>> {
     let fact = preflight::untrusted_source(claimed.pipeline).await?;
     let mut hold = hold::on_harm(claimed, lanes, fact, !is_requested)?;
+    let pipeline = claimed.pipeline;
+    if let Some(Damage::RolledBack(sign)) = hold.as_mut().map(|hold| &mut hold.damage)
+        && let Some(policy) = pipeline.damage_policy.rollback_policy()
+    {
+        match Box::pin(RollbackLoss::find(pipeline, policy)).await {
+            Ok(Some(loss)) => *sign = format!("{sign}, and it differs from the replica in {loss}"),
+            Ok(None) => {
+                report::harmless_rollback(pipeline.settings.id.as_str(), sign);
+                hold = None;
+            }
+            Err(error) => *sign = format!("{sign}, and what it has lost is unknown ({error})"),
+        }
+    }
+
     // A rollback is held even if its cost cannot be read. That is then judged after the acceptance.
     if let Some(hold) = &mut hold
         && matches!(hold.damage, Damage::RolledBack(_))

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Codec, Converter};
+use driftless_core::convert::Codec;
+use driftless_core::damage::DamagePolicy;
 use driftless_core::model::{Op, Row};
 
 /// Reads the items of a cluster.
@@ -11,7 +12,7 @@ pub struct Items {
     /// Reads the source's bodies.
     pub codec: Arc<dyn Codec>,
     /// Finds the cluster's identity.
-    pub converter: Arc<dyn Converter>,
+    pub policy: Arc<dyn DamagePolicy>,
     /// Says under which keys nodes and servers announce themselves.
     pub is_presence: fn(&[u8]) -> bool,
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The types of authorities in Teleport 14 to 19.
-pub(crate) const TYPES: [&str; 13] = [
+pub(crate) const TYPES: [&str; 14] = [
     "host",
     "user",
     "db",
@@ -27,6 +27,7 @@ pub(crate) const TYPES: [&str; 13] = [
     "awsra",
     "bound_keypair",
     "windows",
+    "app_client",
 ];
 
 /// A certificate authority.
@@ -73,6 +74,28 @@ pub(crate) enum KeyLocation {
     /// With the id of the only auth server that uses the key.
     Pkcs11(String),
     Unknown,
+}
+
+impl KeyLocation {
+    /// Reads the field of a private key, in base64. `is_raw` says that its type is that of a key in the backend.
+    pub(crate) fn of(key: &str, is_raw: bool) -> Self {
+        let key = BASE64_STANDARD.decode(key).unwrap_or_default();
+        match std::str::from_utf8(&key)
+            .unwrap_or_default()
+            .split_once(':')
+        {
+            Some(("awskms", arn)) => Self::AwsKms(arn.to_owned()),
+            Some(("gcpkms", name)) => Self::GcpKms(name.to_owned()),
+            Some(("pkcs11", id)) => {
+                let id: Value = serde_json::from_str(id).unwrap_or_default();
+                id["host_id"]
+                    .as_str()
+                    .map_or(Self::Unknown, |host| Self::Pkcs11(host.to_owned()))
+            }
+            _ if is_raw => Self::Backend,
+            _ => Self::Unknown,
+        }
+    }
 }
 
 impl Authority {
@@ -135,28 +158,12 @@ pub(crate) fn keys(resource: &Value) -> Vec<KeyLocation> {
             .as_str()
             .or(pair["private_key"].as_str())
             .filter(|key| !key.is_empty())?;
-        let key = BASE64_STANDARD.decode(key).unwrap_or_default();
+
         // Type 0 means that the field holds the key itself. Teleport omits a type that is 0.
         let is_raw = ["key_type", "private_key_type"]
             .iter()
             .all(|name| pair[name].as_u64().unwrap_or(0) == 0);
-        Some(
-            match std::str::from_utf8(&key)
-                .unwrap_or_default()
-                .split_once(':')
-            {
-                Some(("awskms", arn)) => KeyLocation::AwsKms(arn.to_owned()),
-                Some(("gcpkms", name)) => KeyLocation::GcpKms(name.to_owned()),
-                Some(("pkcs11", id)) => {
-                    let id: Value = serde_json::from_str(id).unwrap_or_default();
-                    id["host_id"].as_str().map_or(KeyLocation::Unknown, |host| {
-                        KeyLocation::Pkcs11(host.to_owned())
-                    })
-                }
-                _ if is_raw => KeyLocation::Backend,
-                _ => KeyLocation::Unknown,
-            },
-        )
+        Some(KeyLocation::of(key, is_raw))
     };
     let pairs = ["tls", "ssh", "jwt"]
         .into_iter()

@@ -21,9 +21,6 @@ use driftless_core::convert::{Codec, Converter, LeftOut, Verdict, same_item};
 use driftless_core::error::Result;
 use driftless_core::model::{Micros, Row};
 
-use crate::filter::classes::{self, Class};
-use crate::{authority, vital};
-
 /// LIMIT: if source and sink have the same backend, driftless assumes that the sink accepts a body of up to this many
 /// bytes, and skips the size check.
 const SMALL_BODY: usize = 64 << 10;
@@ -50,10 +47,6 @@ impl Items {
             sink,
             same_backend,
         }
-    }
-
-    fn side(&self, is_sink: bool) -> &dyn Codec {
-        if is_sink { &*self.sink } else { &*self.source }
     }
 }
 
@@ -120,63 +113,5 @@ impl Converter for Items {
             return Ok(None);
         }
         self.sink.left_out(row.key, &self.source.item(row)?)
-    }
-
-    fn class<'r>(&self, row: Row<'r>) -> Option<&'r str> {
-        match classes::of(row.key).map(|known| known.class) {
-            // A trusted cluster that is removed takes a dozen with it.
-            Some(Class::Authorities) => None,
-            class => Some(class.map_or("other", Class::name)),
-        }
-    }
-
-    fn is_permanent(&self, row: Row<'_>, from_sink: bool) -> Option<bool> {
-        self.side(from_sink)
-            .expires(row)
-            .map_or(Some(false), |expires| expires.map(|expires| !expires))
-    }
-
-    fn is_garbled(&self, row: Row<'_>) -> bool {
-        crate::resource::is_garbled(row, &*self.source)
-    }
-
-    fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
-        vital::is_watched(row.key)
-            .then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
-    }
-
-    fn loss(&self, key: &[u8], old: &[u8], new: Option<&[u8]>) -> Option<String> {
-        vital::loss(
-            key,
-            &vital::resource(old),
-            &vital::resource(new.unwrap_or_default()),
-        )
-    }
-
-    fn identity_key(&self) -> Option<&'static [u8]> {
-        (!self.source.is_sliced()).then_some(vital::NAME)
-    }
-
-    fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
-        let resource = vital::resource(&self.sink.item(row)?.value);
-        let Some(cluster) = resource["spec"]["cluster_name"].as_str() else {
-            return Ok(Vec::new());
-        };
-        Ok(authority::TYPES
-            .iter()
-            .map(|kind| format!("/authorities/{kind}/{cluster}"))
-            .collect())
-    }
-
-    fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
-        Ok(!authority::keys(&vital::resource(&self.side(from_sink).item(row)?.value)).is_empty())
-    }
-
-    fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
-        let resource = vital::resource(&self.side(from_sink).item(row)?.value);
-        Ok(resource["spec"]["cluster_id"]
-            .as_str()
-            .filter(|id| !id.is_empty())
-            .map(str::to_owned))
     }
 }

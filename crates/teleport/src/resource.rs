@@ -7,9 +7,11 @@ use std::collections::BTreeSet;
 use driftless_core::convert::Bodies;
 use driftless_core::convert::columns::text;
 use driftless_core::model::{Row, key_digest, shown};
+use serde_json::Value;
 
 use crate::catalog::{KINDS, Secret, resource_at};
 use crate::filter::classes;
+use crate::vital::resource;
 
 /// Returns the kinds that have names.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
@@ -18,6 +20,12 @@ pub fn kinds() -> impl Iterator<Item = &'static str> {
         .filter_map(|kind| kind.name)
         .collect::<BTreeSet<_>>()
         .into_iter()
+}
+
+/// Returns the names of the resources in which Teleport stores a bot, if `name` is one, such as `bot/ci`.
+pub fn parts_of_bot(name: &str) -> Option<[String; 2]> {
+    let bot = name.strip_prefix("bot/").or(name.strip_prefix("bots/"))?;
+    Some(["role", "user"].map(|kind| format!("{kind}/bot-{bot}")))
 }
 
 /// Returns whether the resources of the kind `name` announce nodes or servers.
@@ -59,4 +67,66 @@ pub(crate) fn is_garbled(row: Row<'_>, bodies: &dyn Bodies) -> bool {
 /// Returns whether the value under `key` is known to hold no credential.
 pub fn is_public(key: &[u8]) -> bool {
     resource_at(key).is_some_and(|found| found.kind.secret == Secret::Nothing)
+}
+
+/// The fields that Teleport changes by itself while a resource or a second factor is in use, each with the JSON pointer
+/// of its object.
+pub(crate) const BOOKKEEPING: [(&str, &str); 7] = [
+    ("", "status"),
+    ("", "lastUsed"),
+    ("/metadata", "id"),
+    ("/metadata", "revision"),
+    ("/metadata/labels", "teleport.internal/bot-generation"),
+    ("/spec", "status"),
+    ("/webauthn", "signatureCounter"),
+];
+
+/// Whether two values differ only in their [`BOOKKEEPING`].
+pub(crate) fn is_equivalent(one: &[u8], other: &[u8]) -> bool {
+    let authored = |value| {
+        let mut resource = Some(resource(value)).filter(Value::is_object)?;
+        for (pointer, field) in BOOKKEEPING {
+            if let Some(Value::Object(fields)) = resource.pointer_mut(pointer) {
+                fields.remove(field);
+            }
+        }
+        Some(resource)
+    };
+    one == other || authored(one).is_some_and(|one| Some(one) == authored(other))
+}
+
+/// Who creates and removes a resource.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Author {
+    /// Also through Terraform or the Kubernetes operator. Preset roles belong here, because people edit them.
+    Person,
+    /// It is the user or the role that Teleport keeps for a bot.
+    Bot,
+    /// A login through a connector, or the sync with Okta, Entra ID and the like.
+    Directory,
+    /// The discovery of a cloud's or a Kubernetes cluster's resources.
+    Discovery,
+    System,
+}
+
+impl Author {
+    /// Reads the labels of Teleport's `api/types/constants.go`. Returns `None` for anything but a JSON object.
+    pub(crate) fn of(resource: &Value) -> Option<Self> {
+        resource.as_object()?;
+        let labels = &resource["metadata"]["labels"];
+        let spec = &resource["spec"];
+
+        Some(match labels["teleport.dev/origin"].as_str() {
+            _ if labels.get("teleport.internal/bot").is_some() => Self::Bot,
+            Some("okta" | "entra-id" | "scim" | "aws-identity-center") => Self::Directory,
+            Some("cloud" | "discovery-kubernetes" | "integration_awsrolesanywhere") => {
+                Self::Discovery
+            }
+            _ if labels["teleport.internal/resource-type"] == "system" => Self::System,
+            _ if spec["created_by"]["connector"].is_object() || spec["type"] == "scim" => {
+                Self::Directory
+            }
+            _ => Self::Person,
+        })
+    }
 }

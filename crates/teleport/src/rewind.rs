@@ -1,6 +1,6 @@
 //! The review of going back, for `promote --at` and `restore`: what that means for a cluster's security. Pure.
 //!
-//! Users and tokens that were removed since come back. Locks, revocations and the keys of recordings must not be lost.
+//! What granted access, and was removed since, comes back. Locks, revocations and the keys of recordings must stay.
 //! A bot's certificate has a counter that the cluster knows, and Teleport locks a bot whose counter differs. If the
 //! keys of an authority have changed, only the operator knows whether that was a rotation or an intruder.
 
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::authority::{Authority, trusted_keys};
-use crate::catalog::{Access, resource_at};
+use crate::catalog::{Access, part_of_user, resource_at, user_key};
 use crate::freeze::WritingRole;
 use crate::resource::name;
-use crate::vital::{self, NAME, authority_type, resource};
+use crate::vital::{self, NAME, authority_type, private_keys, resource};
 
 /// Which version of some items a cluster gets when it goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct RewindChoices {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Consequences {
-    /// The users and tokens that were removed later, and exist again. A token's name may be its secret, and is hidden.
+    /// What grants access, was removed later, and exists again. A token's name may be its secret, and is hidden.
     pub revived: Vec<String>,
     /// The locks and revocations that were made or changed later, and are kept.
     pub kept_locks: Vec<String>,
@@ -71,7 +71,7 @@ pub struct Review {
 /// Compares an earlier state with what came after it. Pass all rows of that state first.
 #[derive(Default)]
 pub struct Rewind {
-    /// The earlier users and tokens, each with whether the last later row says that it exists.
+    /// The earlier items that grant access, each with whether the last later row says that it exists.
     credentials: BTreeMap<Vec<u8>, bool>,
     /// The earlier values of the items whose changes matter.
     values: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -93,14 +93,15 @@ impl Rewind {
     pub fn concerns(key: &[u8]) -> bool {
         vital::is_watched(key)
             || bot(key).is_some()
+            || factor_owner(key).is_some()
             || resource_at(key).is_some_and(|found| {
                 found.kind.access.is_some()
-                    || matches!(found.kind_name, "role" | "backend_info" | "auth_server")
+                    || matches!(found.kind_name, "backend_info" | "auth_server")
             })
     }
 
     /// Notes a row of the earlier state.
-    pub fn earlier(&mut self, row: Row<'_>, codec: &dyn Codec) {
+    pub fn earlier(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
         if !Self::concerns(row.key) {
             return;
         }
@@ -110,7 +111,7 @@ impl Rewind {
         match resource_at(row.key).map(|found| (found.kind_name, found.name)) {
             Some(("role", _)) => {
                 let role = WritingRole::of(&resource(&value)).filter(|role| role.may_unlock);
-                return self.admin_roles.extend(role.map(|role| role.name));
+                self.admin_roles.extend(role.map(|role| role.name));
             }
             Some(("user", Some(user))) if bot(row.key).is_none() && !user.starts_with('@') => {
                 let roles =
@@ -120,11 +121,11 @@ impl Rewind {
             _ => {}
         }
 
-        let grants = access(row.key) == Some(Access::Grants);
-        if grants {
+        let grants = access(row.key) == Some(Access::Grants) || factor_owner(row.key).is_some();
+        if grants && !matches!(codec.expired(row, now), Ok(true)) {
             self.credentials.insert(row.key.to_vec(), false);
         }
-        if !grants || bot(row.key).is_some() {
+        if !grants || bot(row.key).is_some() || bound_bot(row.key, &value).is_some() {
             self.values.insert(row.key.to_vec(), value.into_owned());
         }
     }
@@ -164,9 +165,12 @@ impl Rewind {
         if earlier == Some(&item.value) {
             return;
         }
+        // The earlier state does not know an instance that has joined since.
+        let renewed = bot(row.key).filter(|_| earlier.is_some() || access(row.key).is_none());
+        let recovered = earlier.and_then(|_| bound_bot(row.key, &item.value));
         self.bots.extend(
-            bot(row.key)
-                .filter(|_| earlier.is_some())
+            renewed
+                .or(recovered.as_deref())
                 .map(|name| format!("bot/{name}")),
         );
 
@@ -255,11 +259,12 @@ impl Rewind {
             }
         }
 
-        let removed = self
-            .credentials
-            .iter()
-            .rev()
-            .filter(|(_, exists)| !**exists);
+        let removed = self.credentials.iter().rev().filter(|(key, exists)| {
+            // A user stands for its second factors.
+            let owner =
+                factor_owner(key).and_then(|user| self.credentials.get(user_key(user).as_bytes()));
+            !**exists && owner != Some(&false)
+        });
         found.revived = removed.map(|(key, _)| name(key, false)).collect();
         found.bots = Vec::from_iter(self.bots);
         found.later_version = self.later_version.filter(|later| {
@@ -328,18 +333,6 @@ impl Rewind {
     }
 }
 
-fn private_keys(resource: &Value) -> BTreeSet<String> {
-    let own = ["private_key", "privateKey"]
-        .into_iter()
-        .filter_map(|field| resource[field].as_str().map(str::to_owned));
-    let fields = resource
-        .as_object()
-        .into_iter()
-        .flat_map(|all| all.values());
-    let inner = fields.chain(resource.as_array().into_iter().flatten());
-    own.chain(inner.flat_map(private_keys)).collect()
-}
-
 /// Returns the version of Teleport that an item names.
 fn version(key: &[u8], value: &[u8]) -> Option<String> {
     let fields: &[&str] = match resource_at(key)?.kind_name {
@@ -359,9 +352,25 @@ fn access(key: &[u8]) -> Option<Access> {
 
 /// Returns the bot whose counter is stored under `key`: in its instance, or up to Teleport 16 in its user.
 fn bot(key: &[u8]) -> Option<&str> {
-    let key = std::str::from_utf8(key).ok()?;
-    let of_instance = || key.strip_prefix("/bot_instance/")?.split('/').next();
-    of_instance().or_else(|| key.strip_prefix("/web/users/bot-")?.strip_suffix("/params"))
+    let found = resource_at(key)?;
+    match found.kind_name {
+        "bot_instance" => found.parent_name()?.rsplit('/').next(),
+        "user" => found.name?.strip_prefix("bot-"),
+        _ => None,
+    }
+}
+
+/// Returns the bot of a token that is bound to its key pair. Such a token has a counter of its own.
+fn bound_bot(key: &[u8], value: &[u8]) -> Option<String> {
+    let token = (resource_at(key)?.kind_name == "token").then(|| resource(value))?;
+    token["status"].get("bound_keypair")?;
+    token["spec"]["bot_name"].as_str().map(str::to_owned)
+}
+
+/// Returns the user whose second factor is stored under `key`.
+fn factor_owner(key: &[u8]) -> Option<&str> {
+    let (user, part) = part_of_user(key)?;
+    part.starts_with("mfa/").then_some(user)
 }
 
 #[cfg(test)]

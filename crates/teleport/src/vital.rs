@@ -1,14 +1,15 @@
-//! The items on which a cluster depends: its name, and its own host and user authorities. Pure.
+//! The items on which a cluster depends: its name, its own authorities, and the keys of its recordings. Pure.
 //!
 //! An authority is the cluster's own if it has private keys. Those of trusted clusters have none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::convert::Bodies;
 use driftless_core::model::{Op, Row};
 use serde_json::Value;
 
 use crate::authority::{self, Authority};
+use crate::catalog::resource_at;
 
 /// The key of the cluster's name and identity, which Teleport writes at its first start.
 pub(crate) const NAME: &[u8] = b"/cluster_configuration/name";
@@ -28,6 +29,11 @@ pub(crate) fn authority_type(key: &[u8]) -> Option<&str> {
 /// Whether `key` is that of the cluster's name, or of any authority.
 pub(crate) fn is_watched(key: &[u8]) -> bool {
     key == NAME || authority_type(key).is_some()
+}
+
+/// Whether the catalog calls the item under `key` vital.
+pub(crate) fn is_vital(key: &[u8]) -> bool {
+    resource_at(key).is_some_and(|found| found.kind.is_vital)
 }
 
 /// Decodes a resource. Anything that is none becomes null.
@@ -54,31 +60,69 @@ pub(crate) fn loss(key: &[u8], old: &Value, new: &Value) -> Option<String> {
             .any(changes)
             .then(|| what.to_owned());
     }
-    let kind = authority_type(key)
-        .filter(|kind| NEEDED.contains(kind) && !authority::keys(old).is_empty())?;
+    let kind = authority_type(key).filter(|_| !authority::keys(old).is_empty())?;
     let (earlier, later) = (Authority::new(kind, "", old), Authority::new(kind, "", new));
     let is_rotation = later.has_rotated_since(&earlier);
-    let pairs = |resource: &Value, usage| {
-        resource["spec"]["active_keys"][usage]
-            .as_array()
-            .cloned()
-            .unwrap_or_default()
-    };
     let is_same = |one: &Value, other: &Value| {
         ["cert", "key", "public_key", "private_key"]
             .iter()
             .all(|field| one[field] == other[field])
     };
-    let keeps_a_key = |usage| {
-        let (old, new) = (pairs(old, usage), pairs(new, usage));
-        old.is_empty()
-            || old
-                .iter()
-                .any(|one| new.iter().any(|other| is_same(one, other)))
+    let keeps_all = |set, usage| {
+        let [old, new] = [old, new].map(|one: &Value| {
+            one["spec"][set][usage]
+                .as_array()
+                .cloned()
+                .unwrap_or_default()
+        });
+        old.iter()
+            .filter(|pair| pair["key"].is_string() || pair["private_key"].is_string())
+            .all(|one| new.iter().any(|other| is_same(one, other)))
     };
-    let survives =
-        !later.locations.is_empty() && (is_rotation || ["tls", "ssh"].into_iter().all(keeps_a_key));
+    let is_whole = ["active_keys", "additional_trusted_keys"]
+        .into_iter()
+        .all(|set| {
+            ["tls", "ssh", "jwt"]
+                .into_iter()
+                .all(|usage| keeps_all(set, usage))
+        });
+
+    let survives = !later.locations.is_empty() && (is_rotation || is_whole);
     (!survives).then(|| format!("has lost the keys of its {kind} authority"))
+}
+
+/// Like [`loss`], for the keys of recordings that `old` had. A rotation moves them, so `all` has every resource that may
+/// have them now. Teleport's own rollback of a rotation drops the newer key.
+pub(crate) fn loss_of_recordings(
+    old: &Value,
+    new: &Value,
+    all: impl Iterator<Item = Value>,
+) -> Option<String> {
+    let had = private_keys(old);
+    let mut pairs = old["spec"]["activeKeyPairs"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let was_rotating = pairs.any(|pair| pair["state"] == "KEY_PAIR_STATE_ROTATING");
+    if was_rotating && !had.is_disjoint(&private_keys(new)) {
+        return None;
+    }
+
+    let left = all.flat_map(|resource| private_keys(&resource)).collect();
+    (!had.is_subset(&left)).then(|| "has lost a key of its recordings".to_owned())
+}
+
+/// Returns the private keys in a resource for the encryption of recordings.
+pub(crate) fn private_keys(resource: &Value) -> BTreeSet<String> {
+    let own = ["private_key", "privateKey"]
+        .into_iter()
+        .filter_map(|field| resource[field].as_str().map(str::to_owned));
+    let fields = resource
+        .as_object()
+        .into_iter()
+        .flat_map(|all| all.values());
+    let inner = fields.chain(resource.as_array().into_iter().flatten());
+    own.chain(inner.flat_map(private_keys)).collect()
 }
 
 /// A cluster's name and its authorities at one moment, with their private keys.

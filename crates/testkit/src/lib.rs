@@ -34,6 +34,7 @@ pub mod pg_tls;
 pub mod pgbouncer;
 pub mod port;
 pub mod program;
+pub mod random;
 #[cfg(feature = "aws")]
 pub mod s3;
 pub mod scale;

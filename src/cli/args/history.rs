@@ -36,8 +36,8 @@ pub(crate) struct History {
 /// Options of `show`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Prints a resource whole or not at all. If it was deleted, says when, and exits with 2.\n\n\
-Example: driftless show role/dev --at 1h | tctl create -f")]
+Prints a resource whole or not at all. Without --at, a deleted one is printed in its last version.\n\n\
+Example: driftless show --changed --at 10m --with-secrets | tctl create -f")]
 pub(crate) struct Show {
     /// Which history.
     #[command(flatten)]
@@ -46,7 +46,11 @@ pub(crate) struct Show {
     #[command(flatten)]
     pub timeline: TimelineArg,
     /// A resource (role/dev), kind (role), key (/roles/dev/params), table, or row (public.accounts/42)
-    pub what: String,
+    #[arg(required_unless_present = "changed")]
+    pub what: Option<String>,
+    /// Print all resources that were deleted or changed since --at, in the order in which `tctl create -f` needs them
+    #[arg(long, requires = "at", conflicts_with = "what")]
+    pub changed: bool,
     /// An age (1h), a date, a date and time, or a position; by default the end of the history
     #[arg(long, value_name = "TIME|POSITION")]
     pub at: Option<String>,

@@ -40,7 +40,7 @@ What happened?
   The region is gone       driftless promote --wait
   The backend was wiped    driftless promote --at 10m
   Both regions are gone    driftless restore --from URI --identity FILE --to URI
-  A role was deleted       driftless show role/dev --at 1h | tctl create -f
+  A role was deleted       driftless show role/dev | tctl create -f
 
 Exit codes: 0 done, 1 failed, 2 refused, 3 another process has taken over,
 4 the sides differ, or the journal or backup is damaged.";

@@ -62,7 +62,10 @@ impl Items {
         if text.starts_with('/') {
             return Ok(of_key(text.to_owned()));
         }
-        if matches!(self, Self::Raw(_)) || text.contains('#') {
+        if matches!(self, Self::Raw(_))
+            || text.contains('#')
+            || resource::parts_of_bot(text).is_some()
+        {
             return Ok(Selector::Name(text.to_owned()));
         }
         let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
@@ -93,6 +96,9 @@ impl Items {
         // What `history` prints instead of a secret name selects that item, too.
         if text.contains('#') && self.name(row, false)? == *text {
             return Ok(true);
+        }
+        if let (Some(parts), Self::Cluster(_)) = (resource::parts_of_bot(text), self) {
+            return Ok(parts.contains(&self.name(row, true)?));
         }
         Ok(match (selector, self) {
             (Selector::Name(_), _) => is_within(&self.name(row, true)?, text),

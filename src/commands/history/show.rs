@@ -2,6 +2,9 @@
 //!
 //! A value is returned whole or not at all: `tctl create -f` would store a redacted one over the real one.
 
+use std::collections::BTreeMap;
+
+use driftless_core::convert::Codec;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, Row, commit_time};
@@ -10,7 +13,7 @@ use driftless_journal::QuietStretch;
 use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
 use driftless_journal::time_range;
 use driftless_journal::{Note, Reader, Snapshot};
-use driftless_teleport::filter::classes::Class;
+use driftless_teleport::undo::{self, ClusterItems, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 
 use super::items::{Items, Selector};
@@ -19,12 +22,15 @@ use super::{Record, read};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::seek;
+use crate::registry;
 
 /// What a journal knows of the selected items at one moment.
 #[derive(Default)]
 pub(crate) struct Shown {
     /// The name and the value of each that existed.
     pub items: Vec<(String, Vec<u8>)>,
+    /// Their parts that these values lack, such as the members of an access list.
+    pub remedies: Vec<(String, UndoRemedy)>,
     /// If none existed, the last one that was deleted.
     pub deleted: Option<Deletion>,
     /// Whether more may have existed, because no snapshot reaches that moment.
@@ -76,7 +82,7 @@ pub(crate) fn show(
         is_partial: !versions.is_complete,
         ..Shown::default()
     };
-    let mut has_user = false;
+    let mut parents = ClusterItems::new();
     for (key, version) in versions
         .selected()
         .filter(|(_, version)| matches!(version, Version::Present(_)))
@@ -96,7 +102,11 @@ pub(crate) fn show(
         if matches!(&items, Items::Cluster(codec) if codec.expired(row, wall_clock())?) {
             tracing::warn!("{name} has expired by now");
         }
-        has_user |= items.class(row) == Some(Class::Users);
+        if let (Items::Cluster(codec), Selector::Name(_)) = (&items, &selector)
+            && undo::may_have_parts(row.key)
+        {
+            parents.insert(key.to_vec(), codec.item(row)?);
+        }
         shown.is_single |= match &selector {
             Selector::Name(wanted) => *wanted == name || *wanted == items.name(row, true)?,
             Selector::Key(_) => true,
@@ -107,10 +117,10 @@ pub(crate) fn show(
             .push((items.name(row, with_secrets)?, items.value(row)?));
     }
     drop(versions);
-    if has_user {
-        tracing::warn!(
-            "a deleted user comes back without password and MFA devices; `tctl users reset` sets new ones"
-        );
+    if let Items::Cluster(codec) = &items
+        && !parents.is_empty()
+    {
+        shown.add_parts(&moment, &items, &**codec, parents, with_secrets)?;
     }
     if shown.items.is_empty() {
         // The deletion, or the last value, may be older than the snapshot.
@@ -125,6 +135,68 @@ pub(crate) fn show(
         };
     }
     Ok(shown)
+}
+
+impl Shown {
+    /// Completes the items that are among `parents`, or names what they lack.
+    fn add_parts(
+        &mut self,
+        moment: &Moment<'_>,
+        items: &Items,
+        codec: &dyn Codec,
+        parents: ClusterItems,
+        with_secrets: bool,
+    ) -> Result<()> {
+        let mut values: BTreeMap<_, _> = self
+            .items
+            .iter_mut()
+            .map(|(name, value)| (name.as_str(), value))
+            .collect();
+        let is_part = |row: Row<'_>| {
+            Ok(undo::parent(row.key).is_some_and(|name| values.contains_key(name.as_str())))
+        };
+        let (versions, _) = moment.follow(moment.base, items, is_part)?;
+        if !versions.is_complete || versions.has_overflowed() {
+            return Err(Error::config(
+                "cannot show the item with its credentials or members: no snapshot reaches that moment, or they are too many; \
+                 its key selects the item alone",
+            ));
+        }
+
+        let mut whole = parents.clone();
+        for row in versions
+            .selected()
+            .filter_map(|(key, version)| version.whole(key))
+        {
+            whole.insert(row.key.to_vec(), codec.item(row)?);
+        }
+
+        let plan = UndoPlan::new(&whole, &parents, wall_clock(), with_secrets);
+        for document in plan.documents {
+            if let Some(value) = values.get_mut(document.name.as_str()) {
+                **value = document.value.to_string().into_bytes();
+            }
+        }
+        self.remedies = plan.remedies;
+        Ok(())
+    }
+}
+
+/// Returns what an undo needs of a cluster's state at `at`, or at the end of the journal.
+///
+/// # Errors
+/// Those of [`each_item`].
+pub(crate) fn undoable_items(
+    log: &Log,
+    source: &dyn Settings,
+    at: Option<&Bound>,
+) -> Result<ClusterItems> {
+    let codec = registry::codec(source)?;
+    let mut all = Vec::new();
+    each_item(log, source, at, undo::concerns, |row| {
+        all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
+    })?;
+    all.into_iter().collect()
 }
 
 /// Passes each item of a cluster whose key `is_wanted` to `visit`, as it was at `at`, or at the end of the journal.

@@ -6,6 +6,7 @@ use driftless_core::control::ControlRecord;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Damage, Hold, Slice, commit_time};
 use driftless_engine::admit::{Fact, Permissions};
+use driftless_engine::brake::BrakeRules;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_lifecycle::Refusal;
 use jiff::Timestamp;
@@ -20,6 +21,7 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pipeline::work;
 use crate::pitr::resolver::{BackupHistory, before_backlog};
+use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
 impl Replica {
@@ -93,11 +95,11 @@ impl Replica {
         };
         let applied = complete_until(observed).await?.0.and_then(commit_time);
         if applied < Some(earlier.at) && !self.options.accept_held {
-            let source = Arc::clone(&earlier.scratch.pipeline.src);
+            let policy =
+                damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
             let found = judge::first_hold(
                 earlier.log.clone(),
-                source,
-                threshold,
+                BrakeRules { policy, threshold },
                 applied,
                 judge::ReplicaConsent::default(),
             )
@@ -169,8 +171,8 @@ impl Replica {
         if let Ok(log) = Log::of(config, pipeline) {
             let accepted = shipped.and_then(|brake| brake.accepted);
             let passed = accepted.max(resumed).max(self.judged_until);
-            let source = Arc::clone(&pipeline.src);
-            match judge::disasters(log, source, threshold, passed, consent).await {
+            let rules = judge::rules_of(&pipeline.to_any(), threshold)?;
+            match judge::disasters(log, rules, passed, consent).await {
                 Ok(disasters) => found.extend(disasters),
                 // A promotion needs no journal.
                 Err(error) => tracing::debug!(%error, "the journal shows no disaster"),

@@ -102,8 +102,8 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
     assert_eq!(listed.stdout.matches("updated  role/dev").count(), 3);
     assert_says(
         &site.run("show", &["user/u0"]),
-        2,
-        &["run: driftless show user/u0 --at"],
+        0,
+        &["user/u0 was deleted at", r#""kind": "user""#],
     );
 }
 

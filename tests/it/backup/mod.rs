@@ -76,6 +76,8 @@ impl Case {
             site.folder().display().to_string(),
         );
         source.set("/roles/dev/params", ROLE);
+        // The loss of the last role would be a disaster.
+        source.set("/roles/access/params", "{}");
         sh(
             &site,
             r"printf 'planted-license\xff' > license.pem; chmod 640 license.pem",
@@ -310,8 +312,8 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
         case.source.assert_in(&case.restored(&["--at", "end"]));
         assert_says(
             &case.read("show", &["user/u3"]),
-            2,
-            &["run: driftless show user/u3 --at"],
+            0,
+            &["user/u3 was deleted at", r#""kind": "user""#],
         );
         site.done("resume", &[]);
         site.wait("the backup has no hold", PATIENCE, || {

@@ -65,6 +65,90 @@ fn going_back_names_revived_users_keeps_locks_and_asks_about_a_rotation() {
 }
 
 #[test]
+fn going_back_names_each_kind_of_access_and_each_bot() {
+    let case = Case::new("all_kinds", "sqlite", None, "");
+    let source = &case.source;
+    let removed = [
+        ("/access_list_member/ops/eve", "access_list_member/ops/eve"),
+        (
+            "/scoped/scoped_role_assignment/s/a/dynamic",
+            "scoped_role_assignment/s/a",
+        ),
+        ("/devices/id/stolen", "device/stolen"),
+        ("/web/connectors/saml/connectors/old", "saml/old"),
+        ("/trustedclusters/sold", "trusted_cluster/sold"),
+        ("/web/users/u1/mfa/lost", "/web/users/u1/mfa/"),
+    ];
+    let renew = |count: u32| {
+        let value = json!({"spec": {"bot_name": "d"}, "status": {"bound_keypair": {"recovery_count": count}}});
+        let joined = format!("/bot_instance/b/{count}");
+        for key in [
+            "/web/users/bot-a/params",
+            &joined,
+            "/scoped/bot_instance/s/c/1",
+            "/tokens/planted",
+        ] {
+            source.set(key, &value.to_string());
+        }
+    };
+    removed.iter().for_each(|(key, _)| source.set(key, "{}"));
+    renew(1);
+    let at = case.back_up();
+
+    removed.iter().for_each(|(key, _)| source.unset(key));
+    renew(2);
+    let kept = [
+        ("/recording_encryption_rotated/f", "rotated_key"),
+        (
+            "/workload_identity_x509_revocation/1",
+            "workload_identity_x509_revocation",
+        ),
+    ];
+    kept.iter()
+        .for_each(|(key, kind)| source.set(key, &json!({"kind": kind}).to_string()));
+    case.back_up();
+
+    let (done, restored) = case.restore(&["--at", &at]);
+    assert_says(&done, 0, &removed.map(|(_, name)| name));
+    assert_says(&done, 0, &["bot/a, bot/b, bot/c, bot/d"]);
+    assert!(kept.iter().all(|(key, _)| restored.keys(key).len() == 1));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn no_snapshot_of_a_small_disaster_is_what_a_restore_takes() {
+    let recordings = "/recording_encryption/recording-encryption";
+    let jwt = "/authorities/jwt/example.com";
+    for (prefix, garbage) in [
+        ("/roles/", None),
+        ("/roles/", Some("{x}")),
+        (recordings, None),
+        (jwt, None),
+    ] {
+        let case = Case::new("small_disaster", "sqlite", None, "");
+        case.source.set(
+            recordings,
+            r#"{"spec":{"activeKeyPairs":[{"keyPair":{"privateKey":"AAAA"}}]}}"#,
+        );
+        case.source.set(
+            jwt,
+            r#"{"spec":{"active_keys":{"jwt":[{"private_key":"AAAA"}]}}}"#,
+        );
+        case.back_up();
+        let good = case.source.dump(now_us());
+
+        for key in case.source.keys(prefix) {
+            match garbage {
+                Some(value) => case.source.set(&key, value),
+                None => case.source.unset(&key),
+            }
+        }
+        case.back_up();
+        assert_same(&good, &case.restored(&[]).dump(now_us()));
+    }
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn locks_on_every_administrator_need_a_choice() {
     let case = Case::new("locked_out", "sqlite", None, "");

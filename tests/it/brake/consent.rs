@@ -18,7 +18,7 @@ const ROLES: &str = "/roles/team-";
 fn cluster(name: &str, source: &str) -> (Case, Running) {
     let site = Site::new(name, "");
     let users = |numbers: Range<usize>| numbers.map(user);
-    let roles = (0..20).map(|n| format!("{ROLES}{n}"));
+    let roles = (0..20).map(|n| format!("{ROLES}{n}/params"));
     let keys = users(100..130).chain(users(200..270)).chain(roles);
     let items: Vec<_> = keys
         .map(|key| item(&key, &json!({})))
@@ -126,7 +126,7 @@ fn later_damage_is_held_in_the_same_class_and_behind_a_gap() {
 #[test]
 fn damage_behind_a_hold_is_named_and_held_again() {
     for (prefix, class, named) in [
-        (ROLES, "roles", "20 of 21 items in roles"),
+        (ROLES, "roles", "20 of 20 items in roles"),
         (USERS, "users", "100 of 100"),
     ] {
         let (case, _running) = held_for_some_users("behind", "sqlite");

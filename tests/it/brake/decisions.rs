@@ -5,8 +5,8 @@ use std::sync::Arc;
 use driftless_core::convert::{Codec, Largest};
 use driftless_core::endpoint::Settings as _;
 use driftless_core::model::{Batch, Damage, Item, Op, Position, Row};
-use driftless_engine::brake::{Brake, Threshold};
-use driftless_teleport::items::Items;
+use driftless_engine::brake::{Brake, BrakeRules, Threshold};
+use driftless_teleport::damage::ClusterPolicy;
 use serde_json::{Value, json};
 
 const HOST: &str = "/authorities/host/root";
@@ -14,12 +14,12 @@ const NAME: &str = "/cluster_configuration/name";
 
 /// One change in a transaction of its own, with its commit time in seconds.
 #[derive(Clone)]
-struct Change {
-    op: Op,
-    key: String,
-    value: Value,
-    expires: bool,
-    second: i64,
+pub(super) struct Change {
+    pub op: Op,
+    pub key: String,
+    pub value: Value,
+    pub expires: bool,
+    pub second: i64,
 }
 
 fn put(key: &str, value: Value) -> Vec<Change> {
@@ -36,7 +36,10 @@ fn each(op: Op, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<
     numbers
         .map(|n| Change {
             op,
-            key: format!("{prefix}{n}"),
+            key: match prefix {
+                "/roles/" => format!("{prefix}{n}/params"),
+                _ => format!("{prefix}{n}"),
+            },
             value: json!({}),
             expires: prefix == "/nodes/",
             second: 1 + n * pause,
@@ -59,14 +62,14 @@ fn authority(keys: &[&str], rotation: &Value) -> Vec<Change> {
     )
 }
 
-fn codec() -> Arc<dyn Codec> {
+pub(super) fn codec() -> Arc<dyn Codec> {
     (driftless::sqlite::Options::new("unused")
         .registration()
         .codec)(&Largest::default())
     .unwrap()
 }
 
-fn batch(changes: &[Change]) -> Batch {
+pub(super) fn batch(changes: &[Change]) -> Batch {
     with_backlog(changes, 1)
 }
 
@@ -131,11 +134,13 @@ fn cluster() -> Vec<Change> {
     .concat()
 }
 
+/// Also counts tokens.
 fn brake(replica: &[Change]) -> Brake {
-    let mut brake = Brake::new(
-        Arc::new(Items::new(codec(), codec(), true)),
-        Threshold::default(),
-    );
+    let policy = ClusterPolicy::new([codec(), codec()], vec!["token".to_owned()]);
+    let mut brake = Brake::new(BrakeRules {
+        policy: Arc::new(policy),
+        threshold: Threshold::default(),
+    });
     batch(replica).rows().for_each(|row| brake.note(row, true));
     brake.is_armed = true;
     brake
@@ -172,11 +177,7 @@ fn only_a_disaster_trips_the_brake() {
         ),
         ("slower", deletes("/roles/", 21, 16), ""),
         ("fewer than ten", deletes("/tokens/", 9, 0), ""),
-        (
-            "ten",
-            deletes("/tokens/", 10, 0),
-            "10 of 12 items in tokens",
-        ),
+        ("ten", deletes("/tokens/", 10, 0), "10 of 12 items in token"),
         (
             "the same deletes again",
             [deletes("/roles/", 15, 0), deletes("/roles/", 15, 0)].concat(),
@@ -283,7 +284,11 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
     };
     let garbage = |key| put(key, json!("encrypted"));
     for (earlier, last, began) in [
-        (at(200, garbage("/roles/1")), garbage(HOST), 200),
+        (
+            at(200, put("/roles/1/params", json!({"spec": {}}))),
+            garbage(HOST),
+            200,
+        ),
         (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
         (
             Change {
@@ -293,14 +298,26 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
             garbage(HOST),
             200,
         ),
-        (at(99, garbage("/roles/1")), garbage(HOST), 400),
-        (at(200, garbage("/roles/new")), garbage(HOST), 400),
+        (
+            at(99, put("/roles/1/params", json!({"spec": {}}))),
+            garbage(HOST),
+            400,
+        ),
+        (
+            at(200, put("/roles/new/params", json!({}))),
+            garbage(HOST),
+            400,
+        ),
         (
             at(200, each(Op::Put, "/nodes/", 0..1, 0)),
             garbage(HOST),
             400,
         ),
-        (at(200, garbage("/roles/1")), delete(HOST), 400),
+        (
+            at(200, put("/roles/1/params", json!({"spec": {}}))),
+            delete(HOST),
+            400,
+        ),
         (at(200, garbage("/tokens/1")), delete(HOST), 200),
     ] {
         let hold = brake(&cluster())

@@ -2,6 +2,8 @@
 
 mod consent;
 mod decisions;
+mod kinds;
+mod year;
 
 use driftless_testkit::etcd::Release;
 use driftless_testkit::etcddb::assert_near;
@@ -776,11 +778,10 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
     );
 
     let absent = case.site.run("show", &["user/u0"]);
-    let (_, last) = absent.stderr.rsplit_once("--at ").unwrap();
+    let (_, last) = absent.stderr.rsplit_once("its version of ").unwrap();
+    assert_says(&absent, 0, &["was deleted at", r#""kind": "user""#]);
     assert_says(
-        &case
-            .site
-            .run("show", &["user/u0", "--at", last.trim().trim_matches('\'')]),
+        &case.site.run("show", &["user/u0", "--at", last.trim()]),
         0,
         &[],
     );

@@ -5,5 +5,6 @@ pub(crate) mod key_digest;
 pub(crate) mod lookup;
 mod merge;
 pub mod missing_events;
+pub(crate) mod rollback_loss;
 pub mod tally;
 pub mod verify;

@@ -18,7 +18,7 @@ use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
 use crate::admit::Fact;
-use crate::brake::{Brake, Threshold};
+use crate::brake::{Brake, BrakeRules, Threshold};
 use crate::claimed_lanes::ClaimedLanes;
 use crate::pipeline::{Pipeline, RepairRequest};
 use crate::reason::Reason;
@@ -255,7 +255,10 @@ pub(crate) async fn take_census(
 /// # Errors
 /// When the destination does not answer.
 pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> {
-    let mut brake = Brake::new(Arc::clone(&pipeline.converter), threshold);
+    let mut brake = Brake::new(BrakeRules {
+        policy: Arc::clone(&pipeline.damage_policy),
+        threshold,
+    });
     let listed = each_row(&*pipeline.sink_store, |row| brake.note(row, true));
     waiting("the destination to list its items", listed).await?;
     Ok(brake)

@@ -109,7 +109,7 @@ pub(crate) async fn lost_cluster(
 ) -> Result<Option<Fact>> {
     let (Some(_), Some(key), Some(table)) = (
         &pipeline.source_identity,
-        pipeline.converter.identity_key(),
+        pipeline.damage_policy.identity_key(),
         tables.last(),
     ) else {
         return Ok(None);
@@ -131,7 +131,7 @@ pub(super) async fn kinship(
     pipeline: &Pipeline,
     record: Option<&PipelineRecord>,
 ) -> Result<Kinship> {
-    let Some(key) = pipeline.converter.identity_key() else {
+    let Some(key) = pipeline.damage_policy.identity_key() else {
         let known = record.zip(identity(pipeline).await?);
         let is_other = known.is_some_and(|(record, identity)| {
             !plan::may_come_from(&record.checkpoints(), &identity)
@@ -152,9 +152,9 @@ pub(super) async fn kinship(
 async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -> Result<Kinship> {
     let [source, sink] = get_both(pipeline, table, &[key]).await?;
     let id = |rows: &Batch, from_sink| {
-        rows.rows()
-            .next()
-            .map_or(Ok(None), |row| pipeline.converter.identity(row, from_sink))
+        rows.rows().next().map_or(Ok(None), |row| {
+            pipeline.damage_policy.identity(row, from_sink)
+        })
     };
     Ok(match (id(&source, false)?, id(&sink, true)?) {
         (_, None) => Kinship::Unknown,
@@ -162,7 +162,7 @@ async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -
         (source, sink) if source != sink => Kinship::Other(Fact::OtherCluster),
         _ => Kinship::SameCluster(
             Arc::clone(table),
-            pipeline.converter.vital_keys(sink.row(0))?,
+            pipeline.damage_policy.vital_keys(sink.row(0))?,
         ),
     })
 }
@@ -192,7 +192,7 @@ async fn missing(
             rows.rows()
                 .find(|row| row.key == key.as_bytes())
                 .map_or(Ok(false), |row| {
-                    pipeline.converter.is_intact(row, from_sink)
+                    pipeline.damage_policy.is_intact(row, from_sink)
                 })
         };
         if is_intact(&sink, true)? && !is_intact(&source, false)? {
@@ -239,7 +239,7 @@ pub(crate) async fn source_entries(pipeline: &Pipeline) -> Result<Vec<(Partition
 /// Returns the identity of the source's store, or `None` if the data identifies itself, as a cluster does.
 async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
     match &pipeline.source_identity {
-        Some(source) if pipeline.converter.identity_key().is_none() => source.identity().await,
+        Some(source) if pipeline.damage_policy.identity_key().is_none() => source.identity().await,
         _ => Ok(None),
     }
 }

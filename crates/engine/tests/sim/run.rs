@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use driftless_core::damage::RawPolicy;
 use driftless_core::error::{Fault, Result as Outcome};
 use driftless_core::model::{Checkpoint, Consent, Owner, PipelineId, Scope};
 use driftless_core::sink::Limits;
@@ -514,6 +515,7 @@ impl Run {
             sink: Arc::new(self.sink.clone()),
             sink_store: Arc::from(self.sink.store()),
             converter: Arc::from(converter()),
+            damage_policy: Arc::new(RawPolicy(Arc::from(converter()))),
             guard: None,
             demotion: None,
             append_only: None,

@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use driftless_core::control::{ControlRecord, ControlStore};
-use driftless_core::convert::{Converter, Verdict};
+use driftless_core::damage::DamagePolicy;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::{CheckpointEdit, Guard};
 use driftless_core::model::{
-    Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Micros, PipelineId,
-    PipelineRecord, Row, document,
+    Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, PipelineId, PipelineRecord, Row,
+    document,
 };
 use driftless_core::sink::Sink;
 use driftless_core::source::Fut;
@@ -119,7 +119,7 @@ impl Safeguards {
             percent: 0,
             min_items: 1,
         });
-        pipeline.converter = Arc::new(ProtectedClasses(Arc::clone(&pipeline.converter)));
+        pipeline.damage_policy = Arc::new(ProtectedClasses);
         pipeline.guard = Some(Arc::clone(&client) as _);
         pipeline.control = Some(client);
     }
@@ -404,27 +404,11 @@ impl Guard for ProcessClient {
     }
 }
 
-/// A converter for which only the protected tables are classes of the brake.
-struct ProtectedClasses(Arc<dyn Converter>);
+/// A policy for which only the protected tables are classes of the brake.
+struct ProtectedClasses;
 
-impl Converter for ProtectedClasses {
-    fn class<'r>(&self, row: Row<'r>) -> Option<&'r str> {
-        self.0.class(row).filter(|name| PROTECTED.contains(name))
-    }
-
-    fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict> {
-        self.0.translate(row, now, out)
-    }
-
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
-        self.0.fill(older, patch, out)
-    }
-
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
-        self.0.same(source, sink)
-    }
-
-    fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
-        self.0.expired(row, from_sink, now)
+impl DamagePolicy for ProtectedClasses {
+    fn class<'a>(&'a self, row: Row<'a>) -> Option<&'a str> {
+        Some(row.table.name.as_str()).filter(|name| PROTECTED.contains(name))
     }
 }

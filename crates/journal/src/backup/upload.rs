@@ -295,7 +295,7 @@ impl Uploader {
     }
 
     pub(super) fn identity_key(&self) -> Option<&'static [u8]> {
-        self.items.as_ref()?.converter.identity_key()
+        self.items.as_ref()?.policy.identity_key()
     }
 
     /// Returns the id of the cluster, if `row` has it.
@@ -303,7 +303,7 @@ impl Uploader {
         self.items
             .as_ref()
             .filter(|_| self.identity_key() == Some(row.key))?
-            .converter
+            .policy
             .identity(row, false)
             .ok()?
     }

@@ -13,7 +13,7 @@ use super::prefixes::Prefixes;
 use crate::catalog::{KINDS, OF_USERS, USERS};
 
 /// Version of the catalog's classes. Raise it with each edit: that changes which keys the rules on classes select.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// The kind of a Teleport item, such as a role or a token. The item's key determines it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -281,7 +281,7 @@ mod tests {
             "/nodes",
             "/authoritiesx/y",
             "/rolesx",
-            "/scoped_token/x",
+            "/scoped_tokens/x",
             "",
             "/",
             "/web/x",

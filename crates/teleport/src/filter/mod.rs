@@ -20,7 +20,7 @@ pub mod classes;
 pub mod fields;
 mod image;
 mod json;
-mod prefixes;
+pub(crate) mod prefixes;
 pub mod pseudonyms;
 mod ranges;
 mod rename;

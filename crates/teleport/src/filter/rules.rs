@@ -493,7 +493,7 @@ mod tests {
                 "not \"/a/\"",
                 "with \"/custom/\"",
                 "no presence",
-                "classes 1",
+                "classes 2",
                 "value of \"/v/\" 86b6c060-673a-5dfb-a533-8247959f432b",
                 "field 1 of \"/f/\" [\"x\"] 996ad860-2a9a-504f-8861-aeafd0b2ae29",
                 "field 2 of \"/f/\" [\"y\"] removed",

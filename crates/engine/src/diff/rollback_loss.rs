@@ -1,0 +1,110 @@
+//! Finds out what a source has lost by going back in time. A failover or an upgrade of its database usually loses
+//! nothing, or only what is written again anyway.
+//!
+//! No value says when it was written, so a change after the rollback looks like a lost one, and counts.
+
+use std::collections::{BTreeSet, HashMap};
+
+use driftless_core::damage::RollbackPolicy;
+use driftless_core::error::Result;
+use driftless_core::model::Batch;
+use driftless_core::pages::Pages;
+
+use crate::pipeline::Pipeline;
+
+/// LIMIT: bytes of one side that are compared at a time.
+const PAGE_BYTES: usize = 1 << 20;
+/// LIMIT: items that a hold names.
+const NAMED_ITEMS: usize = 8;
+
+/// The lasting items in which a source differs from its replica.
+#[derive(Default)]
+pub(crate) struct RollbackLoss {
+    count: usize,
+    /// Those that the source lacks come first.
+    names: BTreeSet<(bool, String)>,
+}
+
+impl RollbackLoss {
+    /// Reads both sides. Returns `None` if nothing is lost.
+    pub(crate) async fn find(
+        pipeline: &Pipeline,
+        policy: &dyn RollbackPolicy,
+    ) -> Result<Option<Self>> {
+        let mut loss = Self::default();
+        for (store, from_sink) in [
+            (&pipeline.sink_store, true),
+            (&pipeline.source_store, false),
+        ] {
+            for range in store.ranges(1).await? {
+                let mut pages = Pages::new(&**store, &range, PAGE_BYTES);
+                while let Some(page) = pages.next().await? {
+                    loss.compare(pipeline, policy, &page, from_sink).await?;
+                }
+            }
+        }
+        Ok((loss.count > 0).then_some(loss))
+    }
+
+    async fn compare(
+        &mut self,
+        pipeline: &Pipeline,
+        policy: &dyn RollbackPolicy,
+        page: &Batch,
+        from_sink: bool,
+    ) -> Result<()> {
+        let now = pipeline.clock.wall();
+        let mut lasting = Vec::new();
+        for row in page.rows() {
+            if policy.is_lasting(row, from_sink)
+                && !pipeline.converter.expired(row, from_sink, now)?
+            {
+                lasting.push(row);
+            }
+        }
+        let Some(first) = lasting.first() else {
+            return Ok(());
+        };
+
+        let other_side = if from_sink {
+            &pipeline.source_store
+        } else {
+            &pipeline.sink_store
+        };
+        let keys: Vec<_> = lasting.iter().map(|row| row.key).collect();
+        let others = other_side
+            .get(first.table, &keys, Batch::unpooled())
+            .await?;
+        let others: HashMap<_, _> = others.rows().map(|row| (row.key, row)).collect();
+
+        for row in lasting {
+            let other = others.get(row.key);
+            let differs = match other {
+                None => true,
+                Some(source) if from_sink => !policy.is_equivalent(*source, row),
+                // Otherwise the pass over the sink has compared the two.
+                Some(sink) => !policy.is_lasting(*sink, true),
+            };
+            if differs {
+                self.count += 1;
+                self.names
+                    .insert((!from_sink || other.is_some(), policy.name(row.key)));
+            }
+            if self.names.len() > NAMED_ITEMS {
+                self.names.pop_last();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Display for RollbackLoss {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let names: Vec<_> = self.names.iter().map(|(_, name)| name.as_str()).collect();
+        f.write_str(&names.join(", "))?;
+        match self.count - names.len() {
+            0 => Ok(()),
+            more => write!(f, " and {more} more"),
+        }
+    }
+}

@@ -1,0 +1,741 @@
+//! The catalog of Teleport's kinds: where each is stored, and what driftless knows about it. Pure.
+//!
+//! Filters, history, pseudonyms, the brake and the review of a rewind all read this one table. Its keys are those of
+//! Teleport's `lib/services/local`, from version 14 to 19. Of an item that has no name here, both key and value count
+//! as secrets. `make schema` writes docs/reference/kinds.md from it.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::LazyLock;
+
+use crate::filter::classes::{self, Class};
+use crate::filter::prefixes::Prefixes;
+
+/// A row of the catalog.
+pub(crate) struct Kind {
+    /// What its keys begin with.
+    pub prefix: &'static str,
+    /// The class of all keys below the prefix. Without one, that of a shorter prefix holds, if any does.
+    pub class: Option<Class>,
+    /// Its name in `tctl`, if its items are resources.
+    pub name: Option<&'static str>,
+    /// The rest of a resource's key, in which `*` stands for the resource's own name.
+    pattern: &'static str,
+    pub secret: Secret,
+    pub access: Option<Access>,
+    pub personal: Option<PersonalNames>,
+    /// The kind whose resources take these with them when they are deleted. A name begins with its parent's.
+    pub parent: Option<&'static str>,
+    /// Set if people author it and it grants access: the class in which the brake counts it.
+    pub guarded: Option<&'static str>,
+    /// Whether the loss of a single one can cost the cluster its identity, or a private key.
+    pub is_vital: bool,
+    /// Whether Teleport computes or collects it, and does without an old one.
+    is_derived: bool,
+    /// Set if `tctl create -f` takes it as it is stored.
+    pub stage: Option<Stage>,
+}
+
+/// The order in which resources must be created, because later ones refer to earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Base,
+    Identity,
+    Dependent,
+    /// It may shut out whoever creates it.
+    Restriction,
+}
+
+/// What may be a credential in a resource.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Secret {
+    Nothing,
+    Value,
+    NameAndValue,
+}
+
+/// What a resource does to someone's access, for as long as it exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Grants,
+    Revokes,
+    /// Recordings cannot be played without it.
+    Decrypts,
+}
+
+/// Which parts of a key, after its prefix, may name a person. A last name may contain `/`.
+#[derive(Clone, Copy)]
+pub(crate) enum PersonalNames {
+    Whole,
+    First,
+    FirstAndRest,
+}
+
+/// The resource that is stored under a key.
+pub(crate) struct ResourceKey<'k> {
+    pub kind: &'static Kind,
+    pub kind_name: &'static str,
+    /// `None` if a cluster has only one of its kind.
+    pub name: Option<&'k str>,
+}
+
+pub(crate) const USERS: &str = "/web/users/";
+
+/// All kinds, by their prefixes. After a change of a class, raise [`crate::filter::classes::VERSION`].
+pub(crate) const KINDS: &[Kind] = &[
+    at(".flags/").class(Class::Migrations),
+    at("/access_graph_ssh_authorized_keys/").derived(),
+    at("/access_graph_ssh_private_keys/").derived(),
+    at("/access_list/")
+        .class(Class::AccessLists)
+        .named("access_list", "*")
+        .public()
+        .personal(PersonalNames::Whole)
+        .guarded("access_lists")
+        .created(Stage::Dependent),
+    at("/access_list_member/")
+        .class(Class::AccessLists)
+        .named("access_list_member", "*")
+        .public()
+        .personal(PersonalNames::FirstAndRest)
+        .child_of("access_list")
+        .access(Access::Grants),
+    at("/access_list_review/")
+        .class(Class::AccessLists)
+        .personal(PersonalNames::First)
+        .named("access_list_review", "*")
+        .public()
+        .child_of("access_list"),
+    at("/access_monitoring_rule/")
+        .named("access_monitoring_rule", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/access_request_promotions/")
+        .class(Class::Requests)
+        .derived(),
+    at("/access_requests/")
+        .class(Class::Requests)
+        .named("access_request", "*/params")
+        .public()
+        .access(Access::Grants),
+    at("/alert-ack/").derived(),
+    at("/appServers/")
+        .class(Class::Presence)
+        .named("app_server", "default/*"),
+    at("/app_auth_config/")
+        .named("app_auth_config", "*")
+        .public(),
+    // An application may have credentials in the headers that it rewrites. Its server's heartbeat repeats them.
+    at("/applications/")
+        .class(Class::Resources)
+        .named("app", "*")
+        .created(Stage::Dependent),
+    at("/apps/servers/").class(Class::Presence),
+    at("/apps/sessions/").class(Class::Sessions),
+    at("/authentication/preference")
+        .class(Class::Settings)
+        .named("cluster_auth_preference", "/general")
+        .public()
+        .created(Stage::Restriction),
+    at("/authorities/")
+        .class(Class::Authorities)
+        .named("cert_authority", "*")
+        .vital(),
+    at("/authservers/")
+        .class(Class::Presence)
+        .named("auth_server", "*")
+        .public(),
+    at("/auto_update_agent_report/")
+        .class(Class::Updates)
+        .named("autoupdate_agent_report", "*")
+        .public()
+        .derived(),
+    at("/auto_update_agent_rollout")
+        .class(Class::Updates)
+        .named("autoupdate_agent_rollout", "/autoupdate-agent-rollout")
+        .public()
+        .derived(),
+    at("/auto_update_bot_instance_report/")
+        .class(Class::Updates)
+        .named("autoupdate_bot_instance_report", "*")
+        .public()
+        .derived(),
+    at("/auto_update_config")
+        .class(Class::Updates)
+        .named("autoupdate_config", "/autoupdate-config")
+        .public()
+        .created(Stage::Dependent),
+    at("/auto_update_version")
+        .class(Class::Updates)
+        .named("autoupdate_version", "/autoupdate-version")
+        .public()
+        .created(Stage::Dependent),
+    at("/backend_info/")
+        .named("backend_info", "backend-info")
+        .public()
+        .derived(),
+    at("/bot_instance/")
+        .class(Class::Bots)
+        .named("bot_instance", "*")
+        .public()
+        .child_of("bot")
+        .derived(),
+    at("/cert_authority_overrides/")
+        .named("cert_authority_override", "cluster/*")
+        .public(),
+    at("/cluster-alerts/").derived(),
+    at("/cluster_configuration/").class(Class::Cluster),
+    at("/cluster_configuration/audit").named("cluster_audit_config", ""),
+    at("/cluster_configuration/maintenance")
+        .class(Class::Updates)
+        .named("cluster_maintenance_config", "")
+        .public()
+        .created(Stage::Dependent),
+    at("/cluster_configuration/name")
+        .named("cluster_name", "")
+        .public()
+        .vital(),
+    at("/cluster_configuration/networking")
+        .class(Class::Settings)
+        .named("cluster_networking_config", "")
+        .public()
+        .created(Stage::Restriction),
+    at("/cluster_configuration/scripts/installer/")
+        .named("installer", "*")
+        .created(Stage::Dependent),
+    at("/cluster_configuration/session_recording")
+        .class(Class::Settings)
+        .named("session_recording_config", "")
+        .public()
+        .created(Stage::Restriction),
+    at("/cluster_configuration/static-scoped-tokens")
+        .class(Class::Tokens)
+        .named("static_scoped_tokens", ""),
+    at("/cluster_configuration/static_tokens")
+        .class(Class::Tokens)
+        .named("static_tokens", ""),
+    at("/cluster_configuration/ui")
+        .class(Class::Settings)
+        .named("ui_config", "")
+        .public()
+        .created(Stage::Dependent),
+    at("/connectionDiagnostic/").class(Class::Logins),
+    at("/crown_jewels/")
+        .named("crown_jewel", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/databaseObjectImportRulePrefix/")
+        .named("db_object_import_rule", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/databaseObjectPrefix/")
+        .named("db_object", "*")
+        .public()
+        .derived(),
+    at("/databaseServers/")
+        .class(Class::Presence)
+        .named("db_server", "default/*"),
+    at("/databaseService/").class(Class::Presence),
+    at("/db/")
+        .class(Class::Resources)
+        .named("db", "*")
+        .created(Stage::Dependent),
+    at("/devices/").class(Class::Devices),
+    at("/devices/byTag/").derived(),
+    at("/devices/by_user/")
+        .derived()
+        .personal(PersonalNames::Whole),
+    at("/devices/collected_data/").derived(),
+    at("/devices/id/")
+        .named("device", "*")
+        .public()
+        .access(Access::Grants),
+    at("/discovery_config/")
+        .class(Class::Integrations)
+        .named("discovery_config", "*")
+        .created(Stage::Dependent),
+    at("/dynamicWindowsDesktop/")
+        .class(Class::Resources)
+        .named("dynamic_windows_desktop", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/embeddings/").derived(),
+    at("/external_audit_storage/")
+        .named("external_audit_storage", "*")
+        .public(),
+    at("/git_server/")
+        .class(Class::Resources)
+        .named("git_server", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/headless_authentication/").class(Class::Logins),
+    at("/health_check_config/")
+        .named("health_check_config", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/hostuser_interaction_time").class(Class::Presence),
+    at("/identity_center/account_assignments/")
+        .named("aws_ic_account_assignment", "*")
+        .public()
+        .derived(),
+    at("/identity_center/accounts/")
+        .named("aws_ic_account", "*")
+        .public()
+        .derived(),
+    at("/identity_center/permission_sets/")
+        .named("aws_ic_permission_set", "*")
+        .public()
+        .derived(),
+    at("/identity_center/principal_assignments/")
+        .named("aws_ic_principal_assignment", "*")
+        .public()
+        .derived(),
+    at("/inference_models/")
+        .named("inference_model", "*")
+        .public()
+        .created(Stage::Identity),
+    at("/inference_policies/")
+        .named("inference_policy", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/inference_secrets/")
+        .class(Class::Integrations)
+        .named("inference_secret", "*")
+        .created(Stage::Base),
+    at("/instances/").class(Class::Presence),
+    at("/integrations/")
+        .class(Class::Integrations)
+        .named("integration", "*")
+        .created(Stage::Base),
+    at("/key_attestations/").derived(),
+    at("/kubeServers/")
+        .class(Class::Presence)
+        .named("kube_server", "*"),
+    at("/kubeServices/").class(Class::Presence),
+    at("/kubernetes/")
+        .class(Class::Resources)
+        .named("kube_cluster", "*")
+        .created(Stage::Dependent),
+    at("/linux_desktop/")
+        .class(Class::Resources)
+        .named("linux_desktop", "*")
+        .public(),
+    at("/locks/")
+        .class(Class::Locks)
+        .named("lock", "*")
+        .public()
+        .access(Access::Revokes)
+        .created(Stage::Restriction),
+    at("/login_rules/")
+        .named("login_rule", "*")
+        .public()
+        .access(Access::Grants),
+    at("/migrations/").class(Class::Migrations),
+    at("/namespaces/")
+        .class(Class::Namespaces)
+        .named("namespace", "*/params")
+        .public(),
+    at("/nodes/")
+        .class(Class::Presence)
+        .named("node", "default/*")
+        .public()
+        .created(Stage::Dependent),
+    at("/notification_unique_identifier/").derived(),
+    at("/notifications/").derived(),
+    at("/okta_assignment/")
+        .named("okta_assignment", "*")
+        .public()
+        .access(Access::Grants)
+        .derived(),
+    at("/okta_import_rule/")
+        .named("okta_import_rule", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/plugin_data/").class(Class::Requests).derived(),
+    at("/plugin_static_credentials/")
+        .class(Class::Integrations)
+        .named("plugin_static_credentials", "*"),
+    at("/plugins/")
+        .class(Class::Integrations)
+        .named("plugin", "*"),
+    at("/provisioning_principal_state/")
+        .named("provisioning_principal_state", "*")
+        .public()
+        .derived(),
+    at("/proxies/")
+        .class(Class::Presence)
+        .named("proxy", "*")
+        .public(),
+    at("/recognized_assertions/").derived(),
+    at("/recording_encryption/")
+        .named("recording_encryption", "recording-encryption")
+        .access(Access::Decrypts)
+        .vital(),
+    at("/recording_encryption_rotated/")
+        .named("rotated_key", "*")
+        .access(Access::Decrypts)
+        .vital(),
+    at("/relay_servers/").class(Class::Presence),
+    at("/remoteClusters/")
+        .class(Class::Clusters)
+        .named("remote_cluster", "*")
+        .public()
+        .derived(),
+    at("/restrictions/network")
+        .named("network_restrictions", "")
+        .public()
+        .created(Stage::Dependent),
+    at("/reverseTunnels/").class(Class::Clusters).derived(),
+    at("/roles/")
+        .class(Class::Roles)
+        .named("role", "*/params")
+        .public()
+        .guarded("roles")
+        .created(Stage::Base),
+    at("/saml_idp/").class(Class::Sessions),
+    at("/saml_idp_service_provider/")
+        .named("saml_idp_service_provider", "*")
+        .guarded("service_providers")
+        .created(Stage::Dependent),
+    at("/scoped/access_list/")
+        .named("access_list", "*")
+        .public()
+        .guarded("access_lists"),
+    at("/scoped/access_list_member/")
+        .named("access_list_member", "*")
+        .public()
+        .child_of("access_list")
+        .access(Access::Grants),
+    at("/scoped/access_list_review/")
+        .named("access_list_review", "*")
+        .public()
+        .child_of("access_list"),
+    at("/scoped/applications/")
+        .class(Class::Resources)
+        .named("app", "*"),
+    at("/scoped/bot_instance/")
+        .class(Class::Bots)
+        .named("bot_instance", "*")
+        .public()
+        .child_of("bot")
+        .derived(),
+    at("/scoped/integrations/")
+        .class(Class::Integrations)
+        .named("integration", "*"),
+    at("/scoped/kubernetes/")
+        .class(Class::Resources)
+        .named("kube_cluster", "*"),
+    at("/scoped/scoped_role/")
+        .named("scoped_role", "*")
+        .public()
+        .guarded("scoped_roles")
+        .created(Stage::Base),
+    at("/scoped/scoped_role_assignment/")
+        .named("scoped_role_assignment", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/scoped/workload_identity/")
+        .class(Class::Bots)
+        .named("workload_identity", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/scoped_role/assignment/")
+        .named("scoped_role_assignment", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/scoped_role/role/")
+        .named("scoped_role", "*")
+        .public()
+        .guarded("scoped_roles")
+        .created(Stage::Base),
+    at("/scoped_role/role_lock/").derived(),
+    at("/scoped_role/user_lock/")
+        .derived()
+        .personal(PersonalNames::Whole),
+    at("/scoped_token/")
+        .class(Class::Tokens)
+        .named("scoped_token", "*")
+        .with_secret_name()
+        .access(Access::Grants),
+    at("/security_report/audit_query/")
+        .named("audit_query", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/security_report/cost_limiter/").derived(),
+    at("/security_report/report/")
+        .named("security_report", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/security_report/state/").derived(),
+    at("/semaphores/").class(Class::Presence),
+    at("/serverInfos/").class(Class::Presence),
+    at("/session_tracker/").class(Class::Presence),
+    at("/sigstore_policy/")
+        .named("sigstore_policy", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/snowflake/").class(Class::Sessions),
+    at("/spiffe_federation/")
+        .named("spiffe_federation", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/stable_unix_users/"),
+    at("/static_host_user/")
+        .class(Class::Resources)
+        .named("static_host_user", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/system_role_assertions/").derived(),
+    at("/tokens/")
+        .class(Class::Tokens)
+        .named("token", "*")
+        .with_secret_name()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/trustedclusters/")
+        .class(Class::Clusters)
+        .named("trusted_cluster", "*")
+        .guarded("trusted_clusters")
+        .created(Stage::Dependent),
+    at("/tunnelConnections/").class(Class::Presence),
+    at("/user_group/")
+        .named("user_group", "*")
+        .public()
+        .derived(),
+    at("/user_login_state/")
+        .personal(PersonalNames::Whole)
+        .named("user_login_state", "*")
+        .public()
+        .derived(),
+    at("/user_preferences/")
+        .derived()
+        .personal(PersonalNames::Whole),
+    at("/user_tasks/")
+        .named("user_task", "*")
+        .public()
+        .derived(),
+    at("/usertoken/")
+        .class(Class::Tokens)
+        .named("user_token", "*/params")
+        .with_secret_name()
+        .access(Access::Grants),
+    at("/vnet_config/")
+        .named("vnet_config", "vnet-config")
+        .public()
+        .created(Stage::Dependent),
+    at("/web/connectors/").class(Class::Connectors),
+    at("/web/connectors/github/connectors/")
+        .named("github", "*")
+        .guarded("connectors")
+        .created(Stage::Identity),
+    at("/web/connectors/oidc/connectors/")
+        .named("oidc", "*")
+        .guarded("connectors")
+        .created(Stage::Identity),
+    at("/web/connectors/saml/connectors/")
+        .named("saml", "*")
+        .guarded("connectors")
+        .created(Stage::Identity),
+    at("/web/sessions/")
+        .class(Class::Sessions)
+        .named("web_session", "*")
+        .with_secret_name()
+        .access(Access::Grants),
+    at("/web/tokens/")
+        .class(Class::Sessions)
+        .named("web_token", "*")
+        .with_secret_name(),
+    // A user's items that `OF_USERS` does not list may be secrets, so they count as passwords.
+    at(USERS)
+        .class(Class::Passwords)
+        .named("user", "*/params")
+        .public()
+        .personal(PersonalNames::First)
+        .guarded("users")
+        .created(Stage::Identity),
+    at("/webauthn/sessionData/").class(Class::Logins),
+    at("/webauthn/users/").class(Class::Mfa).derived(),
+    at("/windowsDesktop/")
+        .class(Class::Resources)
+        .named("windows_desktop", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/windowsDesktopServices/").class(Class::Presence),
+    at("/workload_identity/")
+        .class(Class::Bots)
+        .named("workload_identity", "*")
+        .public()
+        .access(Access::Grants)
+        .created(Stage::Dependent),
+    at("/workload_identity_x509_issuer_override/")
+        .named("workload_identity_x509_issuer_override", "*")
+        .public()
+        .created(Stage::Dependent),
+    at("/workload_identity_x509_revocation/")
+        .named("workload_identity_x509_revocation", "*")
+        .public()
+        .access(Access::Revokes),
+];
+
+/// The components that can follow a user's name in a key, with their classes.
+pub(crate) const OF_USERS: &[(&str, Class)] = &[
+    ("params", Class::Users),
+    ("pwd", Class::Passwords),
+    ("mfa", Class::Mfa),
+    ("hotp", Class::Mfa),
+    ("webauthnlocalauth", Class::Mfa),
+    ("recoverycodes", Class::Mfa),
+    ("webauthnsessiondata", Class::Logins),
+    ("u2fchallenge", Class::Logins),
+    ("attempts", Class::Logins),
+    ("recoveryattempts", Class::Logins),
+    ("used_totp", Class::Logins),
+    ("sessions", Class::Sessions),
+];
+
+static BY_PREFIX: LazyLock<Prefixes<&Kind>> = LazyLock::new(|| {
+    Prefixes::new(
+        KINDS
+            .iter()
+            .map(|kind| (kind.prefix.as_bytes().to_vec(), kind)),
+    )
+});
+
+/// Whether Teleport makes the item under `key` by itself. A node may have been registered by hand.
+pub(crate) fn is_derived(key: &[u8]) -> bool {
+    let is_transient = classes::of(key).is_some_and(|known| {
+        matches!(
+            known.class,
+            Class::Presence | Class::Sessions | Class::Logins | Class::Migrations
+        )
+    });
+    BY_PREFIX.of(key).any(|(_, kind)| kind.is_derived)
+        || (is_transient && resource_at(key).is_none_or(|found| found.kind_name != "node"))
+}
+
+impl<'k> ResourceKey<'k> {
+    /// Returns the name of its parent. That of a scoped resource begins with the scope.
+    pub(crate) fn parent_name(&self) -> Option<&'k str> {
+        let name = self.kind.parent.and(self.name)?;
+        let scopes = usize::from(self.kind.prefix.starts_with("/scoped/"));
+        let (end, _) = name.match_indices('/').nth(scopes)?;
+        Some(&name[..end])
+    }
+}
+
+/// Returns the resource under `key`; `None` for any other item.
+pub(crate) fn resource_at(key: &[u8]) -> Option<ResourceKey<'_>> {
+    let key = std::str::from_utf8(key).ok()?;
+    BY_PREFIX.of(key.as_bytes()).find_map(|(_, &kind)| {
+        let kind_name = kind.name?;
+        let rest = key.strip_prefix(kind.prefix)?;
+        let name = match kind.pattern.split_once('*') {
+            Some((before, after)) => Some(rest.strip_prefix(before)?.strip_suffix(after)?),
+            None if rest == kind.pattern => None,
+            None => return None,
+        };
+
+        let is_credential = kind.prefix == USERS && name?.contains('/');
+        (!is_credential).then_some(ResourceKey {
+            kind,
+            kind_name,
+            name,
+        })
+    })
+}
+
+/// Returns the key of the user `name`.
+pub(crate) fn user_key(name: &str) -> String {
+    format!("{USERS}{name}/params")
+}
+
+/// Splits the key of a user's item into the user's name and the rest, such as `pwd`.
+pub(crate) fn part_of_user(key: &[u8]) -> Option<(&str, &str)> {
+    std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(USERS)?
+        .split_once('/')
+}
+
+/// Begins a row.
+const fn at(prefix: &'static str) -> Kind {
+    Kind {
+        prefix,
+        class: None,
+        name: None,
+        pattern: "",
+        secret: Secret::Value,
+        access: None,
+        personal: None,
+        parent: None,
+        guarded: None,
+        is_vital: false,
+        is_derived: false,
+        stage: None,
+    }
+}
+
+impl Kind {
+    const fn class(mut self, class: Class) -> Self {
+        self.class = Some(class);
+        self
+    }
+
+    const fn named(mut self, name: &'static str, pattern: &'static str) -> Self {
+        self.name = Some(name);
+        self.pattern = pattern;
+        self
+    }
+
+    const fn public(mut self) -> Self {
+        self.secret = Secret::Nothing;
+        self
+    }
+
+    const fn with_secret_name(mut self) -> Self {
+        self.secret = Secret::NameAndValue;
+        self
+    }
+
+    const fn access(mut self, access: Access) -> Self {
+        self.access = Some(access);
+        self
+    }
+
+    const fn child_of(mut self, parent: &'static str) -> Self {
+        self.parent = Some(parent);
+        self
+    }
+
+    const fn guarded(mut self, class: &'static str) -> Self {
+        self.guarded = Some(class);
+        self.access(Access::Grants)
+    }
+
+    const fn vital(mut self) -> Self {
+        self.is_vital = true;
+        self
+    }
+
+    const fn derived(mut self) -> Self {
+        self.is_derived = true;
+        self
+    }
+
+    const fn created(mut self, stage: Stage) -> Self {
+        self.stage = Some(stage);
+        self
+    }
+
+    const fn personal(mut self, names: PersonalNames) -> Self {
+        self.personal = Some(names);
+        self
+    }
+}

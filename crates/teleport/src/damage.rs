@@ -1,0 +1,191 @@
+//! Tells a disaster from Teleport's housekeeping. Pure.
+//!
+//! A false hold keeps locks from the standby, and a missed deletion is still in the history. So only the resources
+//! count that grant access and that people author. Teleport removes all others in bulk, by itself.
+
+use std::sync::Arc;
+
+use driftless_core::convert::Codec;
+use driftless_core::damage::{DamagePolicy, ItemWeight, RollbackPolicy, VitalItems};
+use driftless_core::error::Result;
+use driftless_core::model::Row;
+
+use crate::catalog::{Access, KINDS, is_derived, resource_at};
+use crate::filter::classes::{self, Class};
+use crate::resource::{self, Author};
+use crate::{authority, vital};
+
+/// The policy for a cluster's state.
+pub struct ClusterPolicy {
+    source: Arc<dyn Codec>,
+    sink: Arc<dyn Codec>,
+    more_kinds: Vec<String>,
+}
+
+impl ClusterPolicy {
+    /// Creates the policy. It also counts `more_kinds`: names of kinds, or prefixes of keys, which begin with `/`.
+    pub fn new([source, sink]: [Arc<dyn Codec>; 2], more_kinds: Vec<String>) -> Self {
+        Self {
+            source,
+            sink,
+            more_kinds,
+        }
+    }
+
+    fn side(&self, is_sink: bool) -> &dyn Codec {
+        if is_sink { &*self.sink } else { &*self.source }
+    }
+
+    /// Returns the entry of `more_kinds` that names the item under `key`.
+    fn configured_kind(&self, key: &[u8]) -> Option<&str> {
+        self.more_kinds.iter().map(String::as_str).find(|kind| {
+            key.starts_with(kind.as_bytes())
+                || resource_at(key).is_some_and(|found| found.kind_name == *kind)
+        })
+    }
+}
+
+fn guarded_class(key: &[u8]) -> Option<&'static str> {
+    resource_at(key)?.kind.guarded
+}
+
+impl DamagePolicy for ClusterPolicy {
+    fn class<'a>(&'a self, row: Row<'a>) -> Option<&'a str> {
+        let counted = guarded_class(row.key).or(self.configured_kind(row.key));
+        counted.or_else(|| match classes::of(row.key).map(|known| known.class) {
+            // A trusted cluster that is removed takes a dozen with it.
+            Some(Class::Authorities) => None,
+            class => Some(class.map_or("other", Class::name)),
+        })
+    }
+
+    fn counts(&self, class: &str) -> bool {
+        KINDS.iter().any(|kind| kind.guarded == Some(class))
+            || self.more_kinds.iter().any(|kind| kind == class)
+    }
+
+    fn weight(&self, row: Row<'_>, from_sink: bool) -> Option<ItemWeight> {
+        let codec = self.side(from_sink);
+        let Ok(expires @ (None | Some(false))) = codec.expires(row) else {
+            return Some(ItemWeight::Void);
+        };
+
+        let is_configured = self.configured_kind(row.key).is_some();
+        let is_counted = match resource_at(row.key) {
+            Some(found) if is_configured || found.kind.guarded.is_some() => {
+                let value = codec.value(row).transpose()?;
+                match value
+                    .ok()
+                    .and_then(|value| Author::of(&vital::resource(&value)))
+                {
+                    None => return Some(ItemWeight::Void),
+                    Some(Author::Person) => true,
+                    Some(Author::Directory | Author::Discovery) => is_configured,
+                    Some(Author::Bot | Author::System) => false,
+                }
+            }
+            _ => is_configured,
+        };
+        expires.and(Some(if is_counted {
+            ItemWeight::Counted
+        } else {
+            ItemWeight::Uncounted
+        }))
+    }
+
+    fn essential_classes(&self) -> &[&[&str]] {
+        // One partition of a topic cannot tell whether its last role is the cluster's.
+        if self.source.is_sliced() {
+            return &[];
+        }
+        &[&["roles"], &["users", "connectors"]]
+    }
+
+    fn is_garbled(&self, row: Row<'_>) -> bool {
+        resource::is_garbled(row, &*self.source)
+    }
+
+    fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
+        vital::is_vital(row.key)
+            .then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
+    }
+
+    fn loss(&self, key: &[u8], old: &[u8], now: &VitalItems) -> Option<String> {
+        let old = vital::resource(old);
+        let new = now
+            .get(key)
+            .map(|value| vital::resource(value))
+            .unwrap_or_default();
+        if vital::is_watched(key) {
+            return vital::loss(key, &old, &new);
+        }
+
+        let of_recordings = now.iter().filter(|(key, _)| !vital::is_watched(key));
+        vital::loss_of_recordings(
+            &old,
+            &new,
+            of_recordings.map(|(_, value)| vital::resource(value)),
+        )
+    }
+
+    fn rollback_policy(&self) -> Option<&dyn RollbackPolicy> {
+        (!self.source.is_sliced()).then_some(self)
+    }
+
+    fn identity_key(&self) -> Option<&'static [u8]> {
+        (!self.source.is_sliced()).then_some(vital::NAME)
+    }
+
+    fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
+        let resource = vital::resource(&self.sink.item(row)?.value);
+        let Some(cluster) = resource["spec"]["cluster_name"].as_str() else {
+            return Ok(Vec::new());
+        };
+        Ok(authority::TYPES
+            .iter()
+            .map(|kind| format!("/authorities/{kind}/{cluster}"))
+            .collect())
+    }
+
+    fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
+        Ok(!authority::keys(&vital::resource(&self.side(from_sink).item(row)?.value)).is_empty())
+    }
+
+    fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
+        let resource = vital::resource(&self.side(from_sink).item(row)?.value);
+        Ok(resource["spec"]["cluster_id"]
+            .as_str()
+            .filter(|id| !id.is_empty())
+            .map(str::to_owned))
+    }
+}
+
+impl RollbackPolicy for ClusterPolicy {
+    fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool {
+        // A lock that only the source has is most likely a new one, and must arrive.
+        if resource_at(row.key).is_some_and(|found| found.kind.access == Some(Access::Revokes)) {
+            return from_sink;
+        }
+
+        let Ok(item) = self.side(from_sink).item(row) else {
+            return true;
+        };
+        item.expires.is_none()
+            && !is_derived(row.key)
+            && Author::of(&vital::resource(&item.value)) != Some(Author::Discovery)
+    }
+
+    fn is_equivalent(&self, source: Row<'_>, sink: Row<'_>) -> bool {
+        match (self.source.item(source), self.sink.item(sink)) {
+            (Ok(one), Ok(other)) => {
+                one.expires.is_some() == other.expires.is_some()
+                    && resource::is_equivalent(&one.value, &other.value)
+            }
+            _ => false,
+        }
+    }
+
+    fn name(&self, key: &[u8]) -> String {
+        resource::name(key, false)
+    }
+}
