@@ -429,14 +429,15 @@ fn drill_text(rehearsal: &Rehearsal) -> String {
         passed,
         problems,
         warnings,
+        untried,
         contents,
         start_seconds,
         seconds,
     } = rehearsal;
     let mut lines = vec![match passed {
         true => format!(
-            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, and started \
-             again."
+            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, obeyed a new \
+             lock, and started again."
         ),
         false => format!("{pipeline}: FAILED after {seconds:.0} s."),
     }];
@@ -455,6 +456,9 @@ fn drill_text(rehearsal: &Rehearsal) -> String {
             .iter()
             .map(|warning| format!("  WARNING         {warning}")),
     );
+    if !untried.is_empty() {
+        lines.push(format!("  not tried       {}", untried.join(", ")));
+    }
     lines.push("The drill has removed everything that it created.".to_owned());
     lines.iter().map(line).collect()
 }

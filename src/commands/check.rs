@@ -272,6 +272,12 @@ impl Findings {
                 Ok(review) => self.add_all("standby", review.findings),
                 Err(error) => self.error("dst", &error),
             }
+            if pipeline.leader.is_none() {
+                self.add_all(
+                    "standby",
+                    Vec::from_iter(standby::broken_hook(config).await),
+                );
+            }
         }
         for (side, finding) in pair::warnings(&route).await {
             self.add_all(side, vec![finding]);

@@ -2,7 +2,8 @@
 //!
 //! 1. Copy the destination into a new SQLite backend on this machine.
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
-//! 3. Let it sign certificates, and start it again. Check that it has kept the cluster's name, authorities and users.
+//! 3. Let it sign certificates, and refuse one after a lock. Start it again.
+//!    Check that it has kept the cluster's name, authorities and users.
 //! 4. Stop the server, and remove everything.
 //!
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
@@ -27,6 +28,7 @@ use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::guard::ClusterGuard;
 use driftless_teleport::init::below;
+use driftless_teleport::standby::DrillServer;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
@@ -48,6 +50,8 @@ use crate::state_dir::{self, StateDir};
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// LIMIT: how long an auth server may take to stop, before driftless kills it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// LIMIT: how long a new lock may take to have its effect. It usually takes under a second.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often to check whether the auth server is ready.
 const POLL: Duration = Duration::from_millis(500);
 /// LIMIT: how many characters of the server's last error to show.
@@ -86,6 +90,8 @@ pub(crate) struct Rehearsal {
     pub problems: Vec<String>,
     /// What the operator should know, in one sentence each.
     pub warnings: Vec<String>,
+    /// The parts of the standby's configuration that the drill's server did not have.
+    pub untried: Vec<String>,
     /// What the destination holds.
     #[serde(flatten)]
     pub contents: Contents,
@@ -148,6 +154,7 @@ pub(crate) async fn drill(
             .collect(),
         warnings,
         contents,
+        untried: Vec::new(),
         start_seconds: 0.0,
         seconds: 0.0,
     };
@@ -157,11 +164,15 @@ pub(crate) async fn drill(
                 "another `drill` of this pipeline is running; wait until it ends".to_owned(),
             ));
         };
-        let config = scratch.copy(pipeline, stop.clone()).await?;
+        let mut filling = scratch.copy(pipeline, stop.clone()).await?;
+        // After a failback, the cluster returns to the files that it came from.
+        if !pipeline.is_reversed() {
+            filling.standby = config.standby.clone();
+        }
         tokio::select! {
             biased;
             () = stop.cancelled() => return Err(stopped()),
-            done = scratch.rehearse(&config, program, &mut rehearsal) => done?,
+            done = scratch.rehearse(&filling, program, &mut rehearsal) => done?,
         }
         scratch.remove()?;
     }
@@ -242,6 +253,7 @@ pub(crate) async fn of_backup(
                 .map(|hold| format!("a restore stops early, because {}", hold.damage)),
         ),
         contents,
+        untried: Vec::new(),
         start_seconds: 0.0,
         seconds: 0.0,
     };
@@ -276,8 +288,11 @@ impl Scratch {
     /// Returns a configuration that copies `source` here.
     fn filling(&self, source: Arc<dyn Settings>) -> Result<Config> {
         let mut fill = Pipeline::new("drill", source, self.backend()?);
-        // Without integrations, the server cannot act on other systems, such as a chat or a cloud account.
-        fill.rules.drop = vec![Class::Presence, Class::Integrations];
+        // Without these, the server cannot act on other systems, such as a chat, a cloud account or a root cluster.
+        fill.rules.drop = vec![Class::Presence, Class::Integrations, Class::Clusters];
+        fill.rules.exclude = ["/external_audit_storage/", "/spiffe_federation/"]
+            .map(String::from)
+            .into();
         Ok(Config {
             state_dir: self.dir.join("state"),
             ..Config::new([fill])
@@ -313,13 +328,33 @@ impl Scratch {
         let guard = route
             .heartbeats()
             .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
+
+        let settings = DrillServer {
+            standby: &config.standby.servers,
+            folder: &self.dir,
+            cluster: &copy.cluster,
+            license: program.license,
+        };
+        rehearsal.untried = settings.untried();
+        if let Some(file) = &config.standby.file
+            && settings.standby.chart().is_none()
+            && let Err(why) = self
+                .run(program.teleport, &["configure", "--test"], file)
+                .await
+        {
+            rehearsal
+                .problems
+                .push(format!("Teleport refuses {}: {why}", file.display()));
+            return Ok(());
+        }
+
         for is_restart in [false, true] {
             let (begun, before) = (Instant::now(), guard.sink_servers().await?);
-            let mut server = Server::start(program, &self.dir, &copy.cluster)?;
+            let mut server = Server::start(program, &settings)?;
             let mut problem = server.until_ready(&guard, &before).await?;
             if !is_restart && problem.is_none() {
                 rehearsal.start_seconds = begun.elapsed().as_secs_f64();
-                problem = self.sign(program).await.err();
+                problem = self.sign_and_lock(program).await.err();
             }
             if let Some(problem) = problem {
                 rehearsal.problems.push(if is_restart {
@@ -338,44 +373,85 @@ impl Scratch {
         Ok(())
     }
 
-    /// Lets the running server sign with the host authority and with the user authority. Returns the problem if it
-    /// cannot.
-    async fn sign(&self, program: Program<'_>) -> Result<(), String> {
+    /// Lets the running server sign with the host authority and with the user authority, and then locks that user.
+    /// Returns the problem if it does not sign, or signs in spite of the lock.
+    async fn sign_and_lock(&self, program: Program<'_>) -> Result<(), String> {
         const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\n\
             spec: {allow: {logins: [driftless-drill]}}\n---\n\
             kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
-        let (tctl, file) = (program.teleport.with_file_name("tctl"), |name| {
-            self.dir.join(name)
-        });
-        fs::write(file("user.yaml"), USER)
-            .map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))?;
+        const LOCK: &str = "kind: lock\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {target: {user: driftless-drill}}\n";
         // The certificates are real ones, so they name nothing that exists, and expire at once.
+        const SIGN_HOST: &str =
+            "auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --overwrite --out";
+        const SIGN_USER: &str = "auth sign --user=driftless-drill --ttl=1m --overwrite --out";
+
+        for (name, text) in [("user.yaml", USER), ("lock.yaml", LOCK)] {
+            fs::write(self.dir.join(name), text)
+                .map_err(|error| format!("cannot write to {}: {error}", self.dir.display()))?;
+        }
+
         for (words, name) in [
             ("create -f", "user.yaml"),
-            (
-                "auth sign --format=openssh --host=driftless-drill.invalid --ttl=1m --out",
-                "host",
-            ),
-            ("auth sign --user=driftless-drill --ttl=1m --out", "user"),
+            (SIGN_HOST, "host"),
+            (SIGN_USER, "user"),
         ] {
-            let mut command = tokio::process::Command::from(isolated(&tctl));
-            // A profile of `tsh` in the home folder would lead `tctl` to the real cluster.
-            command
-                .env("HOME", &self.dir)
-                .arg("-c")
-                .arg(file("teleport.yaml"))
-                .args(words.split(' '))
-                .arg(file(name));
-            let why = match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await
-            {
-                Ok(Ok(output)) if output.status.success() && file(name).exists() => continue,
-                Ok(Ok(output)) => last_error(&output.stderr),
-                Ok(Err(error)) => format!("{} does not start: {}", tctl.display(), error.kind()),
-                Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
-            };
-            return Err(format!("the auth server has signed no certificate: {why}"));
+            self.tctl(program, words, name)
+                .await
+                .map_err(|why| format!("the auth server has signed no certificate: {why}"))?;
         }
-        Ok(())
+
+        self.tctl(program, "create -f", "lock.yaml")
+            .await
+            .map_err(|why| format!("the auth server has taken no lock: {why}"))?;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match self.tctl(program, SIGN_USER, "user").await {
+                // The words of `LockInForceAccessDenied`, in Teleport's `lib/services/lock.go`.
+                Err(why) if why.contains("lock targeting") => return Ok(()),
+                Err(why) => {
+                    return Err(format!(
+                        "the auth server has failed after a new lock: {why}"
+                    ));
+                }
+                Ok(()) if Instant::now() > deadline => {
+                    return Err("the auth server ignores a new lock".to_owned());
+                }
+                Ok(()) => tokio::time::sleep(POLL).await,
+            }
+        }
+    }
+
+    /// Runs a command of `tctl` that ends with the scratch file `name`.
+    async fn tctl(&self, program: Program<'_>, words: &str, name: &str) -> Result<(), String> {
+        let config = self.dir.join("teleport.yaml").display().to_string();
+        let words: Vec<_> = ["-c", &config]
+            .into_iter()
+            .chain(words.split(' '))
+            .collect();
+        self.run(
+            &program.teleport.with_file_name("tctl"),
+            &words,
+            &self.dir.join(name),
+        )
+        .await
+    }
+
+    /// Runs one of Teleport's programs, which reads or writes `file`. Returns its last error.
+    async fn run(&self, program: &Path, words: &[&str], file: &Path) -> Result<(), String> {
+        let mut command = tokio::process::Command::from(isolated(program));
+        // A profile of `tsh` in the home folder would lead `tctl` to the real cluster.
+        command.env("HOME", &self.dir).args(words).arg(file);
+
+        match tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output()).await {
+            Ok(Ok(output)) if output.status.success() && file.exists() => Ok(()),
+            Ok(Ok(output)) => Err(last_error(&output.stderr)),
+            Ok(Err(error)) => Err(format!(
+                "{} does not start: {}",
+                program.display(),
+                error.kind()
+            )),
+            Err(_) => Err(format!("no answer within {} s", TIMEOUT.as_secs())),
+        }
     }
 }
 
@@ -386,7 +462,8 @@ struct Server {
 }
 
 impl Server {
-    fn start(program: Program<'_>, dir: &Path, cluster: &str) -> Result<Self> {
+    fn start(program: Program<'_>, settings: &DrillServer<'_>) -> Result<Self> {
+        let dir = settings.folder;
         let failed = |error: io::Error| {
             Error::transient("cannot start an auth server for the drill").because(error)
         };
@@ -394,11 +471,7 @@ impl Server {
             .and_then(|free| free.local_addr())
             .map_err(failed)?;
         let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
-        fs::write(
-            &file,
-            settings(dir, &port.to_string(), cluster, program.license),
-        )
-        .map_err(failed)?;
+        fs::write(&file, settings.config(&port.to_string())).map_err(failed)?;
         let output = File::create(&log).map_err(failed)?;
         let mut command = isolated("sh");
         command
@@ -469,31 +542,6 @@ impl Drop for Server {
         drop(self.process.kill());
         drop(self.process.wait());
     }
-}
-
-/// Returns the `teleport.yaml` of an auth server that uses the backend in `dir`.
-fn settings(dir: &Path, address: &str, cluster: &str, license: Option<&Path>) -> String {
-    let path = |name| serde_json::Value::from(dir.join(name).display().to_string());
-    let license = license
-        .map(|file| format!("  license_file: {:?}\n", file.display().to_string()))
-        .unwrap_or_default();
-    let cluster = serde_json::Value::from(cluster);
-    format!(
-        "version: v3\n\
-         teleport:\n\
-         \x20 nodename: driftless-drill\n\
-         \x20 data_dir: {}\n\
-         \x20 storage: {{ type: sqlite, path: {} }}\n\
-         auth_service:\n\
-         \x20 enabled: true\n\
-         \x20 listen_addr: {address}\n\
-         \x20 cluster_name: {cluster}\n\
-         {license}\
-         proxy_service: {{ enabled: false }}\n\
-         ssh_service: {{ enabled: false }}\n",
-        path("data"),
-        path("backend")
-    )
 }
 
 /// Reports the authorities that a drill cannot use, because their keys are in a key management service. A second auth

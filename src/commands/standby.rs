@@ -188,6 +188,45 @@ fn shorter_retention(pipeline: &Pipeline, settings: &ClusterSettings) -> Option<
         .then(|| Finding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
 }
 
+/// Returns an error if `on_promote` begins with a program or a script that is not there. Runs none of it, and repeats
+/// none: it may hold secrets. A promotion does not ask, because it stands without the hook.
+pub(crate) async fn broken_hook(config: &Config) -> Option<Finding> {
+    const LOOK_UP: &str =
+        r#"case $PROGRAM in */*) test -x "$PROGRAM" ;; *) command -v "$PROGRAM" ;; esac"#;
+
+    let is_literal = |word: &&str| {
+        word.chars()
+            .all(|c| c.is_alphanumeric() || "/._-".contains(c))
+    };
+    let mut words = config
+        .standby
+        .on_promote
+        .as_ref()?
+        .reveal()
+        .split_whitespace()
+        .take_while(is_literal);
+    let program = words.next()?;
+    let script = words
+        .next()
+        .filter(|word| matches!(program, "sh" | "bash") && !word.starts_with('-'));
+
+    let mut look_up = tokio::process::Command::from(isolated(SHELL));
+    let found = look_up
+        .env("PROGRAM", program)
+        .args(["-c", LOOK_UP])
+        .output()
+        .await
+        .ok()?;
+    let is_there =
+        found.status.success() && script.is_none_or(|file| std::fs::File::open(file).is_ok());
+    (!is_there).then(|| {
+        Finding::error(
+            "`on_promote` begins with a program or a script that this user cannot find or run",
+            "install it on this machine, or correct `on_promote`",
+        )
+    })
+}
+
 /// Returns the version of the `teleport` in `PATH`, if there is one.
 async fn installed_version(config: &Config) -> Option<String> {
     let output = tokio::process::Command::from(isolated("teleport"))

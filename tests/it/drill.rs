@@ -287,3 +287,50 @@ fn a_backup_alone_is_enough_for_a_drill() {
     );
     crate::promote::assert_says(&done, 0, &["example.com"]);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_drill_tries_the_standbys_file_and_a_lock() {
+    let site = Site::new("drill-standby", "");
+    let source = new_cluster(site.folder());
+    let sink = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!(
+        "name: drilled\nsrc: {}\ndst: {}\nstandby: {{ config: standby.yaml }}",
+        source.yaml(),
+        sink.yaml()
+    ));
+    site.done("clone", &[]);
+    let configure = |service: &str| {
+        let text = format!(
+            "teleport: {{storage: {{type: sqlite, path: {:?}}}}}\nauth_service: {{{service}}}",
+            sink.folder
+        );
+        std::fs::write(site.folder().join("standby.yaml"), text).unwrap();
+    };
+
+    configure("mistyped: true");
+    assert!(
+        drill(&site, 1, &teleport())["problems"]
+            .to_string()
+            .contains("mistyped")
+    );
+
+    configure("message_of_the_day: hello");
+    assert_eq!(
+        drill(&site, 0, &teleport())["untried"],
+        json!(["teleport.storage"])
+    );
+
+    let deaf = r#"printf '#!/bin/sh\nfor file; do :; done; touch "$file"' >tctl; chmod +x tctl; ln -s "$0" teleport"#;
+    let made = Command::new("sh")
+        .args(["-c", deaf])
+        .arg(teleport())
+        .current_dir(site.folder())
+        .status();
+    assert!(made.unwrap().success());
+    assert!(
+        drill(&site, 1, &site.folder().join("teleport"))["problems"]
+            .to_string()
+            .contains("ignores a new lock")
+    );
+}

@@ -109,9 +109,13 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
     );
     let service = "authentication: {second_factor: webauthn, webauthn: {rp_id: example.com}, require_session_mfa: yes}, \
         session_recording: node-sync, tokens: ['node:planted-token']";
+    let events = "audit_events_uri: 'dynamodb://events', retention_period: 7y";
+    configure(&site, events, service);
+    let folder = "file:///var/lib/teleport/log/records";
+    assert_unfit(&site, &["no `audit_sessions_uri`", folder]);
     configure(
         &site,
-        "audit_events_uri: 'dynamodb://events', retention_period: 7y",
+        &format!("{events}, audit_sessions_uri: '{folder}'"),
         service,
     );
     assert_says(&site.run("check", &["-v"]), 0, &["nothing wrong"]);
@@ -157,6 +161,38 @@ fn keys_that_the_standby_cannot_use_are_found() {
             Some(why) => assert_unfit(&site, &[why]),
             None => assert_says(&site.run("promote", &[]), 0, &["may be unable to sign"]),
         }
+    }
+}
+
+#[test]
+fn a_key_of_recordings_in_one_region_is_found() {
+    let key = BASE64_STANDARD.encode("awskms:arn:aws:kms:us-east-1:1:key/1");
+    let keys = json!({"spec": {"activeKeyPairs": [{"keyPair": {"privateKey": key}}]}});
+    let (site, ..) = cloned(
+        "recording_key",
+        &[item("/recording_encryption/recording-encryption", &keys)],
+        STANDBY,
+    );
+    configure(&site, "", "ca_key_params: {aws_kms: {region: us-west-2}}");
+    assert_unfit(&site, &["encrypted recordings", "only in us-east-1"]);
+}
+
+#[test]
+fn a_missing_hook_fails_the_check_and_no_promotion() {
+    for (hook, code) in [
+        ("/no/such", 1),
+        ("no-such planted", 1),
+        ("sh /no/such.sh", 1),
+        ("A=b true", 0),
+        ("if true; then :; fi", 0),
+    ] {
+        let (site, ..) = cloned("no_hook", &[], &format!("on_promote: '{hook}'"));
+        assert_says(&site.run("check", &[]), code, &[]);
+        assert_says(
+            &site.run("promote", &["--dry-run", "--source-lost"]),
+            0,
+            &[],
+        );
     }
 }
 

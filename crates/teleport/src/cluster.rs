@@ -26,12 +26,14 @@ use crate::vital::{NAME, NEEDED, Vitals};
 /// The prefix of the authorities' keys. For authorities that are not in use, `deactivated/` follows it.
 const AUTHORITIES: &str = "/authorities/";
 /// The prefixes of the items that say how a cluster is configured, and which servers it has.
-const SETTINGS: [&str; 5] = [
+const SETTINGS: [&str; 7] = [
     "/authentication/",
     "/authservers/",
     "/backend_info/",
     "/cluster_configuration/",
     "/proxies/",
+    "/recording_encryption/",
+    "/recording_encryption_rotated/",
 ];
 /// LIMIT: how many key ranges are read at the same time, and the size of one page of rows in bytes.
 const AT_ONCE: usize = 8;

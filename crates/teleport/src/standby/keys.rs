@@ -5,6 +5,8 @@ use driftless_core::model::{Finding, Level};
 
 use super::Review;
 use crate::authority::{Authority, KeyLocation};
+use crate::catalog::resource_at;
+use crate::vital::private_keys;
 
 impl Review<'_> {
     /// Returns a finding about the authorities that the standby cannot use, or else about those that it may not.
@@ -46,6 +48,34 @@ impl Review<'_> {
         })
     }
 
+    /// The same for the keys of encrypted recordings. Without a rotated one, only its old recordings are lost.
+    pub(super) fn recording_keys(&self) -> Option<Finding> {
+        let mut all = Vec::new();
+        for (key, resource) in &self.settings.0 {
+            let level = match resource_at(key.as_bytes()).map(|found| found.kind_name) {
+                Some("recording_encryption") => Level::Error,
+                Some("rotated_key") => Level::Warning,
+                _ => continue,
+            };
+            let found = private_keys(resource)
+                .into_iter()
+                .filter_map(|key| self.key(&KeyLocation::of(&key, true)));
+            all.extend(found.map(|found| Finding {
+                level: found.level.min(level),
+                ..found
+            }));
+        }
+
+        let worst = all.into_iter().max_by_key(|found| found.level)?;
+        Some(Finding {
+            what: format!(
+                "the standby needs the keys of the encrypted recordings; {}",
+                worst.what
+            ),
+            ..worst
+        })
+    }
+
     fn key(&self, key: &KeyLocation) -> Option<Finding> {
         let params = &self.standby.config()["auth_service"]["ca_key_params"];
         let unset = |store: &str, name: &str| {
@@ -74,7 +104,7 @@ impl Review<'_> {
                             "KMS key {arn} works only in {home}, and the standby is in {region}"
                         ),
                         "turn on `multi_region` in `ca_key_params.aws_kms` of the cluster, and rotate \
-                         these authorities",
+                         these keys",
                     ),
                     (_, None) => unset("AWS KMS", "aws_kms"),
                     (Some(region), Some(configured)) if configured == home => Finding::error(

@@ -13,10 +13,12 @@ use crate::cluster::{ClusterSettings, Contents};
 use crate::init::cluster::Cluster;
 use crate::init::store::Store;
 
+mod drill;
 mod keys;
 mod settings;
 mod storage;
 
+pub use self::drill::DrillServer;
 pub use self::storage::with_audit_settings;
 
 /// The auth servers that start after a promotion. Everything is optional.
@@ -155,9 +157,15 @@ impl Review<'_> {
                 "give it the cluster's version",
             )
         });
-        let mut all: Vec<_> = self.keys().into_iter().chain(version).collect();
+        let mut all: Vec<_> = self
+            .keys()
+            .into_iter()
+            .chain(self.recording_keys())
+            .chain(version)
+            .collect();
         if let Some(file) = &self.standby.cluster {
             all.extend(self.storage(file));
+            all.extend(storage::refused_by_teleport(file));
             all.extend(self.replaced_settings(file));
         }
         all
@@ -182,6 +190,7 @@ pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<Str
     };
     let (cluster, server) = (
         newest("/backend_info/", "teleport_version")
+            .or_else(|| newest("/backend_info/", "teleportVersion"))
             .or_else(|| newest("/authservers/", "version"))?,
         major(version)?,
     );

@@ -125,6 +125,27 @@ impl Review<'_> {
     }
 }
 
+/// Returns what an auth server refuses in its `storage:`, before it connects to anything.
+pub(super) fn refused_by_teleport(file: &Cluster) -> Vec<Finding> {
+    let mut all = Vec::new();
+    if file.lacks_sessions_uri() {
+        all.push(Finding::error(
+            "the standby has an external audit log and no `audit_sessions_uri`, so Teleport does not start",
+            "set that in its `storage`; a folder is written as `file:///var/lib/teleport/log/records`",
+        ));
+    }
+    if let Store::Etcd(keys) = &file.state
+        && keys.get("tls_ca_file").is_none()
+        && keys.get("insecure").is_none()
+    {
+        all.push(Finding::error(
+            "the standby has etcd without `tls_ca_file`, so Teleport does not start",
+            "set that in its `storage`, or `insecure: true` if this etcd has no TLS",
+        ));
+    }
+    all
+}
+
 impl ClusterSettings {
     /// Returns how long the cluster keeps audit events in a table, if it has recorded that.
     pub fn retention(&self) -> Option<Retention> {
