@@ -443,7 +443,7 @@ async fn show_changed(
         )?;
     }
     if plan.documents.is_empty() && plan.remedies.is_empty() && !printer.json {
-        tell("Nothing was deleted or changed since then.");
+        tell("The history has no deletion or change since then.");
     }
     print_remedies(&plan.remedies, printer)?;
     for name in &plan.created {
