@@ -95,6 +95,7 @@ class Undo(Sandbox):
         until("the cache has the roles", lambda: set(roles) <= set(self.home.names("roles")))
         secret = self.sign_up("carol", "planted-password", "team-3")
         self.home.tctl("bots", "add", "ci", "--roles=team-4")
+        until("the cache has the bot", lambda: all("bot-ci" in self.home.names(kind) for kind in ("roles", "users")))
         before = [self.spec("roles"), self.home.tctl("bots", "ls").count("bot-ci")]
 
         def log_in(code):
