@@ -219,15 +219,17 @@ async fn goal(
     };
     let needs_resync = record.is_none_or(|record| {
         probe::is_rejoining(route, &record)
-            || matches!(
-                probe::next_step(&record, route.extent_in(&record)),
-                Plan::Begin { .. }
-            )
+            || match probe::next_step(&record, route.extent_in(&record)) {
+                Plan::Follow => false,
+                Plan::Begin { .. } => true,
+                // Only the source's own rows can finish a snapshot.
+                _ => !has_topic,
+            }
     }) || (has_topic
         && end.iter().any(|(partition, _)| !frontier.names(partition)));
     if needs_resync && !receipt.source_used {
         receipt.warn(format!(
-            "the {log} was not applied: the replica has no position in it for these settings"
+            "the {log} was not applied: the replica has no position in it for these settings, or needs a resync first"
         ));
         return Ok(None);
     }
