@@ -171,6 +171,7 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
     source.run("update kv set value = 'moved' where key like '/apps/%'; delete from kv where key = '/apps/foo0'");
+    source.run("insert into kv values ('/roles/only/params', '{}', null, gen_random_uuid())");
     source.run("insert into kv values ('/new/one', '1', now() + interval '1 hour 1.5 seconds', gen_random_uuid())");
     site.until_caught_up(PATIENCE);
     assert_exact(&boto::lines(&source.dump(now_us())), &sink.dump(now_us()));
