@@ -308,7 +308,8 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     let folder = tempfile::tempdir().unwrap();
     let place = folder.path().join("src");
     let (ours, other) = (cluster("planted-one"), cluster("planted-other"));
-    let all: Vec<Item> = items(300).into_iter().chain([ours.clone()]).collect();
+    let role = crate::promote::item("/roles/newer/params", &serde_json::json!({}));
+    let all: Vec<Item> = items(300).into_iter().chain([ours.clone(), role]).collect();
     let source = SqliteDb::create(&place, &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
     let site = Site::new(
