@@ -4,6 +4,7 @@
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Layout;
+use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::backup::{Window, WindowFit};
 use driftless_journal::time_range;
@@ -11,16 +12,17 @@ use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
 use driftless_teleport::resource::parts_of_bot;
 use driftless_teleport::undo::{ClusterItems, ResourceDocument, UndoPlan, UndoRemedy};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
+use crate::Replicator;
 use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, json_line, line, number, tell, write};
 use crate::cli::{block_on, require_rows};
-use crate::commands::history::show::{Deletion, Shown, undoable_items};
+use crate::commands::history::show::{Deletion, Shown, live_items, undoable_items};
 use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
 use crate::config::AnyPipeline;
 use crate::pipeline::shared::Log;
@@ -313,7 +315,13 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
         };
 
         let mut all = Vec::new();
-        for what in parts_of_bot(what).map_or_else(|| vec![what.clone()], Vec::from) {
+        let is_raw = archive
+            .one_source()
+            .is_ok_and(|all| all.iter().any(|one| one.src.layout() == Layout::Raw));
+        for what in parts_of_bot(what)
+            .filter(|_| !is_raw)
+            .map_or_else(|| vec![what.clone()], Vec::from)
+        {
             all.push(Box::pin(find_whole(&archive, &what, at.as_ref(), options)).await?);
         }
         for shown in &all {
@@ -398,32 +406,16 @@ async fn find_whole(
     Ok(found)
 }
 
-/// Prints what takes a cluster from the end of its history back to `at`.
+/// Prints what takes a cluster from its present state back to `at`.
 async fn show_changed(
     archive: &Archive,
     at: Option<&Bound>,
     options: &Show,
     printer: Printer,
 ) -> Result<Exit> {
-    let state_at = async |at| {
-        let mut items = ClusterItems::new();
-        for (pipeline, log) in Box::pin(logs_at(archive, at, options)).await?.0 {
-            if pipeline.src.layout() != Layout::Cluster {
-                return Err(Error::config(format!(
-                    "cannot show what has changed: {} has no resources of Teleport; use `history --diff`",
-                    pipeline.name
-                )));
-            }
-            items.append(&mut undoable_items(&log, &*pipeline.src, at)?);
-        }
-        Ok(items)
-    };
-    let plan = UndoPlan::new(
-        &state_at(at).await?,
-        &state_at(None).await?,
-        wall_clock(),
-        options.with_secrets,
-    );
+    let earlier = items_at(&Box::pin(logs_at(archive, at, options)).await?.0, at)?;
+    let present = Box::pin(present_items(archive, options)).await?;
+    let plan = UndoPlan::new(&earlier, &present, wall_clock(), options.with_secrets);
 
     if let Some(secret) = plan
         .documents
@@ -443,7 +435,7 @@ async fn show_changed(
         )?;
     }
     if plan.documents.is_empty() && plan.remedies.is_empty() && !printer.json {
-        tell("The history has no deletion or change since then.");
+        tell("Nothing was deleted or changed since then.");
     }
     print_remedies(&plan.remedies, printer)?;
     for name in &plan.created {
@@ -454,6 +446,55 @@ async fn show_changed(
         )?;
     }
     Ok(Exit::Done)
+}
+
+fn items_at(logs: &[(AnyPipeline, Log)], at: Option<&Bound>) -> Result<ClusterItems> {
+    let mut items = ClusterItems::new();
+    for (pipeline, log) in logs {
+        if pipeline.src.layout() != Layout::Cluster {
+            return Err(Error::config(format!(
+                "cannot show what has changed: {} has no resources of Teleport; use `history --diff`",
+                pipeline.name
+            )));
+        }
+        items.append(&mut undoable_items(log, &*pipeline.src, at)?);
+    }
+    Ok(items)
+}
+
+/// Reads what the cluster has now. A history lacks the latest changes, and all that came after its writer stopped.
+async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems> {
+    const ATTEMPT: &str = "compare with the cluster as it is now";
+    /// LIMIT: how long ago a backup may end that stands for the present. A running writer adds to it far more often.
+    const CURRENT: SignedDuration = SignedDuration::from_mins(2);
+
+    if archive.config.sources().next().is_none() {
+        let (logs, _) = Box::pin(logs_at(archive, None, options)).await?;
+        for download in logs.iter().filter_map(|(_, log)| log.download.as_ref()) {
+            let end = download.last.complete.unwrap_or(download.last.written);
+            if Timestamp::now().duration_since(end) > CURRENT {
+                return Err(Error::config(format!(
+                    "the backup ends at {end:.0}; add `-c FILE`, whose `src` is the cluster"
+                ))
+                .during(ATTEMPT));
+            }
+            tracing::info!("comparing with the end of the backup, at {end:.0}");
+        }
+        return items_at(&logs, None);
+    }
+
+    let chosen = archive.one_source()?;
+    let oriented = Replicator::new(archive.config.clone())?.oriented().await?;
+    let config = oriented.config();
+    let mut items = ClusterItems::new();
+    for pipeline in config
+        .sources()
+        .filter(|one| chosen.iter().any(|written| written.name == one.name))
+    {
+        let reading = waiting("the primary to answer", live_items(config, &pipeline));
+        items.append(&mut reading.await.map_err(|error| error.during(ATTEMPT))?);
+    }
+    Ok(items)
 }
 
 fn print_remedies(remedies: &[(String, UndoRemedy)], printer: Printer) -> Result<()> {

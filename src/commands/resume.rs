@@ -198,7 +198,11 @@ pub(crate) async fn name_backlog(
     if let Some(before) = hold
         .before
         .filter(|_| is_alive && is_captured && route.is_cluster())
-        && let Ok(losses) = Box::pin(lost_resources(config, pipeline, before)).await
+        && let Ok(Ok(losses)) = tokio::time::timeout(
+            route.timing.limits.facts,
+            Box::pin(lost_resources(config, pipeline, before)),
+        )
+        .await
         && !losses.is_empty()
     {
         view.reasons.extend([Reason::Undoable(before, losses)]);

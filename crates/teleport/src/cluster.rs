@@ -248,7 +248,12 @@ pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vital
     resources(
         store,
         bodies,
-        &[AUTHORITIES, "/cluster_configuration/"],
+        &[
+            AUTHORITIES,
+            "/cluster_configuration/",
+            "/recording_encryption/",
+            "/recording_encryption_rotated/",
+        ],
         Some,
     )
     .await

@@ -111,21 +111,9 @@ impl DamagePolicy for ClusterPolicy {
     }
 
     fn loss(&self, key: &[u8], old: &[u8], now: &VitalItems) -> Option<String> {
-        let old = vital::resource(old);
-        let new = now
-            .get(key)
-            .map(|value| vital::resource(value))
-            .unwrap_or_default();
-        if vital::is_watched(key) {
-            return vital::loss(key, &old, &new);
-        }
-
-        let of_recordings = now.iter().filter(|(key, _)| !vital::is_watched(key));
-        vital::loss_of_recordings(
-            &old,
-            &new,
-            of_recordings.map(|(_, value)| vital::resource(value)),
-        )
+        vital::loss(key, &vital::resource(old), now, |value| {
+            vital::resource(value)
+        })
     }
 
     fn rollback_policy(&self) -> Option<&dyn RollbackPolicy> {
@@ -177,10 +165,7 @@ impl RollbackPolicy for ClusterPolicy {
 
     fn is_equivalent(&self, source: Row<'_>, sink: Row<'_>) -> bool {
         match (self.source.item(source), self.sink.item(sink)) {
-            (Ok(one), Ok(other)) => {
-                one.expires.is_some() == other.expires.is_some()
-                    && resource::is_equivalent(&one.value, &other.value)
-            }
+            (Ok(one), Ok(other)) => resource::is_equivalent(&one, &other),
             _ => false,
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use driftless_core::convert::Bodies;
 use driftless_core::convert::columns::text;
-use driftless_core::model::{Row, key_digest, shown};
+use driftless_core::model::{Item, Row, key_digest, shown};
 use serde_json::Value;
 
 use crate::catalog::{KINDS, Secret, resource_at};
@@ -81,8 +81,12 @@ pub(crate) const BOOKKEEPING: [(&str, &str); 7] = [
     ("/webauthn", "signatureCounter"),
 ];
 
-/// Whether two values differ only in their [`BOOKKEEPING`].
-pub(crate) fn is_equivalent(one: &[u8], other: &[u8]) -> bool {
+/// Whether two items differ only in their [`BOOKKEEPING`], or in when they expire.
+pub(crate) fn is_equivalent(one: &Item, other: &Item) -> bool {
+    if one.expires.is_some() != other.expires.is_some() {
+        return false;
+    }
+
     let authored = |value| {
         let mut resource = Some(resource(value)).filter(Value::is_object)?;
         for (pointer, field) in BOOKKEEPING {
@@ -92,7 +96,8 @@ pub(crate) fn is_equivalent(one: &[u8], other: &[u8]) -> bool {
         }
         Some(resource)
     };
-    one == other || authored(one).is_some_and(|one| Some(one) == authored(other))
+    one.value == other.value
+        || authored(&one.value).is_some_and(|one| Some(one) == authored(&other.value))
 }
 
 /// Who creates and removes a resource.

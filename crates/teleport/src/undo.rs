@@ -103,10 +103,9 @@ impl UndoPlan {
         let mut changed = BTreeSet::new();
         let mut lost_logins = BTreeSet::new();
         for (key, item) in earlier {
-            let is_kept = later.get(key).is_some_and(|later| {
-                later.expires.is_some() == item.expires.is_some()
-                    && is_equivalent(&later.value, &item.value)
-            });
+            let is_kept = later
+                .get(key)
+                .is_some_and(|later| is_equivalent(later, item));
             if is_kept || !is_worth_undoing(key, item, now) {
                 continue;
             }

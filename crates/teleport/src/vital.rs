@@ -41,9 +41,29 @@ pub(crate) fn resource(value: &[u8]) -> Value {
     serde_json::from_slice(value).unwrap_or_default()
 }
 
-/// Says what a cluster loses if the resource under `key` changes from `old` to `new`, which is null for a delete. The
-/// text follows "the source".
-pub(crate) fn loss(key: &[u8], old: &Value, new: &Value) -> Option<String> {
+/// Says what a cluster has lost, whose vital resource under `key` was `old`. `now` has the vital items that it has
+/// now, which `decode` turns into resources. The text follows "the source".
+pub(crate) fn loss<K: AsRef<[u8]>, V>(
+    key: &[u8],
+    old: &Value,
+    now: &BTreeMap<K, V>,
+    decode: impl Fn(&V) -> Value,
+) -> Option<String> {
+    let new = now
+        .iter()
+        .find(|(other, _)| other.as_ref() == key)
+        .map(|(_, value)| decode(value))
+        .unwrap_or_default();
+    if is_watched(key) {
+        return loss_of_identity(key, old, &new);
+    }
+
+    let of_recordings = now.iter().filter(|(key, _)| !is_watched(key.as_ref()));
+    loss_of_recordings(old, &new, of_recordings.map(|(_, value)| decode(value)))
+}
+
+/// The [`loss`] of the cluster's name or of an authority. `new` is null for a delete.
+fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<String> {
     if key == NAME {
         let changes = |field: &&str| {
             old["spec"][field]
@@ -93,7 +113,7 @@ pub(crate) fn loss(key: &[u8], old: &Value, new: &Value) -> Option<String> {
 
 /// Like [`loss`], for the keys of recordings that `old` had. A rotation moves them, so `all` has every resource that may
 /// have them now. Teleport's own rollback of a rotation drops the newer key.
-pub(crate) fn loss_of_recordings(
+fn loss_of_recordings(
     old: &Value,
     new: &Value,
     all: impl Iterator<Item = Value>,
@@ -125,7 +145,7 @@ pub(crate) fn private_keys(resource: &Value) -> BTreeSet<String> {
     own.chain(inner.flat_map(private_keys)).collect()
 }
 
-/// A cluster's name and its authorities at one moment, with their private keys.
+/// A cluster's vital items at one moment, with their private keys.
 #[derive(Clone, Default, PartialEq)]
 pub struct Vitals(pub(crate) BTreeMap<String, Value>);
 
@@ -135,7 +155,7 @@ impl Vitals {
         let key = || String::from_utf8_lossy(row.key).into_owned();
         match row.op {
             Op::Clear => self.0.clear(),
-            _ if !is_watched(row.key) => {}
+            _ if !is_vital(row.key) => {}
             Op::Put | Op::Patch if matches!(bodies.expires(row), Ok(None | Some(false))) => {
                 self.0.extend(
                     bodies
@@ -151,7 +171,7 @@ impl Vitals {
     /// Says why this is no longer the cluster `earlier`. The text follows "the source".
     pub fn loss_since(&self, earlier: &Self) -> Option<String> {
         earlier.0.iter().find_map(|(key, old)| {
-            loss(key.as_bytes(), old, self.0.get(key).unwrap_or(&Value::Null))
+            is_vital(key.as_bytes()).then(|| loss(key.as_bytes(), old, &self.0, Value::clone))?
         })
     }
 }

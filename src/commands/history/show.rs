@@ -8,6 +8,7 @@ use driftless_core::convert::Codec;
 use driftless_core::endpoint::Settings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, Row, commit_time};
+use driftless_core::pages::each_row;
 use driftless_core::timing::wall_clock;
 use driftless_journal::QuietStretch;
 use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
@@ -19,6 +20,7 @@ use jiff::Timestamp;
 use super::items::{Items, Selector};
 use super::versions::{Version, Versions};
 use super::{Record, read};
+use crate::config::{AnyPipeline, Config};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::seek;
@@ -196,6 +198,22 @@ pub(crate) fn undoable_items(
     each_item(log, source, at, undo::concerns, |row| {
         all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
     })?;
+    all.into_iter().collect()
+}
+
+/// Like [`undoable_items`], but reads the source of `pipeline`.
+///
+/// # Errors
+/// When the source does not answer.
+pub(crate) async fn live_items(config: &Config, pipeline: &AnyPipeline) -> Result<ClusterItems> {
+    let codec = registry::codec(&*pipeline.src)?;
+    let mut all = Vec::new();
+    each_row(&*config.open_source(pipeline)?.store, |row| {
+        if undo::concerns(row.key) {
+            all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
+        }
+    })
+    .await?;
     all.into_iter().collect()
 }
 

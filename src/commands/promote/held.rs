@@ -14,7 +14,6 @@ use jiff::Timestamp;
 use super::rewind::EarlierState;
 use super::{FailoverOptions, Replica, Source};
 use crate::backup::judge;
-use crate::commands::promote::{Observed, complete_until};
 use crate::commands::resume::{self, Held};
 use crate::config::{Backup, Config, Pipeline};
 use crate::pipeline::route::Route;
@@ -85,7 +84,7 @@ impl Replica {
 
     /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
     /// was away, or the process died before it could record the hold.
-    pub(super) async fn judge_unapplied(&mut self, observed: &[Observed]) -> Result<()> {
+    pub(super) async fn judge_unapplied(&mut self) -> Result<()> {
         let (Some(earlier), Some(threshold), None) = (
             &self.earlier,
             self.slices[0].brake,
@@ -93,14 +92,13 @@ impl Replica {
         ) else {
             return Ok(());
         };
-        let applied = complete_until(observed).await?.0.and_then(commit_time);
-        if applied < Some(earlier.at) && !self.options.accept_held {
+        if self.applied < Some(earlier.at) && !self.options.accept_held {
             let policy =
                 damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
             let found = judge::first_hold(
                 earlier.log.clone(),
                 BrakeRules { policy, threshold },
-                applied,
+                self.applied,
                 judge::ReplicaConsent::default(),
             )
             .await;
@@ -174,8 +172,10 @@ impl Replica {
             let rules = judge::rules_of(&pipeline.to_any(), threshold)?;
             match judge::disasters(log, rules, passed, consent).await {
                 Ok(disasters) => found.extend(disasters),
-                // A promotion needs no journal.
-                Err(error) => tracing::debug!(%error, "the journal shows no disaster"),
+                // A promotion needs no journal: a new machine has none.
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the journal; the replica is judged without it")
+                }
             }
         }
 
@@ -191,11 +191,7 @@ impl Replica {
 
     /// Refuses a state from the backup that no brake has passed, if it lacks much of the replica. No change shows what
     /// was lost before a snapshot.
-    pub(super) async fn judge_backed_up(
-        &self,
-        config: &Config,
-        observed: &[Observed],
-    ) -> Result<()> {
+    pub(super) async fn judge_backed_up(&self, config: &Config) -> Result<()> {
         let pipeline = &self.slices[0];
         let (Some(earlier), Some(threshold)) = (&self.earlier, pipeline.brake) else {
             return Ok(());
@@ -218,8 +214,7 @@ impl Replica {
             return too_late(hold.clone());
         }
 
-        let applied = complete_until(observed).await?.0.and_then(commit_time);
-        let passed = applied.max(download.last.brake.accepted);
+        let passed = self.applied.max(download.last.brake.accepted);
         // The life cycle compares the time with that of a known disaster.
         let is_dated = |hold: &Hold| hold.accepted.is_none() && hold.before.is_some();
         if Some(earlier.at) <= passed || self.hold.as_ref().is_some_and(is_dated) {

@@ -368,12 +368,12 @@ impl Replica {
         self.has_topic = probed.has_topic;
         self.earlier = earlier;
         self.review_hold(config).await?;
-        self.judge_unapplied(&observed).await?;
-        Box::pin(self.judge_backed_up(config, &observed)).await?;
         let record = observed[0].seen.record.as_ref();
         self.consent = record.and_then(|record| plan::last_consent(&record.frontier()));
         let applied = complete_until(&observed).await?;
         self.applied = applied.0.and_then(commit_time);
+        self.judge_unapplied().await?;
+        Box::pin(self.judge_backed_up(config)).await?;
         objections::check_contents(&route, self.options.choices, &mut self.receipt);
 
         let (complete, is_estimate) = match &self.earlier {
