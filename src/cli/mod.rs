@@ -49,7 +49,7 @@ use crate::config::{self, Config};
 use crate::pipeline::view::Views;
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
-use crate::{Replicator, State, View};
+use crate::{CheckResult, Replicator, State, View};
 
 pub use exit::Exit;
 
@@ -147,7 +147,8 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             printer,
         )),
         Command::Check(options) => block_on(check(
-            &as_the_service(&options.target)?,
+            &Replicator::new(load(&options.target)?)?,
+            options.target.config.path(),
             options.print_iam,
             printer,
         )),
@@ -273,14 +274,28 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
-async fn check(replicator: &Replicator, print_iam: bool, printer: Printer) -> Result<Exit> {
+async fn check(
+    replicator: &Replicator,
+    file: &Path,
+    print_iam: bool,
+    printer: Printer,
+) -> Result<Exit> {
     if print_iam {
         crate::commands::check::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
-    let findings = replicator.oriented().await?.check().await;
+    let mut findings = replicator.oriented().await?.check().await;
+    let unreadable = user::unreadable_files(file, &replicator.config().referenced_files);
+    findings.extend(unreadable.into_iter().map(|finding| CheckResult {
+        name: replicator.config().names().join(", "),
+        side: String::new(),
+        severity: finding.level,
+        what: finding.what,
+        advice: finding.advice,
+    }));
+
     let wrong = findings
         .iter()
         .any(|finding| finding.severity == Level::Error);
@@ -395,7 +410,11 @@ fn require_rows(config: Config) -> Result<Config> {
 
 /// Opens the pipelines for a command that tells an operator why the service does not run.
 fn as_the_service(target: &Target) -> Result<Replicator> {
-    Replicator::new(load(target)?).inspect(|_| user::warn_if_unreadable(target.config.path()))
+    let config = load(target)?;
+    for finding in user::unreadable_files(target.config.path(), &config.referenced_files) {
+        tracing::warn!("{}: {}", finding.what, finding.advice);
+    }
+    Replicator::new(config)
 }
 
 /// Calls [`read`] and [`enter`].

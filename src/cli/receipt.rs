@@ -73,7 +73,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
     }
 
     let servers = if receipt.promoted {
-        "must be stopped"
+        "used the source"
     } else {
         "still running?"
     };
@@ -234,13 +234,21 @@ pub(super) fn confirmed(
         server,
         proxy,
         proxy_error,
+        proxy_server,
     }: &Confirmed,
 ) -> String {
     let proxy = match (proxy, proxy_error) {
         (None, _) => {
             "No proxy was asked, because the cluster's public address is unknown.".to_owned()
         }
-        (Some(address), None) => format!("A proxy of this cluster answers at {address}."),
+        (Some(address), None) => match proxy_server {
+            Some(server) => {
+                format!("The proxy at {address} leads to auth server {server} on that backend.")
+            }
+            None => format!(
+                "A proxy of this cluster answers at {address}, but does not show its auth server. It may be an old one."
+            ),
+        },
         (Some(address), Some(why)) => {
             format!(
                 "WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS."

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
+use driftless_core::model::{Finding, Level};
 use driftless_teleport::freeze::shell_word;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
@@ -82,19 +83,50 @@ pub(super) fn warn_of_other_writers(config: &Path) {
     }
 }
 
-/// Warns if root has read `config`, and the user that this process has become cannot. That is the service's user.
-pub(super) fn warn_if_unreadable(config: &Path) {
-    let is_denied = |error: std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
-    if config.is_file() && std::fs::File::open(config).is_err_and(is_denied) {
-        let (user, file) = (
-            name(geteuid().as_raw()),
-            shell_word(&config.display().to_string()).to_string(),
-        );
-        let group = rustix::process::getegid().as_raw();
-        tracing::warn!(
-            "a service of {user} cannot start, because it may not read {file}; run `chgrp {group} {file} && chmod 640 {file}`"
-        );
+/// Reports which of `config` and its `referenced` files root has read, and the user that this process has become cannot.
+/// That is the service's user. If it cannot read `config` either, root may start the service, so these are warnings.
+pub(super) fn unreadable_files(config: &Path, referenced: &[PathBuf]) -> Vec<Finding> {
+    // A pipe is not opened a second time.
+    let is_denied = |path: &&Path| {
+        let opened = path.metadata().and_then(|found| {
+            found
+                .is_file()
+                .then(|| std::fs::File::open(path))
+                .transpose()
+        });
+        opened.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    };
+    if !config.is_file() {
+        return Vec::new();
     }
+
+    let level = if is_denied(&config) {
+        Level::Warning
+    } else {
+        Level::Error
+    };
+    let group = rustix::process::getegid().as_raw();
+    let finding = |path: &Path| {
+        let file = shell_word(&path.display().to_string());
+        let remedy = if path.exists() {
+            format!("chgrp {group} {file} && chmod 640 {file}")
+        } else {
+            "move it out of its closed folder, beside the configuration".to_owned()
+        };
+        Finding::new(
+            level,
+            format!(
+                "a service of {} cannot start, because it may not read {file}",
+                name(geteuid().as_raw())
+            ),
+            remedy,
+        )
+    };
+    std::iter::once(config)
+        .chain(referenced.iter().map(PathBuf::as_path))
+        .filter(is_denied)
+        .map(finding)
+        .collect()
 }
 
 /// Returns who else may write to a file or folder, and the command that ends it.

@@ -21,6 +21,7 @@ pub(crate) mod unreadable;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,6 +69,8 @@ pub struct Config {
     pub is_listen_chosen: bool,
     /// Notes for the user about the file. They are not errors.
     pub notes: Vec<String>,
+    /// The files that `${file:…}` names.
+    pub(crate) referenced_files: Vec<PathBuf>,
     /// What happens after a promotion.
     pub standby: StandbyConfig,
     /// What the operator allows for all pipelines. A file cannot set this.
@@ -90,6 +93,7 @@ impl Config {
             listen: Some(SocketAddr::from(([127, 0, 0, 1], 9464))),
             is_listen_chosen: false,
             notes: Vec::new(),
+            referenced_files: Vec::new(),
             standby: StandbyConfig::default(),
             permissions: Permissions::default(),
             timing: Timing::default(),
@@ -367,6 +371,23 @@ pub fn load_without_source(path: &Path) -> Result<Config> {
     Ok(config)
 }
 
+/// The environment of this process, which remembers the files that it was asked for.
+#[derive(Default)]
+struct RecordingProcess {
+    files: RefCell<BTreeSet<PathBuf>>,
+}
+
+impl Environment for RecordingProcess {
+    fn variable(&self, name: &str) -> Option<String> {
+        Process.variable(name)
+    }
+
+    fn file(&self, path: &Path) -> Result<String, String> {
+        self.files.borrow_mut().insert(path.to_owned());
+        Process.file(path)
+    }
+}
+
 fn load_into(collector: Collector, path: &Path) -> Result<Config> {
     let text = expand::read_text(path).map_err(|why| {
         Error::config(format!(
@@ -374,7 +395,13 @@ fn load_into(collector: Collector, path: &Path) -> Result<Config> {
             path.display()
         ))
     })?;
-    let mut config = parse_into(collector, &path.display().to_string(), &text, &Process)?;
+    let environment = RecordingProcess::default();
+    let mut config = parse_into(collector, &path.display().to_string(), &text, &environment)?;
+    let files = environment.files.into_inner().into_iter();
+    config.referenced_files = files
+        .filter(|file| Some(file) != config.standby.file.as_ref())
+        .collect();
+
     // A pipe (`-c <(…)`, `-c /dev/stdin`) has no directory to resolve `state_dir` against.
     if !["/dev/fd", "/dev/stdin", "/proc"]
         .iter()

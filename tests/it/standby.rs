@@ -277,7 +277,8 @@ fn the_receipt_has_the_steps_for_a_rotation_and_a_change_freeze() {
         0,
         &[
             "--phase=rollback",
-            "old auth servers and proxies",
+            "auth server that still uses the old backend",
+            "systemctl restart teleport",
             "Role on-call stays",
             "tctl rm",
         ],

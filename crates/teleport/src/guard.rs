@@ -189,6 +189,18 @@ impl ClusterGuard {
             .collect())
     }
 
+    /// Returns the entry of [`Self::sink_servers`] for the server with this `id`.
+    ///
+    /// # Errors
+    /// When the destination does not answer.
+    pub async fn sink_server(&self, id: &str) -> Result<Option<(String, Micros)>> {
+        let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
+        Ok(heartbeats
+            .iter()
+            .find(|heartbeat| heartbeat.server == id)
+            .map(|heartbeat| (name(heartbeat), heartbeat.until)))
+    }
+
     /// Returns the auth servers of the source whose last heartbeat is still valid, each with the time when it was last
     /// alive.
     ///

@@ -17,6 +17,7 @@ pub mod freeze;
 pub mod guard;
 pub mod init;
 pub mod items;
+pub mod proxy;
 pub mod resource;
 pub mod rewind;
 pub mod standby;

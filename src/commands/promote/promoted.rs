@@ -5,11 +5,13 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result, root_cause};
-use driftless_core::model::Layout;
+use driftless_core::model::{Layout, Micros};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::{self, ClusterSettings};
+use driftless_teleport::proxy::auth_server_behind;
 use futures_util::future::try_join_all;
+use reqwest::Url;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
@@ -46,8 +48,10 @@ pub struct Confirmed {
     pub server: String,
     /// The cluster's public address, if it is known.
     pub proxy: Option<String>,
-    /// Why no proxy of this cluster answers at that address; null if one does.
+    /// Why that address does not lead to the promoted cluster; null if nothing says so.
     pub proxy_error: Option<String>,
+    /// The auth server on the promoted backend to which that address leads; null if the proxy shows none.
+    pub proxy_server: Option<String>,
 }
 
 impl Promoted {
@@ -213,14 +217,12 @@ impl Promoted {
             .standby
             .servers
             .public_address(&ClusterSettings::read(store, bodies).await?);
-        let mut proxy_error = None;
+        let mut reached = Ok(None);
         // A proxy starts some seconds after its auth server.
         let deadline = Instant::now() + route.timing.limits.facts;
         while let Some(address) = &proxy {
-            proxy_error = ping(address, &cluster, route.timing.limits.answer)
-                .await
-                .err();
-            if proxy_error.is_none() || Instant::now() > deadline {
+            reached = Box::pin(server_behind(address, &route, receipt)).await;
+            if reached.is_ok() || Instant::now() > deadline {
                 break;
             }
             tokio::time::sleep(route.timing.periods.tick).await;
@@ -229,12 +231,18 @@ impl Promoted {
             cluster,
             server,
             proxy,
-            proxy_error,
+            proxy_error: reached.clone().err(),
+            proxy_server: reached.unwrap_or_default(),
         })
     }
 }
 
-/// Returns the first auth server whose heartbeat is newer than the one that was replicated, and has not expired.
+/// Whether a server's heartbeat is newer than the one that was replicated, and has not expired.
+fn is_new((server, until): &(String, Micros), receipt: &Receipt) -> bool {
+    receipt.heartbeats.get(server) < Some(until) && *until > wall_clock()
+}
+
+/// Returns the first auth server that runs on the promoted backend.
 async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
     let guard = route
         .heartbeats()
@@ -246,9 +254,7 @@ async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
             Err(error) if error.fault().is_transient() => BTreeMap::new(),
             servers => servers?,
         };
-        if let Some((server, _)) = servers.into_iter().find(|(server, until)| {
-            receipt.heartbeats.get(server) < Some(until) && *until > wall_clock()
-        }) {
+        if let Some((server, _)) = servers.into_iter().find(|server| is_new(server, receipt)) {
             return Ok(server);
         }
         if hint.take_if(|due| Instant::now() > *due).is_some() {
@@ -285,14 +291,47 @@ async fn wait_for_change_feed(route: &Route, patience: Duration) -> Result<Optio
     }
 }
 
+/// Returns the auth server to which the proxy at `address` leads, if it shows that. Fails unless a proxy of the cluster
+/// answers, or if its server does not run on the promoted backend.
+async fn server_behind(
+    address: &str,
+    route: &Route,
+    receipt: &Receipt,
+) -> Result<Option<String>, String> {
+    let cluster = &receipt.contents.cluster;
+    let limit = route.timing.limits.answer;
+    let address = address.trim_start_matches("https://").trim_end_matches('/');
+    let url =
+        Url::parse(&format!("https://{address}/webapi/ping")).map_err(|error| error.to_string())?;
+    ping(url.clone(), cluster, limit).await?;
+
+    let asking = auth_server_behind(
+        url.host_str().unwrap_or(address),
+        url.port().unwrap_or(443),
+        cluster,
+    );
+    let (Ok(Some(id)), Some(guard)) = (
+        tokio::time::timeout(limit, asking).await,
+        route.heartbeats(),
+    ) else {
+        return Ok(None);
+    };
+    match guard
+        .sink_server(&id)
+        .await
+        .map_err(|error| error.to_string())?
+    {
+        Some(server) if is_new(&server, receipt) => Ok(Some(server.0)),
+        _ => Err(format!(
+            "the proxy there leads to auth server {id}, which does not use the promoted backend"
+        )),
+    }
+}
+
 /// Asks `/webapi/ping`, as `tsh` does first. Fails unless a proxy of `cluster` answers, with a valid certificate.
-async fn ping(address: &str, cluster: &str, limit: Duration) -> Result<(), String> {
+async fn ping(url: Url, cluster: &str, limit: Duration) -> Result<(), String> {
     /// LIMIT: bytes of the answer that are read. It has about a thousand.
     const LONGEST: usize = 1 << 20;
-    let url = format!(
-        "https://{}/webapi/ping",
-        address.trim_start_matches("https://").trim_end_matches('/')
-    );
     let asked = async {
         let mut answer = reqwest::Client::builder()
             .timeout(limit)

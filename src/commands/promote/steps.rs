@@ -59,12 +59,10 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
     all.extend(host.and_then(|host| rotation(host, remove_proc)));
     all.push(step(
         match receipt.source_used {
-            true => "Stop the old proxies, because agents stay attached to them.",
-            false => {
-                "As soon as you reach the old auth servers and proxies, stop and disable them. Agents stay \
-                 attached to those proxies."
-            }
-        },
+            true => "Stop each proxy that does not use these auth servers, because agents stay attached to it.",
+false => "Stop and disable each auth server that still uses the old backend, as soon as you reach it. Stop its \
+                 proxies too, because agents stay attached to them.",
+},
         [],
     ));
     if config.standby.on_promote.is_none() {
@@ -166,10 +164,7 @@ pub(crate) fn after_restore(
 }
 
 fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
-    let (standby, systemctl) = (
-        &config.standby,
-        "systemctl enable --now teleport".to_owned(),
-    );
+    let standby = &config.standby;
     if receipt.failback {
         return vec![step(
             "Start the auth servers and proxies of the first cluster, with their own configuration.",
@@ -204,7 +199,7 @@ fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
                 format!(
                     "Start the auth servers, with {file} as their teleport.yaml, and then the proxies:"
                 ),
-                [systemctl],
+                ["systemctl enable --now teleport".to_owned()],
             ),
         }];
     }
@@ -254,8 +249,8 @@ fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
             }),
     );
     all.push(step(
-        "Start the auth servers, and then the proxies:",
-        [systemctl],
+        "Restart the auth servers with that file, and then the proxies:",
+        ["systemctl enable teleport && systemctl restart teleport".to_owned()],
     ));
     all
 }

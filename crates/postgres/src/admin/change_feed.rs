@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
+use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::check_settings::Facts;
@@ -38,15 +39,19 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
         from pg_catalog.pg_create_logical_replication_slot($1::pg_catalog.name, 'wal2json', true)";
     let name = format!("driftless_probe_{}", uuid::Uuid::new_v4().simple());
     let client = endpoint.borrow_as(PROBE).await?;
-    let error = match client.rows(SQL, &[&name]).await {
+    let (tried, facts, servers) = tokio::join!(biased; client.rows(SQL, &[&name]), Facts::read(&client, &name), auth_servers(&client));
+    let facts = facts?;
+    let error = match tried {
         Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => error,
         _ => {
             client.give_back();
-            return Ok(None);
+            let room = facts.slots_for_servers();
+            let servers = servers?;
+            return Ok((room < servers).then(|| Finding::error(
+format!("the destination has replication slots for {room} of {servers} auth servers, so the others would ignore locks"), facts.how_to_add_slots())));
         }
     };
 
-    let facts = Facts::read(&client, &name).await?;
     let may_replicate = server_role::may_replicate(&client, &facts.role).await? == Some(true);
     client.give_back();
     let finding = error
@@ -55,6 +60,17 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
     finding
         .map(Some)
         .ok_or_else(|| translate(&error, "create a temporary slot with wal2json"))
+}
+
+/// Counts the auth servers whose heartbeats were valid together, when the last one was written.
+async fn auth_servers(client: &Client) -> Result<i64> {
+    const SQL: &str = "with beats as (select expires from kv where key > '/authservers/' and key < '/authservers0') \
+        select count(*) from beats where expires > (select max(expires) from beats) - interval '10 minutes'";
+
+    match client.value(SQL, &[]).await {
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(0),
+        count => count.map_err(|error| translate(&error, "count the auth servers")),
+    }
 }
 
 /// Says why the server has refused the slot with `code`, if that is known.
@@ -76,8 +92,10 @@ fn explain(code: &SqlState, facts: &Facts, may_replicate: bool) -> Option<Findin
 
     let slots = facts.number("max_replication_slots");
     if slots == 0 || *code == SqlState::CONFIGURATION_LIMIT_EXCEEDED {
-        let advice = facts.how_to_set("max_replication_slots", &(slots + 10).to_string(), true);
-        return lacks("the destination has no free replication slot", advice);
+        return lacks(
+            "the destination has no free replication slot",
+            facts.how_to_add_slots(),
+        );
     }
 
     match *code {

@@ -45,6 +45,7 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     let facts = check_settings::Facts::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
     findings.extend(check_settings::logical(&facts));
+    findings.extend(check_settings::last_slot(&facts, options.layout));
     findings.extend(check_settings::synchronous(
         &facts,
         endpoint.application_name(),

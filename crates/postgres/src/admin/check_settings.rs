@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{Finding, Layout, Level};
 use tokio_postgres::Client;
 
 use crate::admin::quoted;
@@ -17,6 +17,8 @@ use crate::conn::{Query as _, translate};
 pub(crate) struct Facts {
     settings: BTreeMap<String, String>,
     slots: i64,
+    /// Those of `slots` that auth servers have.
+    teleport_slots: i64,
     senders: i64,
     standby: bool,
     /// The role with which driftless connects.
@@ -49,13 +51,15 @@ impl Facts {
                 settings.insert(row.try_get(0)?, row.try_get(1)?);
             }
             let sql = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
-                 (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery()";
+                 (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery(), \
+                 (select count(*) from pg_catalog.pg_replication_slots where pg_catalog.starts_with(slot_name, 'teleport_'))";
             let row = client.row(sql, &[&slot]).await?;
             let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
             Ok(Self {
                 settings,
                 slots,
                 senders,
+                teleport_slots: row.try_get(4)?,
                 role: row.try_get(2)?,
                 standby: row.try_get(3)?,
             })
@@ -107,6 +111,17 @@ impl Facts {
                 format!("set the database flag {name} = {value}, then restart the instance")
             }
         }
+    }
+
+    /// Returns how many auth servers can have a slot at once, if the stream has none.
+    pub(crate) fn slots_for_servers(&self) -> i64 {
+        self.number("max_replication_slots") - self.slots + self.teleport_slots
+    }
+
+    /// Returns instructions for allowing ten more slots.
+    pub(crate) fn how_to_add_slots(&self) -> String {
+        const SETTING: &str = "max_replication_slots";
+        self.how_to_set(SETTING, &(self.number(SETTING) + 10).to_string(), true)
     }
 
     /// Returns instructions for setting `wal_level` to `logical`.
@@ -224,6 +239,16 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Reports an error if the stream's slot leaves none for the next auth server. One starts before another has stopped, and
+/// two start together after an outage.
+pub(crate) fn last_slot(facts: &Facts, layout: Layout) -> Option<Finding> {
+    let has_servers = layout == Layout::Cluster || facts.teleport_slots > 0;
+    let needed = (facts.teleport_slots + 1).max(2);
+    (has_servers && facts.slots_for_servers() - 1 < needed).then(|| Finding::error(
+format!("max_replication_slots is {}: beside the slot of driftless, the next auth server would get none, and ignore locks", facts.number("max_replication_slots")),
+facts.how_to_add_slots()))
 }
 
 /// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's

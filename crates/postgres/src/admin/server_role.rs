@@ -4,10 +4,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Finding;
 use serde_json::Value;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
+use crate::conn::conninfo::ConnInfo;
 use crate::conn::{Query as _, text, translate};
 use crate::name::quoted;
-use crate::{Endpoint, Options};
+use crate::options::AuthMode;
+use crate::{Endpoint, Options, Session};
 
 /// Returns what the roles in `storage` lack to write Teleport's table, and to follow its changes.
 pub(crate) async fn findings(
@@ -15,11 +18,11 @@ pub(crate) async fn findings(
     options: &Options,
     storage: &Value,
 ) -> Result<Vec<Finding>> {
-    let mut writer = user_in(&storage["conn_string"]);
+    let mut writer = value_in(&storage["conn_string"], "user");
     let follower = match &storage["change_feed_conn_string"] {
         _ if options.is_audit => None,
         Value::Null => writer.clone(),
-        feed => user_in(feed),
+        feed => value_in(feed, "user"),
     };
     if storage.is_null() && options.change_feed_conn_string.is_some() {
         // Behind a pooler, the role of the change feed has created the tables.
@@ -29,8 +32,17 @@ pub(crate) async fn findings(
     let client = endpoint.borrow().await?;
     let mut findings = Vec::new();
     if let Some(user) = &writer {
-        let table = if options.is_audit { "events" } else { "kv" };
-        findings.extend(check_writer(&client, user, table).await?);
+        let tables = if options.is_audit {
+            ["events", "audit_version"]
+        } else {
+            ["kv", "backend_version"]
+        };
+        let (rights, password) = tokio::join!(
+            check_writer(&client, user, tables),
+            try_password(endpoint, user, &storage["conn_string"])
+        );
+        findings.extend(rights?);
+        findings.extend(password);
     }
     if let Some(user) = &follower {
         match may_replicate(&client, user).await? {
@@ -58,32 +70,109 @@ pub(super) async fn may_replicate(client: &Client, user: &str) -> Result<Option<
     Ok(answers.pop())
 }
 
-async fn check_writer(client: &Client, user: &str, table: &str) -> Result<Option<Finding>> {
-    const SQL: &str = "select pg_catalog.bool_and(pg_catalog.has_table_privilege(r.oid, \
-        pg_catalog.to_regclass($2), p)) is not false, current_user::pg_catalog.text \
-        from pg_catalog.pg_roles r, pg_catalog.unnest(array['select', 'insert', 'delete']) p \
-        where r.rolname::pg_catalog.text = $1 group by r.oid";
+/// Returns what `user` lacks to write the first of the `tables`, and to read the version of its schema in the second.
+async fn check_writer(
+    client: &Client,
+    user: &str,
+    [table, versions]: [&str; 2],
+) -> Result<Vec<Finding>> {
+    const SQL: &str = "select r.rolcanlogin and r.rolvaliduntil > pg_catalog.now() is not false, \
+          pg_catalog.has_database_privilege(r.oid, pg_catalog.current_database(), 'connect'), \
+          pg_catalog.has_schema_privilege(r.oid, pg_catalog.current_schema(), 'usage') is not false, \
+          (pg_catalog.has_table_privilege(r.oid, pg_catalog.to_regclass($3), 'select') and \
+            (select pg_catalog.bool_and(pg_catalog.has_table_privilege(r.oid, pg_catalog.to_regclass($2), p)) \
+             from pg_catalog.unnest(array['select', 'insert', 'delete', 'update']) p where p <> 'update' or $2 = 'kv') \
+          ) is not false, \
+          pg_catalog.pg_has_role(r.oid, 'member'), current_user::pg_catalog.text, \
+          pg_catalog.current_database()::pg_catalog.text, coalesce(pg_catalog.current_schema()::pg_catalog.text, '') \
+        from pg_catalog.pg_roles r where r.rolname::pg_catalog.text = $1";
+
     let failed = |error| unreadable(&error);
     let Some(row) = client
-        .first_row(SQL, &[&user, &table])
+        .first_row(SQL, &[&user, &table, &versions])
         .await
         .map_err(failed)?
     else {
-        return Ok(Some(missing_role(user)));
+        return Ok(vec![missing_role(user)]);
     };
-    let may_write: bool = row.try_get(0).map_err(failed)?;
-    let own_role: &str = row.try_get(1).map_err(failed)?;
+    let holds = |column| row.try_get::<usize, bool>(column).map_err(failed);
+    let name = |column| {
+        row.try_get::<usize, &str>(column)
+            .map(quoted)
+            .map_err(failed)
+    };
+    let role = quoted(user);
+    let database = name(6)?;
 
-    let advice = format!("grant {} to {};", quoted(own_role), quoted(user));
-    Ok((!may_write).then(|| unfit_role(user, &format!("may not use table {table}"), advice)))
+    // A role cannot become a member of its own member.
+    let is_own_role_a_member = holds(4)?;
+    let for_tables = if is_own_role_a_member {
+        format!("alter table {table} owner to {role}; alter table {versions} owner to {role};")
+    } else {
+        format!("grant {} to {role};", name(5)?)
+    };
+
+    let needs = [
+        (
+            holds(0)?,
+            "may not log in".to_owned(),
+            format!("alter role {role} login valid until 'infinity';"),
+        ),
+        (
+            holds(1)?,
+            format!("may not connect to database {database}"),
+            format!("grant connect on database {database} to {role};"),
+        ),
+        (
+            holds(2)?,
+            format!("may not use the schema in database {database}"),
+            format!("grant usage on schema {} to {role};", name(7)?),
+        ),
+        (
+            holds(3)?,
+            format!("may not use table {table} in database {database}"),
+            for_tables,
+        ),
+    ];
+    Ok(needs
+        .into_iter()
+        .filter(|(is_met, ..)| !is_met)
+        .map(|(_, what, advice)| unfit_role(user, &what, advice))
+        .collect())
 }
 
-fn user_in(conn_string: &Value) -> Option<String> {
+/// Logs in as `user`, if `conn_string` has a password. Any other refusal may hold for this machine alone.
+async fn try_password(endpoint: &Endpoint, user: &str, conn_string: &Value) -> Option<Finding> {
+    let password = value_in(conn_string, "password")?;
+    let info = ConnInfo {
+        user: user.to_owned(),
+        password: Some(password),
+        ..endpoint.info().clone()
+    };
+    if (&info.user, &info.password) == (&endpoint.info().user, &endpoint.info().password) {
+        return None;
+    }
+
+    let login = Endpoint::from_info(info, AuthMode::Password, "check");
+    let error = Box::pin(login.session(&Session::ADMIN)).await.err()?;
+    (error.code() == Some(SqlState::INVALID_PASSWORD.code())).then(|| {
+        unfit_role(
+            user,
+            "cannot log in with the password in the standby's file",
+            format!(
+                "correct that file, or set the password in psql: \\password {}",
+                quoted(user)
+            ),
+        )
+    })
+}
+
+fn value_in(conn_string: &Value, wanted: &str) -> Option<String> {
     let pairs = text::read(conn_string.as_str()?).ok()?;
     pairs
         .into_iter()
-        .rfind(|(key, _)| key == "user")
-        .map(|(_, user)| user)
+        .rfind(|(key, _)| key == wanted)
+        .map(|(_, value)| value)
 }
 
 fn missing_role(user: &str) -> Finding {

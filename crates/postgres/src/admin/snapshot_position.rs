@@ -15,6 +15,7 @@ use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::Waiting;
 use tokio_postgres::Client;
 
+use crate::admin::check_settings::{Facts, last_slot};
 use crate::admin::head::{self, Identity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
@@ -58,8 +59,9 @@ pub async fn snapshot_position(
 ) -> Result<SnapshotPosition> {
     let (client, conn) = tokio::join!(endpoint.borrow(), endpoint.replication());
     let (client, mut conn, publication) = (client?, conn?, options.publication());
-    let identity = head::identify(&mut conn).await?;
     let name = options.slot();
+    let (identity, facts) =
+        tokio::try_join!(head::identify(&mut conn), Facts::read(&client, &name))?;
     let state = if followed {
         let mut state = slot::inspect(&client, &name).await?;
         if let Some(state) = &mut state {
@@ -82,6 +84,14 @@ pub async fn snapshot_position(
         .zip(fork)
         .is_some_and(|(confirmed, fork)| confirmed <= fork.at);
     let keep = usable(state.as_ref(), &name, &identity, endpoint)? && !predates_failover;
+    if state.is_none()
+        && let Some(finding) = last_slot(&facts, options.layout)
+    {
+        return Err(Error::refused(format!(
+            "cannot create replication slot {name}: {}; {}",
+            finding.what, finding.advice
+        )));
+    }
     // Change the publication only after `usable`, which fails if another process reads the slot. That process still
     // needs the publication as it is.
     publication::ensure(&client, &publication, tables, options.manage_publication).await?;

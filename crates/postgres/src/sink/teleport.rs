@@ -7,7 +7,7 @@ use driftless_core::model::{CheckpointEntry, Position};
 
 use super::create;
 use crate::conn::{Query as _, translate};
-use crate::name::qualified;
+use crate::name::{literal, qualified};
 use crate::shape::{Script, Shape};
 use crate::writer::session::Session;
 use crate::writer::target::Target;
@@ -29,7 +29,8 @@ const EVENTS: &str = "event_time timestamptz not null, event_id uuid not null, e
     session_id uuid not null, event_data json not null, creation_time timestamptz not null default now()";
 
 fn with_script(shape: Shape, columns: &str) -> Shape {
-    let table = vec![format!("create table {} ({columns})", shape.table_name())];
+    let name = shape.table_name().to_string();
+    let table = vec![format!("create table {name} ({columns})"), handover(&name)];
     Shape {
         script: Script {
             needs: Vec::new(),
@@ -37,6 +38,21 @@ fn with_script(shape: Shape, columns: &str) -> Shape {
         },
         ..shape
     }
+}
+
+/// Returns the SQL that gives a `table` of this role to the owner of its database, if this role keeps its rights by that.
+/// That owner is Teleport's role, as a rule, which could neither use nor migrate the table of one of its members.
+fn handover(table: &str) -> String {
+    let table = literal(table);
+    let block = format!(
+        "declare heir pg_catalog.regrole := (select d.datdba from pg_catalog.pg_database d, pg_catalog.pg_class c \
+           where d.datname = pg_catalog.current_database() and c.oid = {table}::pg_catalog.regclass \
+           and pg_catalog.pg_get_userbyid(c.relowner) = current_user and c.relowner <> d.datdba \
+           and pg_catalog.pg_has_role(d.datdba, 'usage')); \
+         begin if heir is not null then execute pg_catalog.format('alter table %s owner to %s', {table}, heir); end if; \
+         exception when insufficient_privilege then null; end"
+    );
+    format!("do {}", literal(&block))
 }
 
 /// Returns the definition from which `kv` is created.
@@ -64,7 +80,8 @@ pub(super) fn audit_table(shape: &Shape) -> Shape {
 pub(super) fn version_table(table: &str, version: i32) -> String {
     format!(
         "create table if not exists {table} ({VERSIONS}); \
-         insert into {table} (version) select {version} where not exists (select from {table} where version >= {version})"
+         insert into {table} (version) select {version} where not exists (select from {table} where version >= {version}); {}",
+        handover(table)
     )
 }
 
