@@ -24,7 +24,7 @@ use crate::{Failover, FailoverOptions, Permissions, Replicator};
 #[cfg(feature = "sqlite")]
 use crate::cli::args::Drill;
 #[cfg(feature = "sqlite")]
-use crate::commands::drill::{self, Program, Rehearsal};
+use crate::commands::drill::{self, DrillBackend, Program, Rehearsal};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
 pub(super) async fn promote(
@@ -394,10 +394,27 @@ pub(super) async fn drill(
         printer.event("drill", &rehearsal, &drill_text(&rehearsal))
     };
 
+    let backend = if options.real_backend {
+        DrillBackend::Real
+    } else {
+        DrillBackend::Local
+    };
     let rehearsing = async {
         if let Some(backup) = archive.backup()? {
+            if backend == DrillBackend::Real {
+                return Err(Error::config(
+                    "cannot use `--real-backend` with a backup: it needs the server of a replica; leave out one of the two",
+                ));
+            }
+
             return report(
-                Box::pin(drill::of_backup(&archive.config, backup, program, stopped)).await?,
+                Box::pin(drill::of_backup(
+                    &archive.config,
+                    backup,
+                    program,
+                    stopped.clone(),
+                ))
+                .await?,
             );
         }
 
@@ -410,14 +427,28 @@ pub(super) async fn drill(
             .into_iter()
             .filter(|slices| !slices[0].is_audit() || config.replicas().len() == 1)
         {
-            report(Box::pin(drill::drill(config, slices, program, stopped.clone())).await?)?;
+            report(
+                Box::pin(drill::drill(
+                    config,
+                    slices,
+                    program,
+                    backend,
+                    stopped.clone(),
+                ))
+                .await?,
+            )?;
         }
         Ok(())
     };
+    let mut rehearsing = Box::pin(rehearsing);
     tokio::select! {
-    done = Box::pin(rehearsing) => done?,
-    _ = hangup.recv() => return Err(Error::transient("cannot finish the drill: the terminal was closed")),
+        done = &mut rehearsing => done?,
+        _ = hangup.recv() => {
+            stopped.cancel();
+            rehearsing.as_mut().await?;
+        }
     }
+    drop(rehearsing);
     Ok(exit)
 }
 

@@ -99,8 +99,30 @@ pub async fn find(account: &Account) -> Result<SdkConfig> {
             .await;
         found = by(found, SharedCredentialsProvider::new(role));
     }
-    check_credentials(&found, account).await?;
+    load_credentials(&found, account).await?;
     Ok(found)
+}
+
+/// Returns the environment variables that give another program the region and the current credentials of `account`.
+///
+/// # Errors
+/// As [`find`].
+pub async fn variables(account: &Account) -> Result<Vec<(String, String)>> {
+    let found = find(account).await?;
+    let credentials = load_credentials(&found, account).await?;
+    let all = [
+        ("AWS_REGION", found.region().map(AsRef::as_ref)),
+        ("AWS_ACCESS_KEY_ID", Some(credentials.access_key_id())),
+        (
+            "AWS_SECRET_ACCESS_KEY",
+            Some(credentials.secret_access_key()),
+        ),
+        ("AWS_SESSION_TOKEN", credentials.session_token()),
+    ];
+    Ok(all
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())))
+        .collect())
 }
 
 /// Reloads credentials from the environment, the shared files and the machine each time the AWS client needs them. The
@@ -162,7 +184,7 @@ async fn region(account: &Account) -> Result<Option<Region>> {
 }
 
 /// Loads the credentials once, and fails if there are none.
-async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
+async fn load_credentials(found: &SdkConfig, account: &Account) -> Result<Credentials> {
     let attempt = format!("find credentials for {}", account.resource);
     let why = match (&account.role_arn, &account.profile) {
         (Some(role), _) => {
@@ -184,9 +206,7 @@ async fn check_credentials(found: &SdkConfig, account: &Account) -> Result<()> {
         .credentials_provider()
         .ok_or_else(|| Error::config(format!("cannot {attempt}: {why}")))?;
     match timeout(CREDENTIALS_TIMEOUT, provider.provide_credentials()).await {
-        Ok(loaded) => loaded
-            .map(drop)
-            .map_err(|error| of_credentials(&attempt, &why, &error)),
+        Ok(loaded) => loaded.map_err(|error| of_credentials(&attempt, &why, &error)),
         // A `credential_process` may wait for a person's input.
         Err(_) => Err(Error::transient(format!(
             "no answer within {} seconds",

@@ -316,7 +316,7 @@ pub(crate) fn is_transient(cause: Cause) -> bool {
     )
 }
 
-fn account(options: &Options) -> Account {
+pub(crate) fn account(options: &Options) -> Account {
     let Options {
         table,
         region,

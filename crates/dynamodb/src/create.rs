@@ -63,6 +63,12 @@ pub(crate) async fn find_checkpoint_table(access: &Access) -> Result<Option<Desc
     }
 }
 
+/// Whether the table `name` is ready, and has the key of a checkpoint table.
+pub(crate) async fn is_checkpoint_table(access: &Access, name: &str) -> Result<bool> {
+    let found = describe(access, name).await?;
+    Ok(found.is_some_and(|found| found.ready && found.shape.has_key_of(&checkpoint_shape())))
+}
+
 /// Creates the checkpoint table unless it exists.
 pub(crate) async fn checkpoint_table(access: &Access) -> Result<()> {
     let name = &access.options().checkpoints;

@@ -49,6 +49,7 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
     let options = options_in_region(&access);
     SinkEndpoint {
         control: Some(Arc::new(access.clone())),
+        scratch: Some(Arc::new(access.clone())),
         part: settings.table.clone(),
         policy: Some(iam::policy(&options)),
         server_policy: Some(iam::server_policy(&options)),

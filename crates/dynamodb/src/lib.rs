@@ -47,6 +47,7 @@ mod number;
 mod options;
 mod rate_limit;
 mod read;
+mod scratch;
 mod settings;
 mod shape;
 mod sink;

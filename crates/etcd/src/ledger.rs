@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `control/<prefix>` | the control record |
 //! | `pipeline/<name>` | the manifest |
+//! | `scratch/<name>` | the mark of a drill's prefix |
 //! | `lane/<name>/<floor>/<lane>/epoch` | the lane's epoch |
 //! | `…/number` | number of the last applied commit |
 //! | `…/beat` | the keepalive: an epoch and a count |
@@ -75,6 +76,11 @@ pub(crate) fn pipelines() -> Vec<u8> {
 /// Returns the key of the control record of the data under `prefix`.
 pub(crate) fn control(prefix: &str) -> Vec<u8> {
     under(&format!("control/{prefix}"))
+}
+
+/// Returns the key of the mark of the scratch store `name`.
+pub(crate) fn scratch(name: &str) -> Vec<u8> {
+    under(&format!("scratch/{name}"))
 }
 
 impl Names {

@@ -42,6 +42,7 @@ mod options;
 mod page_bounds;
 mod position;
 mod read;
+mod scratch;
 pub mod sink;
 pub mod source;
 mod store;

@@ -87,6 +87,9 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result
             destination,
         })),
         control: Some(Arc::<PgSink>::clone(&sink)),
+        scratch: Some(Arc::new(admin::scratch::ScratchDatabases(
+            server.options.clone(),
+        ))),
         ..SinkEndpoint::new(place, sink, Arc::new(store))
     })
 }

@@ -129,6 +129,9 @@ pub(crate) struct Drill {
     /// The license file of Teleport Enterprise
     #[arg(long, value_name = "FILE")]
     pub license: Option<PathBuf>,
+    /// Use scratch tables, a scratch database or a scratch prefix beside the replica, and not a local SQLite file
+    #[arg(long)]
+    pub real_backend: bool,
 }
 
 /// Options of `gate`.

@@ -11,6 +11,7 @@ mod capabilities;
 mod listed_tables;
 mod lost;
 mod registration;
+mod scratch;
 mod settings;
 mod topic;
 
@@ -22,6 +23,7 @@ pub use self::capabilities::{
     Alignment, Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored,
 };
 pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
+pub use self::scratch::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
 pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
 pub use self::topic::{TopicReader, TopicWriter};
 use crate::control::ControlStore;
@@ -103,6 +105,8 @@ pub struct SinkEndpoint {
     pub capacity: Option<Capacity>,
     /// Set if the destination is a database with tables of any shape.
     pub database: Option<Arc<dyn Database>>,
+    /// Set if a drill can have a store of its own on the same server.
+    pub scratch: Option<Arc<dyn ScratchSpace>>,
     /// Set if the destination is a topic.
     pub topic: Option<Arc<dyn TopicWriter>>,
 }
@@ -122,6 +126,7 @@ impl SinkEndpoint {
             server_policy: None,
             capacity: None,
             database: None,
+            scratch: None,
             topic: None,
         }
     }

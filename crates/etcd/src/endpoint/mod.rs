@@ -43,6 +43,7 @@ pub(crate) fn sink(
     let limit = "1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster";
     Ok(SinkEndpoint {
         control: Some(Arc::new(prefix.cluster.clone())),
+        scratch: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
         capacity: Some(Capacity {
             limit,

@@ -15,7 +15,7 @@ use crate::conn::{Borrowed, Endpoint, Query as _, Session, translate};
 /// A database that every server has. driftless connects to it to create another one, as Teleport does.
 const MAINTENANCE_DATABASE: &str = "postgres";
 
-fn statement(endpoint: &Endpoint, layout: Layout) -> String {
+pub(super) fn statement(endpoint: &Endpoint, layout: Layout) -> String {
     let name = quoted(&endpoint.info().dbname);
     match layout {
         Layout::Cluster => {

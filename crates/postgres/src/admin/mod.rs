@@ -17,6 +17,7 @@ pub mod head;
 pub mod prove;
 pub mod publication;
 pub(crate) mod rollback;
+pub(crate) mod scratch;
 pub(crate) mod server_role;
 pub mod slot;
 pub mod snapshot_position;

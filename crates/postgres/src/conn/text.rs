@@ -70,23 +70,25 @@ fn refuse_split_password(pairs: &[(String, String)]) -> Result<()> {
 /// Returns the connection string as `key='value'` pairs, with the word PASSWORD in place of each password. Returns an
 /// empty string if `text` cannot be parsed.
 pub(crate) fn without_passwords(text: &str) -> String {
-    let pair = |(key, value): (String, String)| {
-        let value = if key.ends_with("password") {
-            "PASSWORD"
-        } else {
-            value.as_str()
-        };
+    let mut pairs = read(text).unwrap_or_default();
+    for (_, value) in pairs
+        .iter_mut()
+        .filter(|(key, _)| key.ends_with("password"))
+    {
+        "PASSWORD".clone_into(value);
+    }
+    write(&pairs)
+}
+
+/// Returns the connection string that has these `pairs`, with their passwords.
+pub(crate) fn write(pairs: &[(String, String)]) -> String {
+    let word = |(key, value): &(String, String)| {
         format!(
             "{key}='{}'",
             value.replace('\\', r"\\").replace('\'', r"\'")
         )
     };
-    read(text)
-        .unwrap_or_default()
-        .into_iter()
-        .map(pair)
-        .collect::<Vec<_>>()
-        .join(" ")
+    pairs.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the connection string as a URL without any password; `None` if it cannot be read.

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use driftless_core::yaml::edit;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::Standby;
 
@@ -50,7 +50,9 @@ const HARMLESS: [(&str, &[&str]); 2] = [
 pub struct DrillServer<'a> {
     /// The standby that it stands for.
     pub standby: &'a Standby,
-    /// The folder that has its SQLite backend in `backend`, and gets its `data_dir`.
+    /// The keys of its `storage:`, which name a scratch backend.
+    pub storage: &'a Map<String, Value>,
+    /// The folder that gets its `data_dir`, with its audit events and recordings.
     pub folder: &'a Path,
     /// The cluster's name, for a standby that names none.
     pub cluster: &'a str,
@@ -61,10 +63,10 @@ pub struct DrillServer<'a> {
 impl DrillServer<'_> {
     /// Returns its `teleport.yaml`, with which it listens on `address`.
     pub fn config(&self, address: &str) -> String {
-        let path = |name| self.folder.join(name).display().to_string();
+        let data_dir = self.folder.join("data").display().to_string();
         let mut config = Map::from_iter([
             ("version", json!("v3")),
-            ("teleport", json!({"nodename": "driftless-drill", "data_dir": path("data"), "storage": {"type": "sqlite", "path": path("backend")}})),
+            ("teleport", json!({"nodename": "driftless-drill", "data_dir": data_dir, "storage": self.storage})),
             ("auth_service", json!({"enabled": true, "listen_addr": address, "cluster_name": self.cluster})),
             ("proxy_service", json!({"enabled": false})),
             ("ssh_service", json!({"enabled": false})),
@@ -97,14 +99,30 @@ impl DrillServer<'_> {
             return vec!["the configuration of a standby".to_owned()];
         };
 
+        let storage = &self.standby.config()["teleport"]["storage"];
+        let has_its_backend = storage["type"]
+            .as_str()
+            .zip(self.storage.get("type").and_then(Value::as_str))
+            .is_some_and(|(named, own)| own.starts_with(named));
         let mut all = Vec::new();
+        if has_its_backend {
+            let keys = storage.as_object().into_iter().flat_map(Map::keys);
+            all.extend(
+                keys.filter(|key| !self.storage.contains_key(*key))
+                    .map(|key| format!("teleport.storage.{key}")),
+            );
+        }
+
         for (section, value) in sections.iter().filter(|(section, _)| *section != "version") {
             let Some((_, harmless)) = HARMLESS.iter().find(|(known, _)| known == section) else {
                 all.push(section.clone());
                 continue;
             };
-            let is_tried =
-                |key: &str| key == "enabled" || (harmless.contains(&key) && self.is_whole(key));
+            let is_tried = |key: &str| {
+                key == "enabled"
+                    || (key == "storage" && has_its_backend)
+                    || (harmless.contains(&key) && self.is_whole(key))
+            };
             let keys = value.as_object().into_iter().flat_map(Map::keys);
             all.extend(
                 keys.filter(|key| !is_tried(key))
@@ -128,6 +146,7 @@ mod tests {
         standby.read("standby.yaml", file).unwrap();
         let server = DrillServer {
             standby: &standby,
+            storage: &Map::new(),
             folder: Path::new("/scratch"),
             cluster: "root",
             license: None,

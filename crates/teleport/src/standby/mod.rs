@@ -82,7 +82,7 @@ impl Standby {
             }
         });
         match stores.find(|store| store.name().eq_ignore_ascii_case(backend)) {
-            Some(Store::DynamoDb(keys) | Store::Postgres(keys)) => keys.json(),
+            Some(Store::DynamoDb(keys) | Store::Etcd(keys) | Store::Postgres(keys)) => keys.json(),
             _ => Value::Null,
         }
     }

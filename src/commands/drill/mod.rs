@@ -1,6 +1,6 @@
 //! `drill`: rehearses a failover. Starts the user's own `teleport` on a scratch copy, and measures how long that takes.
 //!
-//! 1. Copy the destination into a new SQLite backend on this machine.
+//! 1. Copy the destination into a new SQLite backend on this machine, or into a [`real_backend`].
 //! 2. Start an auth server on it, and wait for its heartbeat. It listens only on 127.0.0.1.
 //! 3. Let it sign certificates, and refuse one after a lock. Start it again.
 //!    Check that it has kept the cluster's name, authorities and users.
@@ -8,6 +8,8 @@
 //!
 //! Invariant: source and destination are only read. The scratch copy holds private keys, so it is in the pipeline's own
 //! folder. If a crash leaves it there, the next `drill` or `forget` removes it.
+
+mod real_backend;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +21,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::{ScratchStore, Settings};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Level, Micros};
 use driftless_core::timing::wall_clock;
@@ -30,15 +32,17 @@ use driftless_teleport::guard::ClusterGuard;
 use driftless_teleport::init::below;
 use driftless_teleport::standby::DrillServer;
 use serde::Serialize;
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
+use self::real_backend::RealBackend;
 use crate::backup::files;
 use crate::commands::promote::{self, Receipt};
 use crate::commands::review::{EncodedLog, scratch_route};
 use crate::commands::standby::isolated;
-use crate::config::{Backup, Config, Pipeline};
+use crate::config::{Backup, Config, Pipeline, StandbyConfig};
 use crate::pipeline::copy::copy;
 use crate::pipeline::pins;
 use crate::pipeline::scratch::Scratch;
@@ -79,6 +83,15 @@ impl Program<'_> {
     }
 }
 
+/// Where the scratch copy is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DrillBackend {
+    /// In SQLite, on this machine.
+    Local,
+    /// In the replica's kind of backend, on its server.
+    Real,
+}
+
 /// Result of a rehearsal. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Rehearsal {
@@ -110,6 +123,7 @@ pub(crate) async fn drill(
     config: &Config,
     slices: &[Pipeline],
     program: Program<'_>,
+    backend: DrillBackend,
     stop: CancellationToken,
 ) -> Result<Rehearsal> {
     let (begun, pipeline) = (Instant::now(), &slices[0]);
@@ -164,16 +178,59 @@ pub(crate) async fn drill(
                 "another `drill` of this pipeline is running; wait until it ends".to_owned(),
             ));
         };
-        let mut filling = scratch.copy(pipeline, stop.clone()).await?;
-        // After a failback, the cluster returns to the files that it came from.
-        if !pipeline.is_reversed() {
-            filling.standby = config.standby.clone();
+        let mut real = None;
+        if backend == DrillBackend::Real && pipeline.dst.backend() != scratch.backend()?.backend() {
+            let space = config.open_sink(pipeline)?.scratch.ok_or_else(|| {
+                refused(format!(
+                    "driftless makes no scratch store in {}; leave out `--real-backend`",
+                    pipeline.dst.backend()
+                ))
+            })?;
+            real = Some(RealBackend::new(space, &scratch.dir));
         }
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => return Err(stopped()),
-            done = scratch.rehearse(&filling, program, &mut rehearsal) => done?,
+
+        let rehearsing = async {
+            // After a failback, the cluster returns to the files that it came from.
+            let standby = if pipeline.is_reversed() {
+                StandbyConfig::default()
+            } else {
+                config.standby.clone()
+            };
+            let (name, store) = match &real {
+                Some(real) => (
+                    real.name(),
+                    real.create(&standby.servers.storage(false, pipeline.dst.backend().0))
+                        .await?,
+                ),
+                None => ("drill", ScratchStore::new(scratch.backend()?)),
+            };
+            let filling = Config {
+                standby,
+                ..scratch.filling(name, Arc::clone(&pipeline.dst), &store)
+            };
+
+            // Hide the copy's log lines: they name a pipeline that the operator never configured.
+            let copying = copy(
+                &filling,
+                &filling.pipelines[0],
+                StatusHandle::new(&pipeline.name),
+                stop.clone(),
+            );
+            Box::pin(copying)
+                .with_subscriber(NoSubscriber::default())
+                .await?
+                .ok_or_else(stopped)?;
+
+            let serving = Box::pin(scratch.rehearse(&filling, store, program, &mut rehearsal));
+            stop.run_until_cancelled(serving)
+                .await
+                .ok_or_else(stopped)?
+        };
+        let rehearsed = Box::pin(rehearsing).await;
+        if let Some(real) = real {
+            real.clean_up().await?;
         }
+        rehearsed?;
         scratch.remove()?;
     }
     rehearsal.passed = rehearsal.problems.is_empty();
@@ -221,7 +278,8 @@ pub(crate) async fn of_backup(
         || refused("another `drill` of this pipeline is running; wait until it ends".to_owned());
     let scratch =
         Scratch::new(&StateDir::new(&config.state_dir, &name), "drill")?.ok_or_else(busy)?;
-    let filling = scratch.filling(source)?;
+    let store = ScratchStore::new(scratch.backend()?);
+    let filling = scratch.filling("drill", source, &store);
     let at = point.at.into();
     let restoring = restore(
         &filling,
@@ -268,7 +326,7 @@ pub(crate) async fn of_backup(
             license: program.license.or(license.as_deref()),
             ..program
         };
-        let rehearsing = Box::pin(scratch.rehearse(&filling, program, &mut rehearsal));
+        let rehearsing = Box::pin(scratch.rehearse(&filling, store, program, &mut rehearsal));
         stop.run_until_cancelled(rehearsing)
             .await
             .ok_or_else(stopped)??;
@@ -285,39 +343,25 @@ fn stopped() -> Error {
 }
 
 impl Scratch {
-    /// Returns a configuration that copies `source` here.
-    fn filling(&self, source: Arc<dyn Settings>) -> Result<Config> {
-        let mut fill = Pipeline::new("drill", source, self.backend()?);
+    /// Returns a configuration whose pipeline `name` copies `source` to `store`.
+    fn filling(&self, name: &str, source: Arc<dyn Settings>, store: &ScratchStore) -> Config {
+        let mut fill = Pipeline::new(name, source, Arc::clone(&store.settings));
         // Without these, the server cannot act on other systems, such as a chat, a cloud account or a root cluster.
         fill.rules.drop = vec![Class::Presence, Class::Integrations, Class::Clusters];
         fill.rules.exclude = ["/external_audit_storage/", "/spiffe_federation/"]
             .map(String::from)
             .into();
-        Ok(Config {
+        Config {
             state_dir: self.dir.join("state"),
             ..Config::new([fill])
-        })
-    }
-
-    /// Copies the destination of `pipeline` here. Returns a configuration whose destination is the scratch copy.
-    async fn copy(&self, pipeline: &Pipeline, stop: CancellationToken) -> Result<Config> {
-        let filling = self.filling(Arc::clone(&pipeline.dst))?;
-        let copying = copy(
-            &filling,
-            &filling.pipelines[0],
-            StatusHandle::new(&pipeline.name),
-            stop,
-        );
-        // Hide the copy's log lines: they name a pipeline `drill` that the operator never configured.
-        let copied = copying.with_subscriber(NoSubscriber::default()).await?;
-        copied.ok_or_else(stopped)?;
-        Ok(filling)
+        }
     }
 
     /// Starts an auth server on the scratch copy, and compares the copy's contents before and after the start.
     async fn rehearse(
         &self,
         config: &Config,
+        mut scratch: ScratchStore,
         program: Program<'_>,
         rehearsal: &mut Rehearsal,
     ) -> Result<()> {
@@ -329,7 +373,11 @@ impl Scratch {
             .heartbeats()
             .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
 
+        scratch
+            .storage
+            .insert("type".to_owned(), Value::from(scratch.settings.backend().0));
         let settings = DrillServer {
+            storage: &scratch.storage,
             standby: &config.standby.servers,
             folder: &self.dir,
             cluster: &copy.cluster,
@@ -350,7 +398,7 @@ impl Scratch {
 
         for is_restart in [false, true] {
             let (begun, before) = (Instant::now(), guard.sink_servers().await?);
-            let mut server = Server::start(program, &settings)?;
+            let mut server = Server::start(program, &settings, &scratch.variables)?;
             let mut problem = server.until_ready(&guard, &before).await?;
             if !is_restart && problem.is_none() {
                 rehearsal.start_seconds = begun.elapsed().as_secs_f64();
@@ -462,7 +510,11 @@ struct Server {
 }
 
 impl Server {
-    fn start(program: Program<'_>, settings: &DrillServer<'_>) -> Result<Self> {
+    fn start(
+        program: Program<'_>,
+        settings: &DrillServer<'_>,
+        variables: &[(String, String)],
+    ) -> Result<Self> {
         let dir = settings.folder;
         let failed = |error: io::Error| {
             Error::transient("cannot start an auth server for the drill").because(error)
@@ -475,6 +527,7 @@ impl Server {
         let output = File::create(&log).map_err(failed)?;
         let mut command = isolated("sh");
         command
+            .envs(variables.iter().cloned())
             .args(["-c", START, "sh"])
             .arg(program.teleport)
             .args(["start", "-c"])
