@@ -18,7 +18,12 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
         ));
     }
     let pseudonyms = key_file.map(pseudonyms).transpose()?;
-    if pseudonyms.is_none() {
+    if pseudonyms.is_none()
+        && config
+            .pipelines
+            .iter()
+            .any(|one| one.rules.pseudonyms.is_none())
+    {
         tracing::warn!(
             "the test cluster gets the real names of users; `--pseudonyms KEY_FILE` replaces them"
         );
@@ -36,7 +41,7 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
                 "ignoring `include`, because the configuration lacks `profile: test-cluster`"
             );
         }
-        rules.pseudonyms.clone_from(&pseudonyms);
+        rules.pseudonyms = pseudonyms.clone().or(rules.pseudonyms.take());
     }
     Ok(config)
 }

@@ -21,7 +21,6 @@ pub(crate) mod unreadable;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -406,6 +406,10 @@ impl<D: Destination> Pipeline<D> {
                 "rename",
                 "would move keys to other partitions; rename them in the capture",
             ),
+            _ if self.src.is_topic() && self.rules.pseudonyms.is_some() => wrong(
+                "pseudonyms",
+                "would move keys to other partitions; set it in the capture",
+            ),
             _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
             }

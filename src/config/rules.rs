@@ -6,11 +6,20 @@ use driftless_core::model::Layout;
 use driftless_core::yaml::Section;
 use driftless_core::yaml::section::Scalar;
 use driftless_teleport::filter::classes::Class;
+use driftless_teleport::filter::pseudonyms::Pseudonyms;
 use driftless_teleport::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
 
 /// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
 pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
-    let keys = ["exclude", "include", "drop", "profile", "rename", "replace"];
+    let keys = [
+        "exclude",
+        "include",
+        "drop",
+        "profile",
+        "pseudonyms",
+        "rename",
+        "replace",
+    ];
     if src.layout() == Layout::Raw
         && let Some(key) = keys.into_iter().find(|key| section.has_value(key))
     {
@@ -32,6 +41,7 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
             "profile",
             &Profile::ALL.map(|profile| (profile.name(), profile)),
         )?,
+        pseudonyms: pseudonyms(section)?,
         ..Rules::default()
     };
     rules
@@ -59,6 +69,18 @@ fn check_newest_rule(entry: &Section<'_>, rules: &Rules) -> Result<()> {
     rules
         .check()
         .map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
+}
+
+fn pseudonyms(section: &Section<'_>) -> Result<Option<Pseudonyms>> {
+    let too_short = || {
+        section.wrong(
+            "pseudonyms",
+            "must be a secret of at least 32 bytes, such as the output of `openssl rand -hex 32`",
+        )
+    };
+    let key = section.secret("pseudonyms")?;
+    key.map(|key| Pseudonyms::new(key.reveal().trim().as_bytes()).ok_or_else(too_short))
+        .transpose()
 }
 
 fn classes(section: &Section<'_>) -> Result<Vec<Class>> {

@@ -20,8 +20,10 @@ use driftless_teleport::audit::conversion::Conversion;
 use driftless_teleport::audit::retention::{AuditRetention, AuditSide};
 use driftless_teleport::filter::rules::Profile;
 use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
+use driftless_teleport::test_cluster::TestClusterCheck;
 use driftless_teleport::{audit, filter};
 
+use crate::config::Snapshot;
 use crate::config::unreadable::{UNKNOWN, UnreadableSource};
 use crate::config::{Config, Enabled, Lanes, Pipeline};
 use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
@@ -142,6 +144,11 @@ impl Route {
             permit,
             ..route
         };
+        if pipeline.rules.pseudonyms.is_some() {
+            route
+                .source
+                .transform(&(Arc::new(filter::OneWayKeys) as Arc<dyn Transform>));
+        }
         let is_converted = conversion.is_some();
         if pipeline.is_audit() {
             route.adapt_to_audit(conversion)?;
@@ -329,7 +336,29 @@ impl Route {
                 self.permit.clone()
             },
             servers: self.heartbeats(),
+            test_cluster: self.test_cluster(),
         }
+    }
+
+    /// Returns the check before the first write to a test cluster, if the pipeline feeds one from a whole, live source.
+    pub(crate) fn test_cluster(&self) -> Option<TestClusterCheck> {
+        let pipeline = &self.pipeline;
+        if pipeline.rules.profile.is_none() || pipeline.src.is_topic() || pipeline.dst.is_topic() {
+            return None;
+        }
+
+        let [of_source, of_sink] = self.codecs.clone()?;
+        Some(TestClusterCheck {
+            source: ClusterStore {
+                store: self.whole_source.clone()?,
+                codec: of_source,
+            },
+            destination: ClusterStore {
+                store: Arc::clone(&self.whole_sink),
+                codec: of_sink,
+            },
+            may_be_in_use: pipeline.force || pipeline.snapshot == Snapshot::Diff,
+        })
     }
 
     /// Returns what a copy asks before its first write.

@@ -68,7 +68,10 @@ pub(crate) fn pipeline(
                 && route.whole_source.is_some()
                 && (route.source.slot.is_some() || route.sink.database.is_some()),
             permissions: Permissions {
-                force: given.force || configured.force,
+                // A fresh Teleport has preset roles and settings. The guard refuses a cluster that has more.
+                force: given.force
+                    || configured.force
+                    || (!starts_with_diff && route.test_cluster().is_some()),
                 prune: given.prune || configured.prune,
                 starts_with_diff,
                 ..given

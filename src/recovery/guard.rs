@@ -13,6 +13,7 @@ use driftless_core::source::{Feed, Fut, Source, Tail};
 use driftless_engine::pipeline::Demote;
 use driftless_lifecycle::{Action, Command, Direction, Overrides, Site, SiteReading};
 use driftless_teleport::guard::ClusterGuard;
+use driftless_teleport::test_cluster::TestClusterCheck;
 
 use crate::recovery::execute::Receipts;
 use crate::recovery::observe::{CommandFacts, own_record};
@@ -76,12 +77,18 @@ pub(crate) struct DestinationGuard {
     pub permit: WritePermit,
     /// `None` if the operator lets driftless write under them.
     pub servers: Option<ClusterGuard>,
+    pub test_cluster: Option<TestClusterCheck>,
 }
 
 impl Guard for DestinationGuard {
     fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
         Box::pin(async move {
             self.permit.check(&self.pipeline).await?;
+            if let (Some(test_cluster), None) = (&self.test_cluster, record) {
+                Box::pin(test_cluster.run())
+                    .await
+                    .map_err(|error| refused(error, &self.pipeline))?;
+            }
             match &self.servers {
                 Some(servers) => servers.before_claim(record).await,
                 None => Ok(()),

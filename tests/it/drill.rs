@@ -316,10 +316,7 @@ fn a_drill_tries_the_standbys_file_and_a_lock() {
     );
 
     configure("message_of_the_day: hello");
-    assert_eq!(
-        drill(&site, 0, &teleport())["untried"],
-        json!(["teleport.storage"])
-    );
+    assert_eq!(drill(&site, 0, &teleport())["untried"], json!([]));
 
     let deaf = r#"printf '#!/bin/sh\nfor file; do :; done; touch "$file"' >tctl; chmod +x tctl; ln -s "$0" teleport"#;
     let made = Command::new("sh")
@@ -333,4 +330,85 @@ fn a_drill_tries_the_standbys_file_and_a_lock() {
             .to_string()
             .contains("ignores a new lock")
     );
+}
+
+/// Kills a drill on `sink` whose server never gets ready, and stops a second one. `stores` counts the tables, databases
+/// or keys that are named like a drill's.
+fn assert_only_marked_stores_go(sink: &str, stores: impl Fn() -> usize) {
+    let site = Site::new("drill-real", "");
+    site.configure(&format!(
+        "name: drilled\nsrc: {}\ndst: {sink}",
+        new_cluster(site.folder()).yaml()
+    ));
+    site.done("clone", &[]);
+    let hanging =
+        r#"printf '#!/bin/sh\n[ $1 = version ] || exec tail -f "$3"' >teleport; chmod +x teleport"#;
+    assert!(
+        Command::new("sh")
+            .args(["-c", hanging])
+            .current_dir(site.folder())
+            .status()
+            .unwrap()
+            .success()
+    );
+    let start = || {
+        let running = site.start(
+            "drill",
+            &[
+                "--real-backend",
+                "--teleport",
+                site.folder().join("teleport").to_str().unwrap(),
+            ],
+        );
+        site.wait("the auth server runs", PATIENCE, || {
+            !servers(&site).is_empty()
+        });
+        running
+    };
+    assert_eq!(stores(), 1, "a stranger's");
+
+    start().kill();
+    until("the auth server has ended", || servers(&site).is_empty());
+    assert!(stores() > 1);
+    assert!(
+        std::fs::read_to_string(scratch(&site).join("teleport.yaml"))
+            .unwrap()
+            .contains("driftless_drill_")
+    );
+
+    assert!(!start().stop(PATIENCE).success());
+    assert_eq!(stores(), 1, "{}", site.log());
+    assert_eq!(site.done("verify", &[])["equal"], true);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn leftovers_on_a_real_backend_are_removed_by_their_mark() {
+    let database = PgDb::empty(pg::secondary(), "drill_real");
+    database.run("create database driftless_drill_0");
+    database.run("comment on database driftless_drill_0 is 'mine'");
+    assert_only_marked_stores_go(&database.yaml_by(database.server.port), || {
+        database
+            .server
+            .psql("postgres", "select datname from pg_database")
+            .matches("driftless_drill_")
+            .count()
+    });
+
+    let dynamo = simulated(&json!({}));
+    dynamo.teleport("driftless_drill_0.checkpoints");
+    assert_only_marked_stores_go(&DynamoDb::absent_at(dynamo, "drill").yaml(), || {
+        dynamo.call("list_tables", &json!({}))["TableNames"]
+            .to_string()
+            .matches("driftless_drill_")
+            .count()
+    });
+
+    etcd::sink().ctl(&["put", "/driftless_drill_0/mine", "1"]);
+    assert_only_marked_stores_go(&EtcdDb::empty(etcd::sink(), "drill-real").yaml(), || {
+        etcd::sink()
+            .ctl(&["get", "--prefix", "--keys-only", "/driftless"])
+            .matches("driftless_drill_")
+            .count()
+    });
 }

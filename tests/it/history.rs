@@ -569,3 +569,23 @@ fn one_pipe_has_all_that_was_deleted_or_changed() {
     proven_now(&site);
     refused(&site, &changed, "add --with-secrets");
 }
+
+#[test]
+fn an_undo_has_what_was_deleted_after_the_history_ended() {
+    let (site, source) = sqlite(
+        "history-stopped",
+        &[stored("dev", "old"), stored("ops", "old")],
+    );
+    let running = start(&site, 1);
+    let before = proven_now(&site);
+    assert!(running.stop(PATIENCE).success());
+
+    source.delete("/roles/dev/params");
+    let shown = site.run("show", &["--changed", "--at", &before]);
+    assert_eq!(
+        objects(shown.stdout.as_bytes()),
+        [role("dev", "old")],
+        "{}",
+        shown.stderr
+    );
+}

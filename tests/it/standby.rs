@@ -55,6 +55,22 @@ fn host_authority(key: &str, rotation: &Value) -> Item {
     )
 }
 
+/// Returns the fix that a failing `check` prints for its error with this `text`.
+#[track_caller]
+pub fn remedy(site: &Site, text: &str) -> String {
+    let done = site.run("check", &["--json"]);
+    assert_says(&done, 1, &[text]);
+    let finding: Value = serde_json::from_str(
+        done.stdout
+            .lines()
+            .find(|line| line.contains(text))
+            .unwrap(),
+    )
+    .unwrap();
+    assert_eq!(finding["severity"], "error");
+    finding["fix"].as_str().unwrap().to_owned()
+}
+
 #[track_caller]
 fn assert_unfit(site: &Site, texts: &[&str]) {
     assert_says(&site.run("check", &["-v"]), 1, texts);
@@ -231,7 +247,9 @@ fn a_role_without_rights_and_a_small_table_are_found() {
     assert_unfit(&site, &["of the auth servers does not exist"]);
     sink.run("create role standby_auth login");
     assert_unfit(&site, &["may not use table kv", "may not follow changes"]);
-    sink.run("grant postgres to standby_auth; alter role standby_auth replication");
+    for lack in ["may not use table kv", "may not follow changes"] {
+        sink.run(&remedy(&site, lack));
+    }
     site.done("promote", &["--dry-run"]);
 
     let table = DynamoDb::absent_at(boto::simulated(&json!({})), "small")
@@ -416,4 +434,120 @@ fn a_file_with_one_key_would_discard_what_tctl_has_set() {
         std::fs::write(site.folder().join("standby.yaml"), file).unwrap();
         assert_says(&site.run("check", &["-v"]), 1, found);
     }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_member_of_teleports_role_leaves_it_tables_that_it_can_use() {
+    let (site, source, _) = cloned("member", &[], "");
+    let sink = PgDb::empty(pg::secondary(), "member");
+    let database = &sink.name;
+    sink.run(&format!(
+        "create role {database} login replication password 'planted-1'; \
+         create role {database}_own login replication password 'planted-1' in role {database}; \
+         alter database {database} owner to {database}"
+    ));
+    let storage = |user: &str| {
+        format!(
+            "{{type: postgresql, conn_string: 'postgresql://{user}:planted-1@127.0.0.1:{}/{database}'}}",
+            sink.server.port
+        )
+    };
+    site.configure(&format!(
+        "src: {}\ndst: {}\n{STANDBY}",
+        source.yaml(),
+        storage(&format!("{database}_own"))
+    ));
+    std::fs::write(
+        site.folder().join("standby.yaml"),
+        format!("teleport: {{storage: {}}}", storage(database)),
+    )
+    .unwrap();
+    let use_as_teleport = || {
+        sink.run(&format!(
+            "set role {database}; update kv set key = key where false; table backend_version"
+        ))
+    };
+
+    site.done("clone", &[]);
+    use_as_teleport();
+    site.done("check", &[]);
+
+    for (harm, lack) in [
+        (
+            format!("alter table kv owner to {database}_own"),
+            "may not use table kv",
+        ),
+        (
+            format!("alter table backend_version owner to {database}_own"),
+            "may not use table kv",
+        ),
+        (format!("alter role {database} nologin"), "may not log in"),
+        (
+            format!("alter role {database} valid until 'yesterday'"),
+            "may not log in",
+        ),
+    ] {
+        sink.run(&harm);
+        sink.run(&remedy(&site, lack));
+        use_as_teleport();
+        site.done("check", &[]);
+    }
+
+    sink.run(&format!("alter role {database} password 'planted-2'"));
+    assert_unfit(&site, &["cannot log in with the password"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn each_auth_server_is_left_a_slot_on_both_sides() {
+    let server = pg::own("few-slots", &[]);
+    let apply = |statement: &str| {
+        server.psql("postgres", statement);
+        server.stop();
+        server.spawn(&[]);
+        server.wait_ready();
+    };
+    let leave_one = || {
+        server.psql("postgres", "select pg_create_physical_replication_slot('other_' || n) from generate_series( \
+             (select count(*) from pg_replication_slots), current_setting('max_replication_slots')::int - 2) n")
+    };
+
+    let (site, source, _) = cloned("slots", &[heartbeat("auth-a"), heartbeat("auth-b")], "");
+    let replica = PgDb::empty(server, "slots");
+    site.configure(&format!(
+        "src: {}\ndst: {}",
+        source.yaml(),
+        replica.yaml_by(server.port)
+    ));
+    site.done("clone", &[]);
+    leave_one();
+    apply(&remedy(&site, "for 1 of 2 auth servers"));
+    site.done("check", &[]);
+
+    let primary = PgDb::create(server, "last_slot", &cluster_items());
+    let site = Site::new("last-slot", "");
+    site.configure(&format!(
+        "src: {}\ndst: {}",
+        primary.yaml_by(server.port),
+        SqliteDb::at(site.folder().join("dst")).yaml()
+    ));
+    leave_one();
+    let running = site.start("run", &[]);
+    site.wait("`run` refuses the slot", PATIENCE, || {
+        site.log().contains("the next auth server would get none")
+    });
+    drop(running);
+    assert_eq!(
+        server.psql(
+            "postgres",
+            "select count(*) from pg_replication_slots where plugin = 'pgoutput'"
+        ),
+        "0"
+    );
+
+    apply(&remedy(&site, "the next auth server would get none"));
+    site.done("check", &[]);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
 }

@@ -10,6 +10,8 @@ use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{paths, pg};
 use serde_json::{Value, json};
 
+use crate::filter::files_with;
+use crate::promote::assert_says;
 use crate::restore::{Db, Past};
 
 const ALICE: &str = "planted-alice";
@@ -62,7 +64,11 @@ fn references(alice: &str, bob: &str, list: &str, prose: &str) -> Vec<Item> {
     );
     let rules =
         json!([{ "where": rule }, { "where": r#"contains(user.spec.traits["groups"], "dev")"# }]);
-    let allow = json!({ "logins": [alice, "{{internal.logins}}"], "impersonate": { "users": [bob] }, "rules": rules });
+    let allow = json!({
+        "logins": [alice, "{{internal.logins}}"], "impersonate": { "users": [bob] }, "rules": rules,
+        "node_labels_expression": format!(r#"labels["env"] == "dev" && user.metadata.name == "{alice}""#),
+        "request": { "claims_to_roles": [{ "claim": "manager", "value": bob, "roles": ["dev"] }] },
+    });
     let member = json!({ "access_list": list, "name": bob, "added_by": alice, "reason": prose });
     let request = json!({ "user": bob, "roles": ["dev"], "reviews": [{ "author": alice }], "request_reason": prose });
     vec![
@@ -149,12 +155,11 @@ fn shell(past: &Past, script: &str) -> String {
 }
 
 fn pseudonym(past: &Past, name: &str) -> String {
-    let domain = if name.contains('@') {
-        "@example.invalid"
-    } else {
-        ""
-    };
-    shell(past, &printed(past, "console", 1).replace("alice", name)) + domain
+    let of = |part| shell(past, &printed(past, "console", 1).replace("alice", part));
+    match name.split_once('@') {
+        Some((local, domain)) => format!("{}@{}.invalid", of(local), of(domain)),
+        None => of(name),
+    }
 }
 
 fn contents(db: &SqliteDb) -> BTreeMap<String, Value> {
@@ -343,4 +348,118 @@ fn replace_keeps_a_list_a_list_and_reports_a_mistyped_field() {
         contents(&dst)["/web/users/a/params"]["spec"]["traits"],
         traits
     );
+}
+
+/// A site whose pipeline follows `production` into a fresh Teleport, with `keys` beside the profile.
+fn following(name: &str, production: &[Item], keys: &str) -> (Site, SqliteDb, SqliteDb) {
+    let site = Site::new(name, "");
+    let source = SqliteDb::create(site.folder().join("src"), production);
+    let defaults =
+        ["/roles/access/params", "/namespaces/default/params"].map(|key| item(key, &json!({})));
+    let test = SqliteDb::create(
+        site.folder().join("dst"),
+        &[cluster("tester"), defaults.into()].concat(),
+    );
+    site.configure(&format!(
+        "src: {}\ndst: {}\nprofile: test-cluster\n{keys}",
+        source.yaml(),
+        test.yaml()
+    ));
+    (site, source, test)
+}
+
+#[test]
+fn a_fresh_teleport_is_followed_into_and_no_other_cluster() {
+    let production = cluster(ALICE);
+    let (site, source, test) = following("test-fresh", &production, "include: [/]");
+    source.put(&item(
+        "/recording_encryption/recording-encryption",
+        &json!({"privateKey": "planted-key"}),
+    ));
+    source.put(&item("/future/kind", &json!("planted-key")));
+
+    let own_role = item("/roles/payroll/params", &json!({}));
+    for (sign, why) in [
+        (&own_role, "it has role/payroll"),
+        (&production[0], "is no test cluster"),
+    ] {
+        test.put(sign);
+        assert_says(&site.run("check", &[]), 1, &[why]);
+        let refused = site.run("clone", &[]);
+        assert!(
+            refused.code != Some(0) && refused.stderr.contains(why),
+            "{}",
+            refused.stderr
+        );
+        test.delete(&sign.key);
+    }
+
+    site.done("check", &[]);
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.put(&user(BOB, ALICE));
+    site.until_caught_up(PATIENCE);
+    assert!(running.stop(PATIENCE).success());
+
+    let filled = contents(&test);
+    assert!(
+        [ALICE, BOB, "tester"]
+            .iter()
+            .all(|name| filled.contains_key(&user(name, name).key))
+    );
+    assert!(
+        files_with(&test.folder, "planted-key").is_empty() && !site.log().contains("`include`")
+    );
+
+    let (site, ..) = following(
+        "test-keys",
+        &production,
+        "include: [/recording_encryption/]",
+    );
+    assert_says(&site.run("clone", &[]), 2, &["never gets the private keys"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_live_source_is_followed_compared_and_resynced_with_pseudonyms() {
+    // They fill several pages, whose ends are recorded in the test cluster.
+    let large = |number| {
+        let name = format!("planted-{number}");
+        resource(
+            &format!("/web/users/{name}/params"),
+            "user",
+            &name,
+            &json!({"ballast": "x".repeat(20_000)}),
+        )
+    };
+    let production = [
+        cluster(ALICE),
+        references(ALICE, BOB, "ops", "prose"),
+        (0..500).map(large).collect(),
+    ]
+    .concat();
+    let keys = format!(
+        "pseudonyms: {}\nforce: true\nprune: true\nbrake: off",
+        "ab".repeat(32)
+    );
+    let (site, source, test) = following("test-live", &production, &keys);
+    let users = || test.query("select count(*) from kv where key like '/web/users/anon-%'");
+
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.put(&user(BOB, ALICE));
+    site.until_caught_up(PATIENCE);
+    assert_eq!(users(), "502");
+    running.kill();
+
+    source.delete(&large(7).key);
+    source.delete(&large(8).key);
+    source.run("delete from events");
+    source.put(&user(CAROL, BOB));
+    let _running = site.start("run", &[]);
+    site.wait("the resync has ended", PATIENCE, || users() == "501");
+    site.until_caught_up(PATIENCE);
+    assert_eq!(site.done("verify", &[])["equal"], true);
+    assert_eq!(users(), "501");
+    assert!(files_with(&test.folder, "planted-").is_empty());
 }

@@ -246,3 +246,32 @@ fn the_dry_run_fails_when_the_promotion_would() {
     }
     both_exit_with(0, "");
 }
+
+#[test]
+fn a_secret_that_only_root_can_read_fails_the_check() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let (site, sink) = site("root-secret");
+    let source = SqliteDb::at(site.folder().join("src"));
+    let key = site.folder().join("key");
+    site.configure(&format!(
+        "src: {}\ndst: {}\njournal: {{ key: '${{file:{}}}' }}",
+        source.yaml(),
+        sink.yaml(),
+        key.display()
+    ));
+    hand_over(&site);
+    fs::write(&key, "ab".repeat(32)).unwrap();
+    fs::set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
+
+    let remedy = crate::standby::remedy(&site, "may not read");
+    assert!(
+        Command::new("sh")
+            .args(["-c", &remedy])
+            .status()
+            .unwrap()
+            .success()
+    );
+    site.done("check", &[]);
+}

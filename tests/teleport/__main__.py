@@ -6,17 +6,20 @@ import sandbox
 from backup import Backup
 from chart import Chart
 from eks import Eks
-from failover import Brake, DynamoDb, Kafka, Rotation, Sqlite, ToEtcd, TwoPods
+from failover import Brake, DynamoDb, Kafka, OldProxy, Rotation, Sqlite, ToEtcd, TwoPods
 from firestore import FromFirestore, ToFirestore
+from pairs import Pairs
+from postgresql import PostgreSql
 from release import Release  # Needs no Teleport, so it is a proof of its own in scripts/prove.sh.
 from lab import Lab  # noqa: F401 (runs only by name, because it needs root and Compose)
+from sidecar import Sidecar
 from standalone import Standalone
 from test_cluster import TestCluster
 from two_servers import ThreeReaders, TwoServers
 from undo import Undo
 
 PROOFS = (Sqlite, DynamoDb, Rotation, Brake, Backup, Undo, Kafka, TestCluster, Chart, Eks, TwoServers, ThreeReaders,
-          FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods)
+          FromFirestore, ToFirestore, ToEtcd, Standalone, TwoPods, OldProxy, PostgreSql, Pairs, Sidecar)
 
 sandbox.isolate()
 unittest.main(defaultTest=[proof.__name__ for proof in PROOFS], verbosity=2)

@@ -128,7 +128,7 @@ class Failover(Sandbox):
             until(f"the recording {session} plays", plays)
 
     def protect(self):
-        self.call(driftless(), "init", "--teleport-config", self.home.config, *self.destination, "-o", "clone.yaml")
+        self.said_by_init = self.call(driftless(), "init", "--teleport-config", self.home.config, *self.destination, "-o", "clone.yaml")
         os.mkfifo(self.folder / "start-home")
         self.config = (self.folder / "clone.yaml").read_text() + f"\non_promote: {json.dumps(ON_PROMOTE)}\n"
         self.play_all()
@@ -213,6 +213,7 @@ class Failover(Sandbox):
             self.assertIn(machine.name, confirmed["server"])
             self.assertIn(CLUSTER, confirmed["proxy"])
             self.assertIsNone(confirmed.get("proxy_error"))
+            self.assertIn(machine.name, confirmed["proxy_server"])
         self.settle(operator, machine)
         self.ssh()
         operator.sees("SSH with the old certificate")
@@ -272,6 +273,21 @@ class Sqlite(OnDisk):
             self.standby.shell("\n".join(self.printed("tctl rm"))).output()
             until("the editor may write again", lambda: self.may_write("ed"))
             self.assertEqual(self.standby.names("locks"), ["mallory"])
+
+
+class OldProxy(OnDisk):
+    """The first region lives on, and the cluster's name still leads to it."""
+
+    def test_the_cluster_fails_over_and_back(self):
+        self.sessions = []
+        self.build()
+        self.protect()
+        self.standby.config.write_text(
+            self.standby.config.read_text().replace(":3025", ":3026").replace("127.0.0.1:443", "127.0.0.1:444"))
+        promote = self.promote(Operator(), "--source-lost")
+        self.standby.start()
+        promote.output()
+        self.assertIn("does not use the promoted backend", str(promote.events("confirmed")[0]["proxy_error"]))
 
 
 class ToEtcd(OnDisk):

@@ -24,13 +24,16 @@ class TestCluster(Sandbox):
         self.write("clone.yaml", json.dumps(config | {"src": side("home"), "dst": side(destination)} | rules))
 
     def pseudonym(self, name):
+        if "@" in name:
+            return "@".join(map(self.pseudonym, name.split("@"))) + ".invalid"
         digest = hmac.new((self.folder / "key").read_bytes().strip(), name.encode(), "sha256").hexdigest()
-        return f"anon-{digest[:16]}" + "@example.invalid" * ("@" in name)
+        return f"anon-{digest[:16]}"
 
     def record(self, home):
         """Lets production work, and returns when the period began."""
         rule = {"resources": ["role"], "verbs": ["read"], "where": f'equals(user.metadata.name, "{ALICE}")'}
-        home.create(role("dev", logins=[ALICE, "{{internal.logins}}"], rules=[rule], request={"roles": ["access"]},
+        home.create(role("dev", logins=[ALICE, "{{internal.logins}}"], rules=[rule],
+                         request={"claims_to_roles": [{"claim": "logins", "value": f"^({ALICE}|{CAROL})$", "roles": ["access"]}]},
                          impersonate={"users": [BOB], "roles": ["access"]}), user(CAROL, "dev"))
         home.tctl("users", "add", ALICE, "--roles=dev", f"--logins={ALICE},root", "--db-names=orders")
         self.aim("replica")
@@ -83,6 +86,23 @@ class TestCluster(Sandbox):
         until("the lock is gone", lambda: not test.get("locks"), test.process)
         for file in (self.folder / "test/backend").iterdir():
             self.assertEqual([name for name in (ALICE, BOB, CAROL) if name.encode() in file.read_bytes()], [])
+
+    def test_a_fresh_teleport_follows_production(self):
+        config = cluster.configure(self, "")
+        home, test = (Machine(self, name, config, own_disk=True) for name in ("home", "test"))
+        home.start()
+        home.wait()
+        self.record(home)
+        home.stop()
+        test.start()
+        test.wait()
+        test.create(user("tester", "editor"))
+
+        self.aim("test", name="test", profile="test-cluster", pseudonyms="${file:%s}" % self.write("key", "ab" * 32))
+        self.driftless("run")
+        self.wait_for_users(test, ALICE, BOB)
+        test.tctl("requests", "create", self.pseudonym(ALICE), "--roles=access")
+        self.assertRaisesRegex(AssertionError, "can not request|cannot request|not allowed", test.tctl, "requests", "create", self.pseudonym(BOB), "--roles=access")
 
     def wait_for_users(self, test, *names):
         expected = {"tester", *map(self.pseudonym, names)}

@@ -101,8 +101,7 @@ pub fn unknown_family(pipeline: &str, family: &str) {
     tracing::warn!(
         pipeline,
         family,
-        "the filter's profile leaves out items whose key prefix this version of driftless does not know; to copy them, \
-         add their prefix to `include`"
+        "the filter's profile leaves out items of no known class, because they may hold secrets"
     );
 }
 

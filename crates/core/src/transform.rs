@@ -41,6 +41,35 @@ pub trait Transform: Send + Sync {
         store.ranges(count)
     }
 
+    /// Reads a page of `store`, like [`Store::scan`].
+    fn scan<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        range: &'a Range,
+        after: &'a Position,
+        batch: Batch,
+        fill_bytes: usize,
+    ) -> Fut<'a, Batch> {
+        Box::pin(async move {
+            let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
+            loop {
+                page = store.scan(range, &at, page, fill).await?;
+                self.rows(&mut page)?;
+                let behind = page.forget_left_out();
+                at = page.upto().clone();
+                if at == Position::End || !self.hides_keys() {
+                    return Ok(page);
+                }
+                if !page.is_empty() {
+                    page.end_with_last_change(behind);
+                    return Ok(page);
+                }
+                page.clear_resume_points();
+                fill = fill.max(PAGE_BYTES);
+            }
+        })
+    }
+
     /// Looks up rows in `store` by the keys that the engine knows, like [`Store::get`].
     fn get<'a>(
         &'a self,
@@ -193,24 +222,8 @@ impl Store for Transformed<Arc<dyn Store>> {
         batch: Batch,
         fill_bytes: usize,
     ) -> Fut<'a, Batch> {
-        Box::pin(async move {
-            let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
-            loop {
-                page = self.inner.scan(range, &at, page, fill).await?;
-                self.transform.rows(&mut page)?;
-                let behind = page.forget_left_out();
-                at = page.upto().clone();
-                if at == Position::End || !self.transform.hides_keys() {
-                    return Ok(page);
-                }
-                if !page.is_empty() {
-                    page.end_with_last_change(behind);
-                    return Ok(page);
-                }
-                page.clear_resume_points();
-                fill = fill.max(PAGE_BYTES);
-            }
-        })
+        self.transform
+            .scan(&*self.inner, range, after, batch, fill_bytes)
     }
 
     fn get<'a>(

@@ -186,7 +186,7 @@ impl Rewind {
     fn note_vital(&mut self, key: &[u8], item: Item) {
         let earlier = self.earlier_resource(key);
         let later = resource(&item.value);
-        let is_lost = vital::loss(key, &earlier, &later).is_some();
+        let is_lost = vital::loss_of_identity(key, &earlier, &later).is_some();
         if key == NAME {
             self.is_other_cluster |= is_lost && later["spec"]["cluster_id"].is_string();
             return;

@@ -1,4 +1,4 @@
-//! Compares a test cluster with a history, before anything is written there. Pure.
+//! Compares a test cluster with a history or a live source, before anything is written there.
 //!
 //! A test cluster has items of its own, such as the testers' accounts. So only an item that the history names may be
 //! removed.
@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::convert::Bodies;
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Op, Row};
+use driftless_core::pages::{any_row, each_row};
 
 use crate::authority::{Authority, Keys};
+use crate::catalog::resource_at;
 use crate::filter::fields::MissingFields;
 use crate::filter::rules::Rules;
 use crate::filter::{Filter, Verdict};
-use crate::vital;
+use crate::guard::ClusterStore;
+use crate::{resource, vital};
 
 /// What is known so far. Takes the destination's rows first, and then those of the history.
 pub struct Comparison {
@@ -103,6 +106,80 @@ impl Comparison {
             .filter_map(|(key, is_named)| is_named.then_some(key))
             .collect())
     }
+}
+
+/// Tells a fresh Teleport, which a live source may fill, from a cluster that people rely on.
+pub struct TestClusterCheck {
+    /// Production.
+    pub source: ClusterStore,
+    /// What is meant to be the test cluster.
+    pub destination: ClusterStore,
+    /// Whether the operator allows a destination with roles and the like of its own.
+    pub may_be_in_use: bool,
+}
+
+impl TestClusterCheck {
+    /// Reads both sides.
+    ///
+    /// # Errors
+    /// Live, if the destination is the source's cluster, or is in use. When a side does not answer.
+    pub async fn run(&self) -> Result<()> {
+        let ClusterStore { store, codec } = &self.destination;
+        let mut own = BTreeSet::new();
+        let mut authored = None;
+        each_row(&**store, |row| {
+            own.extend(identities(row, &**codec));
+            if authored.is_none() && shows_use(row, &**codec) {
+                authored = Some(resource::name(row.key, false));
+            }
+        })
+        .await?;
+
+        let ClusterStore { store, codec } = &self.source;
+        let is_shared = |row: Row<'_>| {
+            Ok(identities(row, &**codec)
+                .iter()
+                .any(|one| own.contains(one)))
+        };
+        if !own.is_empty() && any_row(&**store, is_shared).await? {
+            return Err(Error::new(
+                Fault::Live,
+                "it is no test cluster, because it has the id or an authority of the source; choose another `dst`",
+            ));
+        }
+
+        match authored.filter(|_| !self.may_be_in_use) {
+            Some(name) => Err(Error::new(
+                Fault::Live,
+                format!(
+                    "it is no fresh cluster, because it has {name}; if it is a test cluster, set `force: true`"
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether `row` grants access, and is neither a tester's account nor something that Teleport has at its first start.
+fn shows_use(row: Row<'_>, bodies: &dyn Bodies) -> bool {
+    /// The preset roles from before they got a label.
+    const OLD_PRESETS: [&str; 6] = [
+        "access",
+        "auditor",
+        "editor",
+        "group-access",
+        "requester",
+        "reviewer",
+    ];
+
+    let Some(found) = resource_at(row.key).filter(|found| found.kind.guarded.is_some()) else {
+        return false;
+    };
+    let resource = vital::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
+    let is_preset = resource["metadata"]["labels"]["teleport.internal/resource-type"].is_string()
+        || (found.kind_name == "role"
+            && found.name.is_some_and(|name| OLD_PRESETS.contains(&name)));
+    found.kind_name != "user" && !is_preset
 }
 
 /// Returns the cluster's id, or the pins of one of its own authorities, if `row` has them.

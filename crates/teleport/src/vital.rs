@@ -63,7 +63,7 @@ pub(crate) fn loss<K: AsRef<[u8]>, V>(
 }
 
 /// The [`loss`] of the cluster's name or of an authority. `new` is null for a delete.
-fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<String> {
+pub(crate) fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<String> {
     if key == NAME {
         let changes = |field: &&str| {
             old["spec"][field]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Damage, Hold, Slice, commit_time};
+use driftless_core::model::{Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
 use driftless_engine::brake::BrakeRules;
 use driftless_engine::phase::hold::{census, removals};

@@ -39,7 +39,9 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
         from pg_catalog.pg_create_logical_replication_slot($1::pg_catalog.name, 'wal2json', true)";
     let name = format!("driftless_probe_{}", uuid::Uuid::new_v4().simple());
     let client = endpoint.borrow_as(PROBE).await?;
-    let (tried, facts, servers) = tokio::join!(biased; client.rows(SQL, &[&name]), Facts::read(&client, &name), auth_servers(&client));
+    let probe = async { client.rows(SQL, &[&name]).await };
+    let (tried, facts, servers) =
+        tokio::join!(biased; probe, Facts::read(&client, &name), auth_servers(&client));
     let facts = facts?;
     let error = match tried {
         Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => error,

@@ -2,6 +2,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Finding;
+use driftless_core::yaml::Secret;
 use serde_json::Value;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -146,7 +147,7 @@ async fn try_password(endpoint: &Endpoint, user: &str, conn_string: &Value) -> O
     let password = value_in(conn_string, "password")?;
     let info = ConnInfo {
         user: user.to_owned(),
-        password: Some(password),
+        password: Some(Secret::new(password, None)),
         ..endpoint.info().clone()
     };
     if (&info.user, &info.password) == (&endpoint.info().user, &endpoint.info().password) {

@@ -14,12 +14,14 @@
 //! If several rules match a key, the longest prefix wins. `exclude` wins over classes. An `include` prefix wins over a
 //! class only if the prefix covers all of the key's bytes that determine the class.
 //!
-//! All of this is pure, except [`transforms()`].
+//! All of this is pure, except [`transforms()`] and [`OneWayKeys`].
 
 pub mod classes;
+mod expression;
 pub mod fields;
 mod image;
 mod json;
+mod one_way;
 pub(crate) mod prefixes;
 pub mod pseudonyms;
 mod ranges;
@@ -30,11 +32,14 @@ mod transforms;
 use classes::Class;
 use driftless_core::error::{Error, Result};
 use json::NotJson;
+pub use one_way::OneWayKeys;
 use prefixes::Prefixes;
 use pseudonyms::Pseudonyms;
 use rename::Renaming;
 use rules::{NEVER, Profile, Rules, Substitute};
 pub use transforms::transforms;
+
+use crate::vital::is_vital;
 
 /// The rules of a stream, prepared for fast decisions.
 #[derive(Debug)]
@@ -165,8 +170,13 @@ impl Filter {
         }
         if self.profile.is_some() || !self.drop.is_empty() {
             let classified = classes::of(key);
-            let is_named = named
-                .is_some_and(|(len, _)| classified.is_none_or(|classified| len >= classified.len));
+            let kind_len = match classified {
+                Some(classified) => classified.len,
+                // Its first component.
+                None => 1 + key[1..].iter().take_while(|byte| **byte != b'/').count(),
+            };
+            let is_forbidden = self.profile.is_some() && is_vital(key);
+            let is_named = !is_forbidden && named.is_some_and(|(len, _)| len >= kind_len);
             if !is_named
                 && let Some(verdict) =
                     self.verdict_of_class(classified.map(|classified| classified.class))

@@ -12,6 +12,7 @@ use aws_lc_rs::hmac;
 use serde_json::Value;
 
 use super::Reason;
+use super::expression::{replace_in_regex, replace_literals};
 use crate::catalog::{KINDS, PersonalNames};
 
 /// LIMIT: a shorter key could be guessed.
@@ -20,9 +21,8 @@ const KEY_BYTES_MIN: usize = 32;
 const HASH_BYTES: usize = 8;
 
 /// Accounts that belong to no person.
-const SHARED: [&str; 8] = [
+const SHARED: [&str; 7] = [
     "",
-    "*",
     "root",
     "ubuntu",
     "ec2-user",
@@ -41,20 +41,14 @@ const SHARED_TRAITS: [&str; 8] = [
     "host_user_uid",
     "host_user_gid",
 ];
-/// The operands of Teleport's predicates that hold users.
-const OPERANDS: [&str; 5] = [
-    "user.metadata.name",
-    "user.name",
-    "request.user",
-    "session.user",
-    "session.participants",
-];
 
 /// What a string in a resource holds.
 enum Content {
     Name,
     Prose,
     Predicate,
+    /// The value of a label, which names a person if it is a mail address.
+    Label,
     Other,
 }
 
@@ -63,6 +57,8 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
     match (parent, field) {
         (
             "traits"
+            | "external"
+            | "internal"
             | "original_traits"
             | "annotations"
             | "system_annotations"
@@ -78,7 +74,8 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
         ("labels", "teleport.dev/origin" | "teleport.internal/resource-type") => Content::Other,
         ("labels", _) if field.starts_with("teleport.internal/bot") => Content::Other,
         ("metadata" | "spec", "name") | ("labels", _) if is_named => Content::Name,
-        ("user" | "owners" | "access_list", "name")
+        ("user" | "owners" | "access_list" | "reviewer" | "requester", "name")
+        | (_, "participants" | "host_user" | "title")
         | (
             _,
             "user" | "users" | "username" | "user_id" | "teleport_user" | "identity" | "owner"
@@ -108,7 +105,9 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
             "description" | "message" | "locked_message" | "notes" | "reason" | "request_reason"
             | "resolve_reason",
         ) => Content::Prose,
-        (_, "where" | "filter") => Content::Predicate,
+        (_, "where" | "filter" | "condition") => Content::Predicate,
+        _ if field.ends_with("expression") => Content::Predicate,
+        _ if parent.ends_with("labels") => Content::Label,
         _ => Content::Other,
     }
 }
@@ -139,25 +138,39 @@ impl Pseudonyms {
         hex::encode(&tag.as_ref()[..HASH_BYTES])
     }
 
+    /// Returns the pseudonym of a name, or a pattern that matches the pseudonyms of the whole names in this one.
     fn name(&self, name: &str) -> String {
-        // Teleport expands templates, and finds bots and its own users by their names.
-        if SHARED.contains(&name)
-            || name.contains("{{")
-            || name.starts_with("bot-")
-            || name.starts_with("@teleport-")
-        {
-            return name.to_owned();
+        if name.contains("{{") {
+            self.predicate(name)
+        } else if name.starts_with(['^', '$']) {
+            replace_in_regex(name, |plain| self.plain_name(plain))
+        } else {
+            name.split('*')
+                .map(|plain| self.plain_name(plain))
+                .collect::<Vec<_>>()
+                .join("*")
         }
-        // An address stays one, for templates such as `{{email.local(external.email)}}`.
-        format!(
-            "anon-{}{}",
-            self.hash(name),
-            if name.contains('@') {
-                "@example.invalid"
+    }
+
+    fn plain_name(&self, name: &str) -> String {
+        // Teleport finds bots and its own users by their names.
+        let account = |name: &str| {
+            if SHARED.contains(&name) || name.starts_with("bot-") {
+                name.to_owned()
             } else {
-                ""
+                format!("anon-{}", self.hash(name))
             }
-        )
+        };
+
+        // Both parts of an address keep their meaning, for `email.local(external.email)` and for `*@example.com`.
+        match name.rsplit_once('@') {
+            _ if name.starts_with("@teleport-") => name.to_owned(),
+            Some((local, "")) => format!("{}@", account(local)),
+            Some((local, domain)) => {
+                format!("{}@anon-{}.invalid", account(local), self.hash(domain))
+            }
+            None => account(name),
+        }
     }
 
     /// Returns `key` with pseudonyms, or `None` if such keys hold no name.
@@ -203,6 +216,19 @@ impl Pseudonyms {
         while let Some((value, parent, field)) = pending.pop() {
             match value {
                 Value::Array(all) => pending.extend(all.iter_mut().map(|one| (one, parent, field))),
+                Value::Object(mapping)
+                    if ["claims_to_roles", "attributes_to_roles"].contains(&field) =>
+                {
+                    let claim = mapping
+                        .get("claim")
+                        .or(mapping.get("name"))
+                        .and_then(Value::as_str);
+                    if claim.is_none_or(|claim| !SHARED_TRAITS.contains(&claim))
+                        && let Some(Value::String(value)) = mapping.get_mut("value")
+                    {
+                        *value = self.name(value);
+                    }
+                }
                 Value::Object(all) => pending.extend(
                     all.iter_mut()
                         .map(|(name, one)| (one, field, name.as_str())),
@@ -211,7 +237,11 @@ impl Pseudonyms {
                     Content::Name => *text = self.name(text),
                     Content::Prose => "redacted".clone_into(text),
                     Content::Predicate => *text = self.predicate(text),
-                    Content::Other => {}
+                    Content::Label if text.contains('@') => *text = self.name(text),
+                    Content::Label | Content::Other if text.contains("{{") => {
+                        *text = self.predicate(text)
+                    }
+                    Content::Label | Content::Other => {}
                 },
                 _ => {}
             }
@@ -220,26 +250,44 @@ impl Pseudonyms {
 
     /// Replaces the literals that a predicate compares with a user, or with a trait that gets pseudonyms.
     fn predicate(&self, text: &str) -> String {
-        let is_operator = |c: char| c.is_whitespace() || ",=!".contains(c);
-        let parts: Vec<_> = text.split('"').collect();
-        let is_name = |at: usize| {
-            let before = parts[at - 1].trim_end_matches(is_operator);
-            let after = parts
-                .get(at + 1)
-                .map_or("", |after| after.trim_start_matches(is_operator));
-            let follows_trait = before == "]" && at >= 3 && parts[at - 3].ends_with("traits[");
-            (follows_trait && !SHARED_TRAITS.contains(&parts[at - 2]))
-                || OPERANDS
-                    .iter()
-                    .any(|operand| before.ends_with(operand) || after.starts_with(operand))
+        let is_personal = |path: &[String]| {
+            path.windows(3)
+                .any(|part| part == ["user", "metadata", "name"])
+                || path
+                    .windows(2)
+                    .any(|pair| matches!(content(false, &pair[0], &pair[1]), Content::Name))
         };
-        let part = |at: usize| {
-            if at % 2 == 1 && is_name(at) {
-                self.name(parts[at])
-            } else {
-                parts[at].to_owned()
-            }
+        replace_literals(text, is_personal, |literal| self.name(literal))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn expressions_and_patterns_name_the_pseudonyms() {
+        let role = |alice: &str, domain: &str| {
+            json!({"spec": {"allow": {
+                "node_labels_expression": format!(r#"labels["owner"] == "{alice}" && labels["env"] == "dev""#),
+                "db_labels_expression": format!(r#"contains(set("root", "{alice}"), user.metadata.name)"#),
+                "app_labels_expression": format!(r#"contains(email.local(user.spec.traits.mail), "{alice}")"#),
+                "app_labels": {"contact": format!("{alice}{domain}"), "env": "dev"},
+                "logins": [format!(r#"{{{{regexp.replace(external["mail"], "^({alice})@.*$", "$1")}}}}"#)],
+                "request": {"claims_to_roles": [
+                    {"claim": "email", "value": format!("*{domain}")},
+                    {"claim": "email", "value": format!("^(?:{alice}|[a-z]+){domain}$")},
+                    {"claim": "groups", "value": "team-*"},
+                ]},
+            }}})
         };
-        (0..parts.len()).map(part).collect::<Vec<_>>().join("\"")
+        let key = Pseudonyms::new(&[7; 32]).unwrap();
+
+        let mut resource = role("alice", "@corp.com");
+        key.walk(&mut resource, false);
+        assert_eq!(resource, role(&key.name("alice"), &key.name("@corp.com")));
+        assert!(!resource.to_string().contains("alice") && !resource.to_string().contains("corp"));
     }
 }

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::classes::{self, Class};
 use super::pseudonyms::Pseudonyms;
+use crate::catalog::KINDS;
 
 /// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
 /// not block the other cluster.
@@ -32,7 +33,7 @@ pub struct Rules {
     pub rename: Vec<Rename>,
     /// Values that are replaced at the sink.
     pub replace: Vec<Replace>,
-    /// Replaces the names of people. Only for a replay: other commands look items up at the source.
+    /// Replaces the names of people. A live source then needs [`super::OneWayKeys`].
     pub pseudonyms: Option<Pseudonyms>,
 }
 
@@ -146,8 +147,36 @@ impl Rules {
         {
             return Err(("include", format!("names {both:?}, and so does `exclude`")));
         }
+        self.check_profile()?;
         self.check_rename()?;
         self.check_replace()
+    }
+
+    fn check_profile(&self) -> Result<(), RuleError> {
+        if self.profile.is_none() {
+            return match self.pseudonyms {
+                Some(_) => Err((
+                    "pseudonyms",
+                    "needs `profile: test-cluster` beside it".to_owned(),
+                )),
+                None => Ok(()),
+            };
+        }
+
+        let is_vital = |prefix: &&String| {
+            KINDS
+                .iter()
+                .any(|kind| kind.is_vital && prefix.starts_with(kind.prefix.trim_end_matches('/')))
+        };
+        match self.include.iter().find(is_vital) {
+            Some(prefix) => Err((
+                "include",
+                format!(
+                    "names {prefix:?}, but a test cluster never gets the private keys or the identity of production; remove it"
+                ),
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Checks that each prefix begins with `/` or `.`, as all Teleport keys do. Any other prefix would match no key, so
@@ -249,7 +278,7 @@ impl Rules {
         Ok(())
     }
 
-    /// Describes the rules that must never change for a stream: the profile and the renamings. Empty if there are none.
+    /// Describes the rules that must never change for a stream: the profile, the pseudonyms and the renamings.
     pub fn layout(&self) -> String {
         let mut renames: Vec<_> = self
             .rename
@@ -260,7 +289,15 @@ impl Rules {
         let profile = self
             .profile
             .map(|profile| format!(", profile {}", profile.name()));
-        profile.into_iter().chain(renames).collect()
+        let pseudonyms = self
+            .pseudonyms
+            .iter()
+            .map(|key| format!(", pseudonyms {}", key.fingerprint()));
+        profile
+            .into_iter()
+            .chain(pseudonyms)
+            .chain(renames)
+            .collect()
     }
 
     /// Describes the rules whose change causes a resync, in no particular order.

@@ -148,15 +148,16 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
             ("x", Leave(Reason::Unknown)),
         ],
     );
-    // A short prefix in `include` adds unknown keys, but never a known secret.
+    // A short prefix in `include` adds no secret, and an unknown kind is one.
     let wide = filter(Rules {
-        include: texts(&["/", "/web/users/"]),
+        include: texts(&["/", "/web/users/", "/custom"]),
         ..rules.clone()
     });
     check(
         &wide,
         &[
             ("/custom/x", Take),
+            ("/future/x", Leave(Reason::Unknown)),
             (
                 "/authorities/host/x",
                 Leave(Reason::Class(Class::Authorities)),

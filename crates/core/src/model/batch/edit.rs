@@ -128,6 +128,11 @@ impl Batch {
         self.forgotten
     }
 
+    /// Adds rows to [`Batch::forgotten`] that were left out of the batches from which this one is made.
+    pub fn add_forgotten(&mut self, count: u64) {
+        self.forgotten += count;
+    }
+
     /// Moves the last resume point of a scanned page back to the last row that the filter kept. Otherwise the resume
     /// point would reveal the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They
     /// are subtracted from [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
