@@ -93,11 +93,6 @@ impl Route {
         is_lost: bool,
         through: &mut dyn FnMut(Followed) -> Result<Arc<dyn Source>>,
     ) -> Result<Self> {
-        if pipeline.rules.pseudonyms.is_some() {
-            return Err(Error::config(
-                "cannot make pseudonyms from a live source; use `replay --test-cluster`",
-            ));
-        }
         let mut source = config
             .open_source(pipeline)
             .map_err(|error| named(error, config, pipeline))?;

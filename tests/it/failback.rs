@@ -308,7 +308,8 @@ fn the_runbook_works_as_it_is_written() {
     let [(promote, _), (failback, _), (again, _)] = commands.collect::<Vec<_>>()[..] else {
         panic!("it has other commands")
     };
-    let (mut site, old, new) = cloned("state", &[], "");
+    let preset = item("/roles/access/params", &json!({}));
+    let (mut site, old, new) = cloned("state", &[preset], "");
     site.start_within(["python3", "-c", TERMINAL].map(String::from).into());
     let fail_over = |to: &SqliteDb, server| {
         let (from, running) = (site.log().len(), site.start(promote, &[]));

@@ -438,10 +438,7 @@ fn a_live_source_is_followed_compared_and_resynced_with_pseudonyms() {
         (0..500).map(large).collect(),
     ]
     .concat();
-    let keys = format!(
-        "pseudonyms: {}\nforce: true\nprune: true\nbrake: off",
-        "ab".repeat(32)
-    );
+    let keys = format!("pseudonyms: {}\nforce: true\nprune: true", "ab".repeat(32));
     let (site, source, test) = following("test-live", &production, &keys);
     let users = || test.query("select count(*) from kv where key like '/web/users/anon-%'");
 

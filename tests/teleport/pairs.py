@@ -39,7 +39,7 @@ class Pairs(Sandbox):
         file = self.folder / f"{name}.yaml"
         self.call(driftless(), "init", "--teleport-config", old.config, *self.destination(backend, name), "--enable-streams", "-o", file)
         # Pipelines that share a server need names of their own.
-        file.write_text(re.sub(r"- name: ", f"- name: {name}-", postgresql.as_driftless(file.read_text())))
+        file.write_text(re.sub(r"(- name|announced_by): ", rf"\g<0>{name}-", postgresql.as_driftless(file.read_text())))
         old.stop()
         self.call(driftless(), "clone", "-c", file)
         self.call(driftless(), "check", "-c", file)

@@ -15,7 +15,7 @@ PASSWORD = "planted-password"
 ROLES = f"""
 create role teleport login replication password '{PASSWORD}';
 create role replica login replication createdb password '{PASSWORD}' in role teleport;
-grant set on parameter session_replication_role, log_min_messages, log_min_error_statement, log_statement,
+grant set on parameter session_replication_role, log_min_messages, log_min_error_statement, log_error_verbosity,
   log_parameter_max_length to replica"""
 
 

@@ -5,6 +5,7 @@ import re
 import shutil
 import signal
 import textwrap
+from datetime import datetime, timezone
 
 import yaml
 
@@ -67,6 +68,17 @@ class Sidecar(Sandbox):
                     said += self.call("sh", "-ec", line)
         return said
 
+    def wait_for_backup(self):
+        now = datetime.now(timezone.utc)
+
+        def is_complete():
+            status = json.loads(self.container("driftless", "driftless", "status", "--json").output())
+            backup = status["pipelines"][0].get("backup")
+            ends = [backup["complete"], backup["members"].get("audit")] if backup else [None]
+            return all(end and datetime.fromisoformat(end) > now for end in ends)
+
+        until("the backup has the state and the events", is_complete, self.processes["driftless"])
+
     def test_the_guide_brings_a_lost_volume_back_twice(self):
         _, region = aws.start(self)
         region.create_bucket("acme-backups")
@@ -81,7 +93,7 @@ class Sidecar(Sandbox):
 
         for name in ("eve", "mallory"):
             self.tctl("create", self.write("new.json", json.dumps(user(name, "access")) + json.dumps(lock(name)))).output()
-            until("the backup has the lock", lambda: self.container("driftless", "driftless", "show", "-i", "identity.txt", f"lock/{name}").succeeds())
+            self.wait_for_backup()
             self.processes["teleport"].end(signal.SIGTERM)
             self.processes["driftless"].terminate()
             self.processes["driftless"].succeeds()

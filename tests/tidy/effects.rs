@@ -59,9 +59,12 @@ fn is_pure(path: &str) -> bool {
             "audit/sink.rs",
             "audit/source.rs",
             "cluster.rs",
+            "filter/one_way.rs",
             "filter/transforms.rs",
             "guard.rs",
             "init/mod.rs",
+            "proxy.rs",
+            "test_cluster.rs",
         ]
         .contains(&file),
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),

@@ -297,7 +297,8 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
         });
         case.source.set("/apps/last", "{}");
         let good = case.source.dump(now_us());
-        (0..12).for_each(|n| case.source.unset(&user(n)));
+        // The loss of the last user would be a second disaster, which needs its own consent.
+        (0..11).for_each(|n| case.source.unset(&user(n)));
         if more == REPLICA {
             held(site);
         }

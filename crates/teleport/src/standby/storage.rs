@@ -56,6 +56,8 @@ impl Review<'_> {
             .or(retention(&replica))
             .zip(retention(file))
             && next < now
+// DynamoDB has no word for forever.
+&& dynamodb_retention(next) != dynamodb_retention(now)
         {
             all.push(Finding::error(
                 format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
@@ -303,7 +305,18 @@ fn place(store: &Store) -> (String, Vec<String>) {
                     decode(uri.path.trim_start_matches('/')),
                     vec![host(&uri.host, ":5432")],
                 ),
-                Err(_) => (keyword("dbname="), vec![keyword("host=")]),
+                Err(_) => {
+                    let address = format!("{}:{}", keyword("host="), keyword("port="));
+                    (
+                        keyword("dbname="),
+                        vec![
+                            address
+                                .trim_end_matches(":5432")
+                                .trim_end_matches(':')
+                                .to_owned(),
+                        ],
+                    )
+                }
             }
         }
         Store::Sqlite(keys) => folder(&text(keys, "path")),
