@@ -48,7 +48,8 @@ class Pairs(Sandbox):
             self.call(driftless(), "drill", "-c", file, "--real-backend", "--teleport", given("TELEPORT"))
         self.call(driftless(), "promote", "-c", file, "--source-lost")
 
-        new = Machine(self, name, self.folder / f"{name}-standby.yaml")
+        # Under another host name, Teleport would restart itself to renew its certificates.
+        new = Machine(self, old.name, self.folder / f"{name}-standby.yaml")
         new.start()
         new.wait()
         return new
