@@ -18,7 +18,7 @@ use driftless_core::model::PipelineId;
 use driftless_core::model::{Finding, Hold, Layout, Slice};
 use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{BrakeState, MemberKind, Origin, SnapshotInfo, Standing, Uploader};
-use driftless_lifecycle::{Action, Command, PrimaryClaim, Site};
+use driftless_lifecycle::{PrimaryClaim, Site};
 use driftless_objects::layout::Layout as ObjectLayout;
 use driftless_teleport::cluster::derived_id;
 use driftless_teleport::init::SavedConfig;
@@ -226,25 +226,10 @@ pub(crate) async fn back_up(
     backup: &Backup,
     standing: Standing,
 ) -> Result<BackedUp> {
-    let mut primary = pipeline.clone();
-    let mut timeline = None;
-    if let Some(replica) = config.replica_of(pipeline) {
-        // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
-        let view = ClusterSites::open(config, replica)?.observe().await;
-        let actions = view
-            .decide(Command::Backup)
-            .await
-            .map_err(|error| error.during(format!("back up {}", pipeline.name)))?;
-        let [Action::Protect(site)] = actions[..] else {
-            return Err(Error::bug("cannot back up: the life cycle names no site"));
-        };
-        view.warn_if_unconfirmed(site);
-        view.try_to_remember();
-
-        primary.direction = view.topology.direction_from(site);
-        primary.src = direction::reader_of(config, replica, primary.direction).src;
-        timeline = Some(view.topology.current().clone());
-    }
+    // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
+    let (primary, timeline) = direction::primary_of(config, pipeline)
+        .await
+        .map_err(|error| error.during(format!("back up {}", pipeline.name)))?;
 
     Box::pin(refuse_half_restored(config, &primary)).await?;
     let mut uploader = uploader(

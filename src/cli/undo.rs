@@ -15,7 +15,6 @@ use driftless_teleport::undo::{ClusterItems, ResourceDocument, UndoPlan, UndoRem
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use crate::Replicator;
 use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
@@ -483,15 +482,12 @@ async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems
         return items_at(&logs, None);
     }
 
-    let chosen = archive.one_source()?;
-    let oriented = Replicator::new(archive.config.clone())?.oriented().await?;
-    let config = oriented.config();
     let mut items = ClusterItems::new();
-    for pipeline in config
-        .sources()
-        .filter(|one| chosen.iter().any(|written| written.name == one.name))
-    {
-        let reading = waiting("the primary to answer", live_items(config, &pipeline));
+    for written in archive.one_source()? {
+        let reading = waiting(
+            "the primary to answer",
+            Box::pin(live_items(&archive.config, &written)),
+        );
         items.append(&mut reading.await.map_err(|error| error.during(ATTEMPT))?);
     }
     Ok(items)

@@ -222,7 +222,7 @@ impl Log {
                 ""
             };
             let why = format!(
-                "{} does not exist; `run` creates it{remedy}",
+                "{} does not exist; `run` creates it on the machine that owns the pipeline{remedy}",
                 folder.display()
             );
             return Err(Error::config(format!(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Slice;
-use driftless_lifecycle::{Direction, PrimaryClaim, Site, Timeline};
+use driftless_lifecycle::{Action, Command, Direction, PrimaryClaim, Site, Timeline};
 use driftless_teleport::filter::classes::Class;
 
 use crate::config::{AnyPipeline, Config, Lanes, ObjectPipeline, Pipeline, Rules, Snapshot};
@@ -130,6 +130,34 @@ pub(crate) fn reader_of(
         ..pipeline.clone()
     }
     .with_dst(None)
+}
+
+/// Returns a `pipeline` of the `written` file with the current primary as its source, and that primary's timeline if it
+/// has a second site. Asks both sites.
+///
+/// # Errors
+/// The life cycle's refusal, if no side is known to be the primary.
+pub(crate) async fn primary_of(
+    written: &Config,
+    pipeline: &AnyPipeline,
+) -> Result<(AnyPipeline, Option<PrimaryClaim>)> {
+    let mut primary = pipeline.clone();
+    let Some(replica) = written.replica_of(pipeline) else {
+        return Ok((primary, None));
+    };
+
+    let view = ClusterSites::open(written, replica)?.observe().await;
+    let [Action::Protect(site)] = view.decide(Command::Backup).await?[..] else {
+        return Err(Error::bug(
+            "cannot find the primary: the life cycle names no site",
+        ));
+    };
+    view.warn_if_unconfirmed(site);
+    view.try_to_remember();
+
+    primary.direction = view.topology.direction_from(site);
+    primary.src = reader_of(written, replica, primary.direction).src;
+    Ok((primary, Some(view.topology.current().clone())))
 }
 
 /// Returns the pipeline that copies the objects of `pipeline` back.

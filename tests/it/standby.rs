@@ -551,3 +551,54 @@ fn each_auth_server_is_left_a_slot_on_both_sides() {
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary() {
+    let role = |number| {
+        item(
+            &format!("/roles/r{number}/params"),
+            &json!({"kind": "role", "metadata": {"name": format!("r{number}")}}),
+        )
+    };
+    let (first, source, sink) = cloned("pods", &(0..20).map(role).collect::<Vec<_>>(), "");
+    let running = first.start("run", &[]);
+    first.wait("the journal has a snapshot", PATIENCE, || {
+        first.log().contains("the journal has a new snapshot")
+    });
+    let before = crate::history::proven_now(&first);
+    first.until_caught_up(PATIENCE);
+    (0..11).for_each(|number| source.delete(&role(number).key));
+    crate::brake::held(&first);
+    running.kill();
+
+    let second = Site::new(
+        "pods",
+        &format!("name: pods\nsrc: {}\ndst: {}", source.yaml(), sink.yaml()),
+    );
+    let drill = || second.run("drill", &["--teleport", "/bin/true", "--real-backend"]);
+    assert_says(&drill(), 1, &["the brake holds"]);
+    let _running = second.start("run", &["--takeover"]);
+    crate::brake::held(&second);
+    source.put(&item(
+        "/locks/eve",
+        &json!({"kind": "lock", "spec": {"target": {"user": "eve"}}}),
+    ));
+    second.wait("the lock is captured", PATIENCE, || {
+        second.run("history", &[]).stdout.contains("lock/eve")
+    });
+
+    second.done("promote", &["--source-lost", "--force"]);
+    assert_eq!(
+        sink.query("select count(*) from kv where key = '/locks/eve'"),
+        "1"
+    );
+    assert_says(&drill(), 1, &["has no replica"]);
+
+    sink.delete(&role(19).key);
+    assert_says(
+        &first.run("show", &["--changed", "--at", &before]),
+        0,
+        &["r19"],
+    );
+}

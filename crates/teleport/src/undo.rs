@@ -54,9 +54,12 @@ pub struct UndoPlan {
     pub created: Vec<String>,
 }
 
-/// Whether an undo may need the item under `key`. An access request is made again, not brought back.
+/// Whether an undo may need the item under `key`. An access request is made again, not brought back. The audit
+/// settings are those of whichever auth server has started last.
 pub fn concerns(key: &[u8]) -> bool {
-    !is_derived(key) && classes::of(key).is_none_or(|known| known.class != Class::Requests)
+    key != b"/cluster_configuration/audit"
+        && !is_derived(key)
+        && classes::of(key).is_none_or(|known| known.class != Class::Requests)
 }
 
 /// Whether the item under `key` can be the [`parent`] of others.

@@ -24,6 +24,7 @@ use crate::config::{AnyPipeline, Config};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::seek;
+use crate::recovery::direction::primary_of;
 use crate::registry;
 
 /// What a journal knows of the selected items at one moment.
@@ -201,14 +202,15 @@ pub(crate) fn undoable_items(
     all.into_iter().collect()
 }
 
-/// Like [`undoable_items`], but reads the source of `pipeline`.
+/// Like [`undoable_items`], but reads the primary of a `written` pipeline.
 ///
 /// # Errors
-/// When the source does not answer.
-pub(crate) async fn live_items(config: &Config, pipeline: &AnyPipeline) -> Result<ClusterItems> {
+/// When the primary is unknown, or does not answer.
+pub(crate) async fn live_items(config: &Config, written: &AnyPipeline) -> Result<ClusterItems> {
+    let (pipeline, _) = primary_of(config, written).await?;
     let codec = registry::codec(&*pipeline.src)?;
     let mut all = Vec::new();
-    each_row(&*config.open_source(pipeline)?.store, |row| {
+    each_row(&*config.open_source(&pipeline)?.store, |row| {
         if undo::concerns(row.key) {
             all.push(codec.item(row).map(|item| (row.key.to_vec(), item)));
         }

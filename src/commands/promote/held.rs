@@ -4,21 +4,25 @@ use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Damage, Hold, Slice};
+use driftless_core::model::{Claim, Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
 use driftless_engine::brake::BrakeRules;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_lifecycle::Refusal;
+use driftless_teleport::rewind::{Choice, RewindChoices};
 use jiff::Timestamp;
 
 use super::rewind::EarlierState;
 use super::{FailoverOptions, Replica, Source};
 use crate::backup::judge;
 use crate::commands::resume::{self, Held};
+use crate::commands::review::{EncodedLog, Reviewer};
 use crate::config::{Backup, Config, Pipeline};
+use crate::daemon::command_lock::own;
+use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
-use crate::pipeline::work;
+use crate::pipeline::{probe, work};
 use crate::pitr::resolver::{BackupHistory, before_backlog};
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
@@ -68,7 +72,7 @@ impl Replica {
                         Some(earlier) => format!(
                             "no history has that time, and `--at {earlier}` takes the backup's last state before it"
                         ),
-                        None => "only a history of that time can undo them".to_owned(),
+                        None => "only a history of that time can undo them, so promote on the machine that ran the pipeline then".to_owned(),
                     };
                     receipt.replica_errors.push(format!("{doubt}; {remedy}"));
                 }
@@ -78,8 +82,68 @@ impl Replica {
                 )),
             }
         }
+
+        let since = held
+            .hold
+            .before
+            .filter(|_| receipt.held_left_out && !held.writes.is_empty());
         receipt.held = Some(held);
+        if let Some(since) = since.filter(|_| self.earlier.is_none() && self.can_rewind()) {
+            Box::pin(self.find_held_locks(config, &route, since)).await?;
+        }
         Ok(())
+    }
+
+    /// Finds what a rewind would keep of the changes after `since`. A machine that has taken over during the hold has
+    /// those changes, though no state to go back to.
+    async fn find_held_locks(
+        &mut self,
+        config: &Config,
+        route: &Route,
+        since: Timestamp,
+    ) -> Result<()> {
+        let history = EncodedLog {
+            log: Log::of(config, &route.pipeline)?,
+            source: Arc::clone(&route.pipeline.src),
+        };
+        let reviewer = Reviewer::of_site(route, route, false)
+            .await?
+            .with_later(history, since.as_microsecond(), None)
+            .await?;
+        let (review, warning) = reviewer.decide(RewindChoices {
+            ca_keys: Some(Choice::Earlier),
+            ..self.options.choices
+        });
+
+        let receipt = &mut self.receipt;
+        receipt.refusals.extend(review.questions);
+        receipt.warnings.extend(warning);
+        if !review.kept.is_empty() {
+            receipt.warn(format!("of the held changes, the cluster gets only those that revoke access or decrypt recordings: {}", review.kept.len()));
+        }
+        self.held_locks = review.kept;
+        Ok(())
+    }
+
+    /// Writes them through the pipeline's first lane, whose positions stay.
+    async fn write_held_locks(&mut self, config: &Config) -> Result<()> {
+        let route = Route::open(config, &self.slices[0])?;
+        let ownership = own(&route.local, &route.timing.limits).await?;
+        let gone = || Error::transient("another process has just removed the pipeline's record");
+        let record = probe::inspect(&route).await?.ok_or_else(gone)?;
+
+        let claim = Claim {
+            pipeline: route.id.clone(),
+            lane: 0,
+            owner: ownership.owner().clone(),
+            seen_epoch: record.lanes.first().map(|lane| lane.epoch),
+            seen_commit: None,
+            foreign: record.foreign,
+            scope: record.scope,
+        };
+        let mut lane = LaneWriter::claim(&*route.sink.sink, &claim).await?;
+        lane.put_items(&std::mem::take(&mut self.held_locks), &*route.codecs()?[1])
+            .await
     }
 
     /// Refuses a time after a disaster that is in the history, and that no brake has seen: the replica
@@ -255,6 +319,9 @@ impl Replica {
         if let Some(earlier) = self.earlier.take() {
             return Box::pin(earlier.write(config, &self.slices[0])).await;
         }
+        if !self.held_locks.is_empty() {
+            return Box::pin(self.write_held_locks(config)).await;
+        }
         for pipeline in self.slices.iter().filter(|_| self.receipt.awaits_choice()) {
             resume::accept_all(
                 config,
@@ -316,7 +383,10 @@ pub(super) async fn dated_hold(config: &Config, slices: &[Pipeline]) -> Result<O
 }
 
 /// Returns the hold that matters most among the partitions of a topic, or that of the only pipeline.
-async fn first_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<(Route, Hold)>> {
+pub(super) async fn first_hold(
+    config: &Config,
+    slices: &[Pipeline],
+) -> Result<Option<(Route, Hold)>> {
     let Some(control) = config.open_sink(&slices[0])?.control else {
         return Ok(None);
     };

@@ -9,15 +9,15 @@
 //!
 //! Invariant: every step may be repeated. After a crash at any point, run the same command again to finish.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Census, Claim, Damage, Finding, Hold, Layout, Level, Micros, Owner, PipelineRecord, Slice,
-    commit_time,
+    Census, Claim, Damage, Finding, Hold, Item, Layout, Level, Micros, Owner, PipelineRecord,
+    Slice, commit_time,
 };
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -112,6 +112,8 @@ pub(crate) struct Replica {
     has_topic: bool,
     /// The state to which it is still to be set back.
     earlier: Option<EarlierState>,
+    /// The locks and the like among held changes that are left out, if it is not set back.
+    held_locks: BTreeMap<Vec<u8>, Item>,
     /// In a planned failover, the epoch under which this process has run its only pipeline.
     own_epoch: Option<u64>,
     /// The sites that decide for it.
@@ -155,6 +157,7 @@ impl Replica {
             is_current: false,
             has_topic: false,
             earlier: None,
+            held_locks: BTreeMap::new(),
             own_epoch: None,
             cluster,
             options: options.clone(),
@@ -490,11 +493,23 @@ impl Replica {
 #[cfg(feature = "sqlite")]
 pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Receipt> {
     let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
-    for one in observed
-        .iter()
-        .filter(|one| one.view.state != State::Promoted)
-    {
+    if observed.iter().any(|one| one.view.state == State::Promoted) {
+        receipt.refusals.push(
+            "that side is the primary, and has no replica; run `driftless failback`".to_owned(),
+        );
+        return Ok(receipt);
+    }
+
+    for one in &observed {
         one.judge(config, false, &mut receipt).await?;
+    }
+    if let Some((_, hold)) = held::first_hold(config, slices).await?
+        && hold.accepted.is_none()
+    {
+        receipt.refusals.push(format!(
+            "the brake holds all changes, because {}; see `driftless check`",
+            hold.damage
+        ));
     }
     Ok(receipt)
 }
@@ -873,7 +888,9 @@ async fn bring_up_to_date(
     confirmed: Permissions,
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
-    let mut has_changed = replicas.iter().any(|replica| replica.earlier.is_some());
+    let mut has_changed = replicas
+        .iter()
+        .any(|replica| replica.earlier.is_some() || !replica.held_locks.is_empty());
     // LIMIT: the last changes may trip the brake of each pipeline once.
     let mut trips = config.pipelines.len();
     loop {

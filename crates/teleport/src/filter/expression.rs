@@ -48,9 +48,14 @@ fn tokens(mut text: &str) -> Vec<Token<'_>> {
         } else if is_in_path(first) {
             let mut rest = text.trim_start_matches(is_in_path);
             let mut path: Vec<_> = upto(rest).split('.').map(str::to_owned).collect();
+            let opening = if path == ["labels_matching"] {
+                '('
+            } else {
+                '['
+            };
             if let Some((index, after)) = rest
                 .trim_start()
-                .strip_prefix('[')
+                .strip_prefix(opening)
                 .and_then(|inner| literal(inner.trim_start()))
             {
                 path.push(index);

@@ -141,7 +141,7 @@ impl Pseudonyms {
     /// Returns the pseudonym of a name, or a pattern that matches the pseudonyms of the whole names in this one.
     fn name(&self, name: &str) -> String {
         if name.contains("{{") {
-            self.predicate(name)
+            self.predicate(name, false)
         } else if name.starts_with(['^', '$']) {
             replace_in_regex(name, |plain| self.plain_name(plain))
         } else {
@@ -152,13 +152,39 @@ impl Pseudonyms {
         }
     }
 
+    /// A name with capitals gets the pseudonym of its lowercase form, with capitals. So `strings.lower` still leads there.
+    fn word(&self, name: &str) -> String {
+        let lowercase = name.to_lowercase();
+        let pseudonym = format!("anon-{}", self.hash(&lowercase));
+        if name == lowercase {
+            return pseudonym;
+        }
+        if name == name.to_uppercase() {
+            return pseudonym.to_uppercase();
+        }
+
+        // The other letters tell such spellings apart.
+        let choices = self.hash(name).repeat(2);
+        let rest = pseudonym[2..]
+            .chars()
+            .zip(choices.chars())
+            .map(|(letter, choice)| {
+                if choice < '8' {
+                    letter
+                } else {
+                    letter.to_ascii_uppercase()
+                }
+            });
+        "An".chars().chain(rest).collect()
+    }
+
     fn plain_name(&self, name: &str) -> String {
         // Teleport finds bots and its own users by their names.
         let account = |name: &str| {
             if SHARED.contains(&name) || name.starts_with("bot-") {
                 name.to_owned()
             } else {
-                format!("anon-{}", self.hash(name))
+                self.word(name)
             }
         };
 
@@ -167,7 +193,7 @@ impl Pseudonyms {
             _ if name.starts_with("@teleport-") => name.to_owned(),
             Some((local, "")) => format!("{}@", account(local)),
             Some((local, domain)) => {
-                format!("{}@anon-{}.invalid", account(local), self.hash(domain))
+                format!("{}@{}.invalid", account(local), self.word(domain))
             }
             None => account(name),
         }
@@ -229,6 +255,17 @@ impl Pseudonyms {
                         *value = self.name(value);
                     }
                 }
+                Value::Object(rule) if field == "rules" && rule.contains_key("verbs") => {
+                    let mut kinds = rule
+                        .get("resources")
+                        .and_then(Value::as_array)
+                        .into_iter()
+                        .flatten();
+                    let is_about_users = kinds.any(|kind| kind == "user" || kind == "access_list");
+                    if let Some(Value::String(text)) = rule.get_mut("where") {
+                        *text = self.predicate(text, is_about_users);
+                    }
+                }
                 Value::Object(all) => pending.extend(
                     all.iter_mut()
                         .map(|(name, one)| (one, field, name.as_str())),
@@ -236,10 +273,10 @@ impl Pseudonyms {
                 Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
                     Content::Name => *text = self.name(text),
                     Content::Prose => "redacted".clone_into(text),
-                    Content::Predicate => *text = self.predicate(text),
+                    Content::Predicate => *text = self.predicate(text, false),
                     Content::Label if text.contains('@') => *text = self.name(text),
                     Content::Label | Content::Other if text.contains("{{") => {
-                        *text = self.predicate(text)
+                        *text = self.predicate(text, false)
                     }
                     Content::Label | Content::Other => {}
                 },
@@ -249,14 +286,29 @@ impl Pseudonyms {
     }
 
     /// Replaces the literals that a predicate compares with a user, or with a trait that gets pseudonyms.
-    fn predicate(&self, text: &str) -> String {
-        let is_personal = |path: &[String]| {
-            path.windows(3)
-                .any(|part| part == ["user", "metadata", "name"])
-                || path
+    /// `is_about_users` says whether its `resource` is a user.
+    fn predicate(&self, text: &str, is_about_users: bool) -> String {
+        let is_personal =
+            |path: &[String]| match &path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+                [subject, "metadata", "name" | "labels", ..]
+                    if subject.ends_with("user") || (is_about_users && *subject == "resource") =>
+                {
+                    true
+                }
+                ["labels_matching", pattern] => {
+                    let mut words = pattern
+                        .split(|c: char| !c.is_alphanumeric())
+                        .filter(|word| !word.is_empty());
+                    words.any(|word| {
+                        ["owner", "user", "email"]
+                            .iter()
+                            .any(|label| label.starts_with(word))
+                    })
+                }
+                path => path
                     .windows(2)
-                    .any(|pair| matches!(content(false, &pair[0], &pair[1]), Content::Name))
-        };
+                    .any(|pair| matches!(content(false, pair[0], pair[1]), Content::Name)),
+            };
         replace_literals(text, is_personal, |literal| self.name(literal))
     }
 }
@@ -274,6 +326,12 @@ mod tests {
                 "node_labels_expression": format!(r#"labels["owner"] == "{alice}" && labels["env"] == "dev""#),
                 "db_labels_expression": format!(r#"contains(set("root", "{alice}"), user.metadata.name)"#),
                 "app_labels_expression": format!(r#"contains(email.local(user.spec.traits.mail), "{alice}")"#),
+                "kubernetes_labels_expression": format!(r#"contains(labels_matching("own*"), "{alice}")"#),
+                "impersonate": {"where": format!(r#"equals(impersonate_user.metadata.name, "{alice}")"#)},
+                "rules": [
+                    {"resources": ["user"], "verbs": [], "where": format!(r#"resource.metadata.name == "{alice}""#)},
+                    {"resources": ["role"], "verbs": [], "where": r#"resource.metadata.name == "dev""#},
+                ],
                 "app_labels": {"contact": format!("{alice}{domain}"), "env": "dev"},
                 "logins": [format!(r#"{{{{regexp.replace(external["mail"], "^({alice})@.*$", "$1")}}}}"#)],
                 "request": {"claims_to_roles": [
@@ -284,6 +342,9 @@ mod tests {
             }}})
         };
         let key = Pseudonyms::new(&[7; 32]).unwrap();
+
+        assert_ne!(key.name("Sales"), key.name("sales"));
+        assert_eq!(key.name("Sales").to_lowercase(), key.name("sales"));
 
         let mut resource = role("alice", "@corp.com");
         key.walk(&mut resource, false);
