@@ -467,6 +467,45 @@ impl World {
             self.report.count("past states read");
             self.judge_moment(&found, at, &format!("restore --at {at}"));
         }
+        self.judge_undo(at);
+    }
+
+    /// Checks, by the locks that it calls new, that an undo compares the time `at` with the primary. It may refuse.
+    fn judge_undo(&mut self, at: Timestamp) {
+        if !(self.is_connected() && self.is_cluster_up() && self.is_primary_evident()) {
+            return;
+        }
+        let line = format!("show --changed --with-secrets --at {at}");
+        let result = self.machines[self.terminal].command(&line, self.limits(), None);
+        if !result.is_success() {
+            return;
+        }
+        self.report.count("undos read");
+
+        let created = result.events().filter(|event| event["event"] == "created");
+        let named: BTreeSet<_> = created
+            .filter_map(|event| {
+                Some(format!(
+                    "/locks/{}",
+                    event["name"].as_str()?.strip_prefix("lock/")?
+                ))
+            })
+            .collect();
+        let now = self.sites[self.primary].backend.read();
+        let then = self
+            .history
+            .between(at - self.clock_slack(), at + self.clock_slack());
+        let is_new = |key: &String| {
+            key.starts_with("/locks/") && then.iter().all(|state| !state.contains_key(key))
+        };
+
+        let missed = now.keys().find(|key| is_new(key) && !named.contains(*key));
+        if let Some(key) = missed.or(named.iter().find(|key| !now.contains_key(*key))) {
+            self.flag(
+                Oracle::InexactTime,
+                format!("`{line}` is wrong about {key}"),
+            );
+        }
     }
 
     /// Notes the period that a status says can be restored.
