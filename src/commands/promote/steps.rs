@@ -60,9 +60,9 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
     all.push(step(
         match receipt.source_used {
             true => "Stop each proxy that does not use these auth servers, because agents stay attached to it.",
-false => "Stop and disable each auth server that still uses the old backend, as soon as you reach it. Stop its \
+            false => "Stop and disable each auth server that still uses the old backend, as soon as you reach it. Stop its \
                  proxies too, because agents stay attached to them.",
-},
+        },
         [],
     ));
     if config.standby.on_promote.is_none() {

@@ -49,8 +49,10 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
             client.give_back();
             let room = facts.slots_for_servers();
             let servers = servers?;
-            return Ok((room < servers).then(|| Finding::error(
-format!("the destination has replication slots for {room} of {servers} auth servers, so the others would ignore locks"), facts.how_to_add_slots())));
+            let what = format!(
+                "the destination has replication slots for {room} of {servers} auth servers, so the others would ignore locks"
+            );
+            return Ok((room < servers).then(|| Finding::error(what, facts.how_to_add_slots())));
         }
     };
 

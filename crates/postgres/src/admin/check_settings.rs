@@ -246,9 +246,13 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
 pub(crate) fn last_slot(facts: &Facts, layout: Layout) -> Option<Finding> {
     let has_servers = layout == Layout::Cluster || facts.teleport_slots > 0;
     let needed = (facts.teleport_slots + 1).max(2);
-    (has_servers && facts.slots_for_servers() - 1 < needed).then(|| Finding::error(
-format!("max_replication_slots is {}: beside the slot of driftless, the next auth server would get none, and ignore locks", facts.number("max_replication_slots")),
-facts.how_to_add_slots()))
+    let is_short = has_servers && facts.slots_for_servers() - 1 < needed;
+
+    let what = format!(
+        "max_replication_slots is {}: beside the slot of driftless, the next auth server would get none, and ignore locks",
+        facts.number("max_replication_slots")
+    );
+    is_short.then(|| Finding::error(what, facts.how_to_add_slots()))
 }
 
 /// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's

@@ -56,8 +56,8 @@ impl Review<'_> {
             .or(retention(&replica))
             .zip(retention(file))
             && next < now
-// DynamoDB has no word for forever.
-&& dynamodb_retention(next) != dynamodb_retention(now)
+            // DynamoDB has no word for forever.
+            && dynamodb_retention(next) != dynamodb_retention(now)
         {
             all.push(Finding::error(
                 format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
