@@ -164,6 +164,7 @@ class Sqlite(Machine):
         old, new = self.sides = [File(self, name) for name in ("backend", "replica")]
         old.create()
         self.create_cluster()
+        old.put("/roles/access/params", resource("role", "access"))
         src, dst = ({"type": "sqlite", "path": str(side.folder)} for side in (old, new))
         CONFIG.write_text(json.dumps({"name": "state", "src": src, "dst": dst, "state_dir": str(STATE)}))
         self.call("driftless", "clone")
