@@ -156,10 +156,13 @@ fn shell(past: &Past, script: &str) -> String {
 
 fn pseudonym(past: &Past, name: &str) -> String {
     let of = |part| shell(past, &printed(past, "console", 1).replace("alice", part));
-    match name.split_once('@') {
-        Some((local, domain)) => format!("{}@{}.invalid", of(local), of(domain)),
-        None => of(name),
-    }
+    let is_sign = |c: char| !c.is_alphanumeric();
+    name.split_inclusive(is_sign)
+        .map(|part| {
+            let word = part.trim_end_matches(is_sign);
+            of(word) + &part[word.len()..]
+        })
+        .collect()
 }
 
 fn contents(db: &SqliteDb) -> BTreeMap<String, Value> {
@@ -440,7 +443,7 @@ fn a_live_source_is_followed_compared_and_resynced_with_pseudonyms() {
     .concat();
     let keys = format!("pseudonyms: {}\nforce: true\nprune: true", "ab".repeat(32));
     let (site, source, test) = following("test-live", &production, &keys);
-    let users = || test.query("select count(*) from kv where key like '/web/users/anon-%'");
+    let users = || test.query("select count(*) from kv where key like '/web/users/x_________%'");
 
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -459,4 +462,28 @@ fn a_live_source_is_followed_compared_and_resynced_with_pseudonyms() {
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert_eq!(users(), "501");
     assert!(files_with(&test.folder, "planted-").is_empty());
+}
+
+#[test]
+fn a_part_of_a_word_is_refused_with_the_filter_that_helps() {
+    let role = resource(
+        "/roles/ops/params",
+        "role",
+        "ops",
+        &json!({"deny": {"logins": ["adm{{internal.logins}}"]}}),
+    );
+    let production = [cluster(ALICE), vec![role]].concat();
+    let keys = format!("pseudonyms: {}", "ab".repeat(32));
+    let advice = r#"exclude: ["/roles/ops/params"]"#;
+
+    assert_says(
+        &following("test-part", &production, &keys)
+            .0
+            .run("clone", &[]),
+        2,
+        &[advice],
+    );
+    following("test-part", &production, &format!("{keys}\n{advice}"))
+        .0
+        .done("clone", &[]);
 }

@@ -1,7 +1,9 @@
 """One command fills a running test cluster from production's history, and Teleport understands the pseudonyms."""
 
+import base64
 import hmac
 import json
+import re
 import signal
 from datetime import datetime, timezone
 
@@ -24,10 +26,9 @@ class TestCluster(Sandbox):
         self.write("clone.yaml", json.dumps(config | {"src": side("home"), "dst": side(destination)} | rules))
 
     def pseudonym(self, name):
-        if "@" in name:
-            return "@".join(map(self.pseudonym, name.split("@"))) + ".invalid"
-        digest = hmac.new((self.folder / "key").read_bytes().strip(), name.encode(), "sha256").hexdigest()
-        return f"anon-{digest[:16]}"
+        key = (self.folder / "key").read_bytes().strip()
+        digits = lambda word: base64.b32encode(hmac.digest(key, word[0].encode(), "sha256")).decode().lower()
+        return re.sub("[a-z0-9]+", lambda word: "x" + digits(word)[:9], name)
 
     def record(self, home):
         """Lets production work, and returns when the period began."""

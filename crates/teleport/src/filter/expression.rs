@@ -3,6 +3,8 @@
 //! Predicates, label expressions and templates all have the syntax of Go's expressions. A pattern is a regular
 //! expression between `^` and `$`, or else a text with `*` (`lib/utils/replace.go`).
 
+use super::Reason;
+
 enum Token<'t> {
     /// An operand or a function, such as `user.spec.traits["team"]`, and its components.
     Path(&'t str, Vec<String>),
@@ -16,8 +18,8 @@ enum Token<'t> {
 pub(super) fn replace_literals(
     text: &str,
     is_personal: impl Fn(&[String]) -> bool,
-    replace: impl Fn(&str) -> String,
-) -> String {
+    replace: impl Fn(&str) -> Result<String, Reason>,
+) -> Result<String, Reason> {
     let mut out = String::new();
     for comparison in tokens(text).split_inclusive(|token| matches!(token, Token::Other("&" | "|")))
     {
@@ -27,7 +29,7 @@ pub(super) fn replace_literals(
         for token in comparison {
             match token {
                 Token::Literal(_, value) if has_person || value.contains('@') => {
-                    out.push_str(&serde_json::Value::from(replace(value)).to_string())
+                    out.push_str(&serde_json::Value::from(replace(value)?).to_string())
                 }
                 Token::Path(text, _) | Token::Literal(text, _) | Token::Other(text) => {
                     out.push_str(text)
@@ -35,7 +37,7 @@ pub(super) fn replace_literals(
             }
         }
     }
-    out
+    Ok(out)
 }
 
 fn tokens(mut text: &str) -> Vec<Token<'_>> {
@@ -91,35 +93,63 @@ fn literal(text: &str) -> Option<(String, &str)> {
     }
 }
 
+/// Whether a word of these `parts` touches one of the unknown texts that stand between them.
+pub(super) fn splits_a_word<'t>(parts: impl IntoIterator<Item = &'t str>) -> bool {
+    Vec::from_iter(parts).windows(2).any(|pair| {
+        pair[0].ends_with(char::is_alphanumeric) || pair[1].starts_with(char::is_alphanumeric)
+    })
+}
+
 /// Returns a regular expression, or the replacement for one, in which `replace` has changed each run of plain characters.
-pub(super) fn replace_in_regex(mut rest: &str, replace: impl Fn(&str) -> String) -> String {
+/// Fails if a run may be only a part of a word.
+pub(super) fn replace_in_regex(
+    mut rest: &str,
+    replace: impl Fn(&str) -> String,
+) -> Result<String, Reason> {
     let mut out = String::new();
     let mut plain = String::new();
+    // The same without its groups, and with `*` for all that is unknown.
+    let mut outline = String::new();
+
     while let Some(first) = rest.chars().next() {
         let after = &rest[first.len_utf8()..];
         let through = |ends: &[char]| rest.find(ends).map_or(rest.len(), |end| end + 1);
-        let syntax_len = match (first, after.chars().next()) {
-            ('\\', Some(escaped)) if escaped.is_ascii_punctuation() => {
-                plain.push(escaped);
-                rest = &after[1..];
-                continue;
-            }
-            ('\\', Some(class)) => 1 + class.len_utf8(),
-            ('[', _) => through(&[']']),
-            ('{', _) => through(&['}']),
-            ('(', Some('?')) => through(&[':', ')', '>']),
-            ('$', _) => 1 + after.bytes().take_while(u8::is_ascii_digit).count(),
+        let (syntax_len, outlined) = match (first, after.chars().next()) {
+            ('\\', Some(escaped)) if escaped.is_ascii_punctuation() => (2, "-"),
+            ('\\', Some(class)) => (1 + class.len_utf8(), "*"),
+            ('[', _) => (through(&[']']), "*"),
+            ('{', _) | ('$', Some('{')) => (through(&['}']), "*"),
+            ('(', Some('?')) => (through(&[':', ')', '>']), ""),
+            (')', Some('?')) => (2, ""),
+            ('(' | ')', _) => (1, ""),
+            ('$', Some('0'..='9')) => (
+                1 + after.bytes().take_while(u8::is_ascii_digit).count(),
+                "*",
+            ),
+            ('^' | '$' | '|', _) => (1, "-"),
             // People seldom escape the dots of an address.
-            ('.', Some('*' | '+' | '?' | '{')) | ('^' | '(' | ')' | '|' | '*' | '+' | '?', _) => 1,
+            ('.', Some('*' | '+' | '?' | '{')) | ('*' | '+' | '?', _) => (1, "*"),
             _ => {
+                if plain.is_empty()
+                    && first.is_alphanumeric()
+                    && outline.ends_with(char::is_alphanumeric)
+                {
+                    return Err(Reason::PartOfName);
+                }
                 plain.push(first);
+                outline.push(first);
                 rest = after;
                 continue;
             }
         };
         out.push_str(&replace(&std::mem::take(&mut plain)));
         out.push_str(&rest[..syntax_len]);
+        outline.push_str(outlined);
         rest = &rest[syntax_len..];
     }
-    out + &replace(&plain)
+
+    if splits_a_word(outline.split('*')) {
+        return Err(Reason::PartOfName);
+    }
+    Ok(out + &replace(&plain))
 }

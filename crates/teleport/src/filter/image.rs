@@ -107,6 +107,7 @@ impl Image {
                 let drafted = self.draft(row, renamed, masked, draft, pass)?;
                 Ok(if drafted { Edit::Draft } else { Edit::Keep })
             }
+            Err(Reason::PartOfName) => Err(part_of_name(row.key)),
             Err(why) => {
                 pass.count(why, row.key);
                 Ok(if from_tail {
@@ -196,6 +197,18 @@ fn cleared() -> Error {
         "cannot follow the source: it was emptied with TRUNCATE; driftless does not truncate the destination, because \
          that would also remove items outside the filter",
     )
+}
+
+fn part_of_name(key: &[u8]) -> Error {
+    let prefix = if crate::resource::is_public(key) {
+        String::from_utf8_lossy(key)
+    } else {
+        family(key).unwrap_or_default().into()
+    };
+    Error::config(format!(
+        "cannot give pseudonyms to {prefix}: it has a part of a word in a name, as in `adm*`, \
+         which would match nobody; add `exclude: [{prefix:?}]`"
+    ))
 }
 
 fn unknown_row() -> Error {

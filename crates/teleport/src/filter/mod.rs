@@ -81,6 +81,8 @@ pub enum Reason {
     Unknown,
     /// A field of the value should be replaced, but the value is not JSON.
     NotJson,
+    /// The value has a part of a word in a name, as in `adm*`, which would match no pseudonym.
+    PartOfName,
 }
 
 impl Reason {
@@ -92,6 +94,7 @@ impl Reason {
             Self::Class(class) => class.name(),
             Self::Unknown => "unknown",
             Self::NotJson => "not_json",
+            Self::PartOfName => "part_of_name",
         }
     }
 }

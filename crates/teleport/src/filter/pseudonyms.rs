@@ -4,6 +4,9 @@
 //! change, and none becomes empty, so Teleport can decode the result. Fields are recognised by their names at any
 //! depth, which covers most resources of later versions too.
 //!
+//! Each word of a name gets its own pseudonym, and the signs between them stay. So `adm-{{internal.logins}}` and `adm-*`
+//! still match `adm-bob`.
+//!
 //! Access lists get pseudonyms as well: a member may be a list, and the key of a deleted member does not say so.
 
 use std::fmt;
@@ -12,20 +15,22 @@ use aws_lc_rs::hmac;
 use serde_json::Value;
 
 use super::Reason;
-use super::expression::{replace_in_regex, replace_literals};
+use super::expression::{replace_in_regex, replace_literals, splits_a_word};
 use crate::catalog::{KINDS, PersonalNames};
 
 /// LIMIT: a shorter key could be guessed.
 const KEY_BYTES_MIN: usize = 32;
-/// LIMIT: a pseudonym must fit the 32 bytes of a login. Of a million names, two collide with a chance of 3 in 10^8.
-const HASH_BYTES: usize = 8;
+/// LIMIT: three words must fit the 32 bytes of a login. Of 10 000 words, two collide with a chance of 1 in 700 000.
+const DIGITS: usize = 9;
+/// RFC 4648, in lowercase.
+const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-/// Accounts that belong to no person.
+/// The words of accounts that belong to no person.
 const SHARED: [&str; 7] = [
-    "",
     "root",
     "ubuntu",
-    "ec2-user",
+    "ec2",
+    "user",
     "postgres",
     "Administrator",
     "system",
@@ -130,73 +135,90 @@ impl Pseudonyms {
 
     /// Returns a text that tells two keys apart, and reveals neither.
     pub(super) fn fingerprint(&self) -> String {
-        self.hash("")
+        format!("{:016x}", self.hash(""))
     }
 
-    fn hash(&self, name: &str) -> String {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), name.as_bytes());
-        hex::encode(&tag.as_ref()[..HASH_BYTES])
+    fn hash(&self, word: &str) -> u64 {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), word.as_bytes());
+        tag.as_ref()[..8]
+            .iter()
+            .fold(0, |hash, byte| hash << 8 | u64::from(*byte))
     }
 
-    /// Returns the pseudonym of a name, or a pattern that matches the pseudonyms of the whole names in this one.
-    fn name(&self, name: &str) -> String {
-        if name.contains("{{") {
-            self.predicate(name, false)
-        } else if name.starts_with(['^', '$']) {
+    /// Returns the pseudonym of a name, or a template or pattern that leads to the pseudonyms of its names.
+    fn name(&self, name: &str) -> Result<String, Reason> {
+        if let Some((before, rest)) = name.split_once("{{")
+            && let Some((expression, after)) = rest.rsplit_once("}}")
+        {
+            if splits_a_word([before, after]) {
+                return Err(Reason::PartOfName);
+            }
+            let expression = self.predicate(expression, false)?;
+            return Ok(format!(
+                "{}{{{{{expression}}}}}{}",
+                self.plain_name(before),
+                self.plain_name(after)
+            ));
+        }
+
+        let names_a_group = name
+            .split('$')
+            .skip(1)
+            .any(|rest| rest.starts_with(|c: char| c == '{' || c.is_ascii_digit()));
+        if name.starts_with('^') || names_a_group {
             replace_in_regex(name, |plain| self.plain_name(plain))
+        } else if splits_a_word(name.split('*')) {
+            Err(Reason::PartOfName)
         } else {
-            name.split('*')
-                .map(|plain| self.plain_name(plain))
-                .collect::<Vec<_>>()
-                .join("*")
+            Ok(self.plain_name(name))
         }
     }
 
-    /// A name with capitals gets the pseudonym of its lowercase form, with capitals. So `strings.lower` still leads there.
-    fn word(&self, name: &str) -> String {
-        let lowercase = name.to_lowercase();
-        let pseudonym = format!("anon-{}", self.hash(&lowercase));
-        if name == lowercase {
-            return pseudonym;
-        }
-        if name == name.to_uppercase() {
-            return pseudonym.to_uppercase();
+    /// A word with capitals gets the pseudonym of its lowercase form, with capitals. So `strings.lower` still leads there.
+    fn word(&self, word: &str) -> String {
+        if word.is_empty() || SHARED.contains(&word) {
+            return word.to_owned();
         }
 
-        // The other letters tell such spellings apart.
-        let choices = self.hash(name).repeat(2);
-        let rest = pseudonym[2..]
-            .chars()
-            .zip(choices.chars())
-            .map(|(letter, choice)| {
-                if choice < '8' {
-                    letter
+        let lowercase = word.to_lowercase();
+        let hash = self.hash(&lowercase);
+        // One bit for each character. They tell mixed spellings apart.
+        let capitals = if word == lowercase {
+            0
+        } else if word == word.to_uppercase() {
+            u64::MAX
+        } else {
+            self.hash(word) | 1
+        };
+
+        let digits =
+            (1..=DIGITS).map(|place| char::from(BASE32[(hash >> (64 - 5 * place) & 31) as usize]));
+        std::iter::once('x')
+            .chain(digits)
+            .enumerate()
+            .map(|(place, digit)| {
+                if capitals >> place & 1 == 1 {
+                    digit.to_ascii_uppercase()
                 } else {
-                    letter.to_ascii_uppercase()
+                    digit
                 }
-            });
-        "An".chars().chain(rest).collect()
+            })
+            .collect()
     }
 
     fn plain_name(&self, name: &str) -> String {
         // Teleport finds bots and its own users by their names.
-        let account = |name: &str| {
-            if SHARED.contains(&name) || name.starts_with("bot-") {
-                name.to_owned()
-            } else {
-                self.word(name)
-            }
-        };
-
-        // Both parts of an address keep their meaning, for `email.local(external.email)` and for `*@example.com`.
-        match name.rsplit_once('@') {
-            _ if name.starts_with("@teleport-") => name.to_owned(),
-            Some((local, "")) => format!("{}@", account(local)),
-            Some((local, domain)) => {
-                format!("{}@{}.invalid", account(local), self.word(domain))
-            }
-            None => account(name),
+        if (name.starts_with("bot-") && !name.contains('@')) || name.starts_with("@teleport-") {
+            return name.to_owned();
         }
+
+        let is_sign = |c: char| !c.is_alphanumeric();
+        name.split_inclusive(is_sign)
+            .map(|part| {
+                let word = part.trim_end_matches(is_sign);
+                self.word(word) + &part[word.len()..]
+            })
+            .collect()
     }
 
     /// Returns `key` with pseudonyms, or `None` if such keys hold no name.
@@ -216,7 +238,7 @@ impl Pseudonyms {
         parts
             .iter_mut()
             .take(names)
-            .for_each(|part| *part = self.name(part));
+            .for_each(|part| *part = self.plain_name(part));
         Some(format!("{prefix}{}", parts.join("/")).into_bytes())
     }
 
@@ -230,14 +252,14 @@ impl Pseudonyms {
             resource["kind"].as_str(),
             Some("user" | "user_login_state" | "access_list" | "access_list_member")
         );
-        self.walk(&mut resource, is_named);
+        self.walk(&mut resource, is_named)?;
         *out = resource.to_string().into_bytes();
         Ok(true)
     }
 
     // Not recursive: if a call passes `field` on as `parent`, the constant propagation of LLVM 22.1.2 (Rust 1.95.0)
     // takes `parent` to be always empty, and an optimised build lets real names through.
-    fn walk(&self, resource: &mut Value, is_named: bool) {
+    fn walk(&self, resource: &mut Value, is_named: bool) -> Result<(), Reason> {
         let mut pending = vec![(resource, "", "")];
         while let Some((value, parent, field)) = pending.pop() {
             match value {
@@ -252,7 +274,7 @@ impl Pseudonyms {
                     if claim.is_none_or(|claim| !SHARED_TRAITS.contains(&claim))
                         && let Some(Value::String(value)) = mapping.get_mut("value")
                     {
-                        *value = self.name(value);
+                        *value = self.name(value)?;
                     }
                 }
                 Value::Object(rule) if field == "rules" && rule.contains_key("verbs") => {
@@ -263,7 +285,7 @@ impl Pseudonyms {
                         .flatten();
                     let is_about_users = kinds.any(|kind| kind == "user" || kind == "access_list");
                     if let Some(Value::String(text)) = rule.get_mut("where") {
-                        *text = self.predicate(text, is_about_users);
+                        *text = self.predicate(text, is_about_users)?;
                     }
                 }
                 Value::Object(all) => pending.extend(
@@ -271,23 +293,24 @@ impl Pseudonyms {
                         .map(|(name, one)| (one, field, name.as_str())),
                 ),
                 Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
-                    Content::Name => *text = self.name(text),
+                    Content::Name => *text = self.name(text)?,
                     Content::Prose => "redacted".clone_into(text),
-                    Content::Predicate => *text = self.predicate(text, false),
-                    Content::Label if text.contains('@') => *text = self.name(text),
+                    Content::Predicate => *text = self.predicate(text, false)?,
+                    Content::Label if text.contains('@') => *text = self.name(text)?,
                     Content::Label | Content::Other if text.contains("{{") => {
-                        *text = self.predicate(text, false)
+                        *text = self.predicate(text, false)?
                     }
                     Content::Label | Content::Other => {}
                 },
                 _ => {}
             }
         }
+        Ok(())
     }
 
     /// Replaces the literals that a predicate compares with a user, or with a trait that gets pseudonyms.
     /// `is_about_users` says whether its `resource` is a user.
-    fn predicate(&self, text: &str, is_about_users: bool) -> String {
+    fn predicate(&self, text: &str, is_about_users: bool) -> Result<String, Reason> {
         let is_personal =
             |path: &[String]| match &path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
                 [subject, "metadata", "name" | "labels", ..]
@@ -343,12 +366,49 @@ mod tests {
         };
         let key = Pseudonyms::new(&[7; 32]).unwrap();
 
-        assert_ne!(key.name("Sales"), key.name("sales"));
-        assert_eq!(key.name("Sales").to_lowercase(), key.name("sales"));
+        assert_ne!(key.plain_name("Sales"), key.plain_name("sales"));
+        assert_eq!(
+            key.plain_name("Sales").to_lowercase(),
+            key.plain_name("sales")
+        );
 
         let mut resource = role("alice", "@corp.com");
-        key.walk(&mut resource, false);
-        assert_eq!(resource, role(&key.name("alice"), &key.name("@corp.com")));
+        key.walk(&mut resource, false).unwrap();
+        assert_eq!(
+            resource,
+            role(&key.plain_name("alice"), &key.plain_name("@corp.com"))
+        );
         assert!(!resource.to_string().contains("alice") && !resource.to_string().contains("corp"));
+    }
+
+    #[test]
+    fn a_composed_name_keeps_its_match_or_is_refused() {
+        let key = Pseudonyms::new(&[7; 32]).unwrap();
+        let [adm, bob] = ["adm", "bob"].map(|word| key.word(word));
+
+        for name in [
+            "adm-bob",
+            "adm-{{internal.logins}}.bob",
+            "adm_*",
+            "*@*.bob",
+            "adm-$1",
+            r"^adm\.(bob|.*)$",
+        ] {
+            assert_eq!(
+                key.name(name),
+                Ok(name.replace("adm", &adm).replace("bob", &bob))
+            );
+        }
+        for name in [
+            "adm{{internal.logins}}",
+            "adm*",
+            "*bob",
+            "adm$1",
+            r"^bob\d+$",
+            "^(adm|dev)bob$",
+            "^bobs?$",
+        ] {
+            assert_eq!(key.name(name), Err(Reason::PartOfName), "{name}");
+        }
     }
 }
