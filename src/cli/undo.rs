@@ -12,7 +12,7 @@ use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
 use driftless_teleport::resource::parts_of_bot;
 use driftless_teleport::undo::{ClusterItems, ResourceDocument, UndoPlan, UndoRemedy};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde_json::json;
 
 use crate::backup::read;
@@ -464,22 +464,14 @@ fn items_at(logs: &[(AnyPipeline, Log)], at: Option<&Bound>) -> Result<ClusterIt
 /// Reads what the cluster has now. A history lacks the latest changes, and all that came after its writer stopped.
 async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems> {
     const ATTEMPT: &str = "compare with the cluster as it is now";
-    /// LIMIT: how long ago a backup may end that stands for the present. A running writer adds to it far more often.
-    const CURRENT: SignedDuration = SignedDuration::from_mins(2);
 
     if archive.config.sources().next().is_none() {
-        let (logs, _) = Box::pin(logs_at(archive, None, options)).await?;
-        for download in logs.iter().filter_map(|(_, log)| log.download.as_ref()) {
-            let end = download.last.complete.unwrap_or(download.last.written);
-            if Timestamp::now().duration_since(end) > CURRENT {
-                return Err(Error::config(format!(
-                    "the backup ends at {end:.0}; add `-c FILE`, whose `src` is the cluster"
-                ))
-                .during(ATTEMPT));
-            }
-            tracing::info!("comparing with the end of the backup, at {end:.0}");
-        }
-        return items_at(&logs, None);
+        let logs = waiting(
+            "the backup to reach the present",
+            Box::pin(present_backup(archive, options)),
+        )
+        .await;
+        return items_at(&logs.map_err(|error| error.during(ATTEMPT))?, None);
     }
 
     let mut items = ClusterItems::new();
@@ -491,6 +483,32 @@ async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems
         items.append(&mut reading.await.map_err(|error| error.during(ATTEMPT))?);
     }
     Ok(items)
+}
+
+/// Downloads the end of the backup, once that has all changes up to this call.
+async fn present_backup(archive: &Archive, options: &Show) -> Result<Vec<(AnyPipeline, Log)>> {
+    /// LIMIT: after how many of its periods without a new end the writer counts as gone.
+    const PERIODS: u32 = 12;
+
+    let asked = Timestamp::now();
+    let period = archive.config.timing.periods.backup;
+    loop {
+        let (logs, _) = Box::pin(logs_at(archive, None, options)).await?;
+        let ends = logs
+            .iter()
+            .filter_map(|(_, log)| log.download.as_ref())
+            .map(|download| download.last.complete.unwrap_or(download.last.written));
+        let Some(end) = ends.min().filter(|end| *end < asked) else {
+            return Ok(logs);
+        };
+
+        if Timestamp::now().duration_since(end).unsigned_abs() > period * PERIODS {
+            return Err(Error::config(format!(
+                "the backup ends at {end:.0}; add `-c FILE`, whose `src` is the cluster"
+            )));
+        }
+        tokio::time::sleep(period / 2).await;
+    }
 }
 
 fn print_remedies(remedies: &[(String, UndoRemedy)], printer: Printer) -> Result<()> {

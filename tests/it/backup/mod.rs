@@ -871,3 +871,18 @@ fn a_restore_creates_its_database_once_it_has_something_to_write() {
     assert_says(&case.read("restore", &["--to", &sink.url()]), 0, &[]);
     case.source.assert_in(&Side::Pg(sink.into()));
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_undo_from_a_backup_alone_sees_the_latest_change_or_is_refused() {
+    let case = Case::new("undo", "sqlite", None, "");
+    let running = case.start();
+    let before = until_shipped(&case.site);
+    let undo = || case.read("show", &["--changed", "--at", &before]);
+    assert_says(&undo(), 0, &["Nothing was deleted"]);
+
+    case.source.unset("/roles/dev/params");
+    assert_says(&undo(), 0, &[r#""name": "dev""#]);
+    running.kill();
+    assert_says(&undo(), 2, &["the backup ends at"]);
+}
