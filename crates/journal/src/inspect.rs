@@ -86,7 +86,7 @@ pub fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>
         .iter()
         .rev()
         .find_map(|first| info(&**disk, *first).ok()?.latest);
-    Ok(made.map(|made| (made, latest.unwrap_or(made))))
+    Ok(made.map(|made| (made, latest.unwrap_or(made).max(made))))
 }
 
 fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {

@@ -321,9 +321,10 @@ async fn blockers(monitor: &Client, pid: i32) -> Result<Vec<String>> {
     Ok(rows.iter().map(describe).collect())
 }
 
-/// Removes the slot `name`. Returns whether it existed.
+/// Removes the slot `name` of this database. Returns whether it existed.
 pub async fn drop(client: &Client, name: &str) -> Result<bool> {
-    let sql = "select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name = $1";
+    let sql = "select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots \
+        where slot_name = $1 and database = pg_catalog.current_database()";
     let rows = client.rows(sql, &[&name]).await;
     match rows.map_err(|error| translate(&error, format!("drop replication slot {name}"))) {
         Err(error) if error.code() == Some("55006") => Err(Error::transient(format!(
