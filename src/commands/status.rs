@@ -6,7 +6,7 @@
 //! still shown.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, PipelineRecord};
+use driftless_core::model::{Checkpoint, Hold, PipelineRecord};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan::Plan;
 use driftless_engine::preflight;
@@ -48,7 +48,15 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
                 let unfit = Overview::read(config, pipeline.to_any())
                     .unfit()
                     .filter(|_| view.consistent);
-                return route.refuse_other_sides().map(|()| View { unfit, ..*view });
+                route.refuse_other_sides()?;
+
+                let mut view = View { unfit, ..*view };
+                if view.state == State::Passive
+                    && let Ok(Some(hold)) = in_time(&route, hold::pending(&route)).await
+                {
+                    show_hold(&mut view, hold);
+                }
+                return Ok(view);
             }
             Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
             Process::Absent => (State::Stopped, Vec::new()),
@@ -152,21 +160,23 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
     view.reasons
         .extend(tamper_alarm::read(&route).await?.map(Reason::Tampered));
     if let Ok(Some(hold)) = hold {
-        (
-            view.state,
-            view.consistent,
-            view.lag_seconds,
-            view.lag_changes,
-        ) = (State::Held, false, None, None);
-        view.reasons = std::iter::once(Reason::Held(hold.into()))
-            .chain(view.reasons.iter().cloned())
-            .collect();
+        show_hold(&mut view, hold);
     }
     view.reasons.extend(
         head.err()
             .map(|error| Reason::SourceFailed(error.to_string())),
     );
     Ok(view)
+}
+
+fn show_hold(view: &mut View, hold: Hold) {
+    view.state = State::Held;
+    view.consistent = false;
+    view.lag_seconds = None;
+    view.lag_changes = None;
+    view.reasons = std::iter::once(Reason::Held(hold.into()))
+        .chain(view.reasons.iter().cloned())
+        .collect();
 }
 
 /// Returns the status of a pipeline that the life cycle does not let write.

@@ -182,15 +182,28 @@ fn keys_that_the_standby_cannot_use_are_found() {
 
 #[test]
 fn a_key_of_recordings_in_one_region_is_found() {
-    let key = BASE64_STANDARD.encode("awskms:arn:aws:kms:us-east-1:1:key/1");
-    let keys = json!({"spec": {"activeKeyPairs": [{"keyPair": {"privateKey": key}}]}});
-    let (site, ..) = cloned(
+    let keys = |id| {
+        let key = BASE64_STANDARD.encode(format!("awskms:arn:aws:kms:us-east-1:1:key/{id}"));
+        item(
+            "/recording_encryption/recording-encryption",
+            &json!({"spec": {"activeKeyPairs": [{"keyPair": {"privateKey": key}}]}}),
+        )
+    };
+    let (site, source, _) = cloned(
         "recording_key",
-        &[item("/recording_encryption/recording-encryption", &keys)],
-        STANDBY,
+        &[keys("1")],
+        &format!("{STANDBY}force: true\nbrake: false"),
     );
     configure(&site, "", "ca_key_params: {aws_kms: {region: us-west-2}}");
     assert_unfit(&site, &["encrypted recordings", "only in us-east-1"]);
+
+    assert!(remedy(&site, "encrypted recordings").contains("multi_region"));
+    source.put(&keys("mrk-1"));
+    site.done("clone", &[]);
+    configure(&site, "", "");
+    assert!(remedy(&site, "ca_key_params.aws_kms").contains("set that key"));
+    configure(&site, "", "ca_key_params: {aws_kms: {region: us-west-2}}");
+    site.done("check", &[]);
 }
 
 #[test]
@@ -482,6 +495,20 @@ fn a_member_of_teleports_role_leaves_it_tables_that_it_can_use() {
             format!("alter table backend_version owner to {database}_own"),
             "may not use table kv",
         ),
+        (
+            format!(
+                "revoke connect on database {database} from public, {database}; \
+                 grant connect on database {database} to {database}_own"
+            ),
+            "may not connect",
+        ),
+        (
+            format!(
+                "revoke usage on schema public from public, pg_database_owner; \
+                 grant usage on schema public to {database}_own"
+            ),
+            "may not use the schema",
+        ),
         (format!("alter role {database} nologin"), "may not log in"),
         (
             format!("alter role {database} valid until 'yesterday'"),
@@ -496,6 +523,18 @@ fn a_member_of_teleports_role_leaves_it_tables_that_it_can_use() {
 
     sink.run(&format!("alter role {database} password 'planted-2'"));
     assert_unfit(&site, &["cannot log in with the password"]);
+    let advice = remedy(&site, "cannot log in with the password");
+    let typed = std::process::Command::new("sh")
+        .args(["-c", r#"yes planted-1 | setsid --wait "$@""#, "sh"])
+        .arg(sink.server.psql_program())
+        .args([
+            &sink.server.url(database),
+            "-Xc",
+            advice.split_once("in psql: ").unwrap().1,
+        ])
+        .output();
+    assert!(typed.unwrap().status.success());
+    site.done("check", &[]);
 }
 
 #[test]
@@ -570,12 +609,19 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
     first.until_caught_up(PATIENCE);
     (0..11).for_each(|number| source.delete(&role(number).key));
     crate::brake::held(&first);
-    running.kill();
 
     let second = Site::new(
         "pods",
         &format!("name: pods\nsrc: {}\ndst: {}", source.yaml(), sink.yaml()),
     );
+    let passive = second.start("run", &[]);
+    second.until("it stands by", PATIENCE, |status| {
+        status["state"] == "passive"
+    });
+    assert_eq!(second.status()["state"], "held");
+    passive.kill();
+    running.kill();
+
     let drill = || second.run("drill", &["--teleport", "/bin/true", "--real-backend"]);
     assert_says(&drill(), 1, &["the brake holds"]);
     let _running = second.start("run", &["--takeover"]);
@@ -588,6 +634,15 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
         second.run("history", &[]).stdout.contains("lock/eve")
     });
 
+    let preview = second.done("promote", &["--source-lost", "--force", "--dry-run"]);
+    assert!(
+        !preview["actions"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|action| action.to_string().contains("rewind")),
+        "{preview}"
+    );
     second.done("promote", &["--source-lost", "--force"]);
     assert_eq!(
         sink.query("select count(*) from kv where key = '/locks/eve'"),

@@ -252,7 +252,12 @@ impl Replica {
             decided.map_err(|error| error.during(format!("promote {}", self.receipt.pipeline)))?;
 
         if !self.receipt.promoted {
-            self.receipt.actions = self.actions.iter().map(Action::to_string).collect();
+            let lacks_history = self.receipt.recovery_point.is_some() && self.earlier.is_none();
+            let possible = self
+                .actions
+                .iter()
+                .filter(|action| !(lacks_history && matches!(action, Action::Rewind(..))));
+            self.receipt.actions = possible.map(Action::to_string).collect();
         }
         Ok(())
     }
