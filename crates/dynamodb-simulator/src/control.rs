@@ -138,6 +138,8 @@ impl World {
             "tables": tables.collect::<Vec<_>>(),
             "streams": streams.collect::<Vec<_>>(),
             "calls": calls,
+            "read_units": self.units[0],
+            "write_units": self.units[1],
             "rules": self.script.rules.len(),
         })
     }

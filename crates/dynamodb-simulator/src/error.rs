@@ -42,6 +42,10 @@ pub enum ErrorKind {
     UnknownOperation,
     /// The request is not signed.
     MissingAuthenticationToken,
+    /// The access key is not valid.
+    UnrecognizedClient,
+    /// The table is too new for continuous backups.
+    ContinuousBackupsUnavailable,
 }
 
 impl ErrorKind {
@@ -96,6 +100,13 @@ impl ErrorKind {
             }
             Self::Serialization => ("com.amazon.coral.service#SerializationException", 400),
             Self::UnknownOperation => ("com.amazon.coral.service#UnknownOperationException", 400),
+            Self::UnrecognizedClient => {
+                ("com.amazon.coral.service#UnrecognizedClientException", 400)
+            }
+            Self::ContinuousBackupsUnavailable => (
+                "com.amazonaws.dynamodb.v20120810#ContinuousBackupsUnavailableException",
+                400,
+            ),
             Self::MissingAuthenticationToken => (
                 "com.amazon.coral.service#MissingAuthenticationTokenException",
                 400,

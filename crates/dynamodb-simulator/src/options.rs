@@ -20,6 +20,8 @@ pub struct Options {
     pub replicas: Vec<String>,
     /// The IAM policy of all callers. Without one, everything is allowed.
     pub policy: Option<Json>,
+    /// Access keys that are refused.
+    pub revoked_keys: Vec<String>,
     /// How many open shards a stream begins with.
     pub shards: u32,
     /// How many seconds a shard stays open, minus a random part of at most an eighth. 0 means forever.
@@ -40,7 +42,8 @@ pub struct Options {
     /// Longest delay in milliseconds until DescribeStream shows that a shard has begun or ended. Each event has its own
     /// delay.
     pub tree_lag_milliseconds: u64,
-    /// How many milliseconds it takes to create or update a table.
+    /// How many milliseconds it takes to create or update a table. A new one refuses UpdateContinuousBackups
+    /// for as long again.
     pub table_delay_milliseconds: u64,
     /// Longest delay in seconds from an item's expiry to its deletion.
     pub ttl_delay_seconds: u64,
@@ -105,6 +108,7 @@ impl Default for Options {
             account: "000000000000".into(),
             replicas: Vec::new(),
             policy: None,
+            revoked_keys: Vec::new(),
             shards: 1,
             rotate_every_seconds: 4 * 3600,
             split_permille: 0,

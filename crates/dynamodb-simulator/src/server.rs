@@ -161,12 +161,15 @@ async fn answer(
         .get("x-amz-target")
         .and_then(|target| target.to_str().ok())
         .unwrap_or_default();
-    let signed = head.headers.contains_key(AUTHORIZATION);
+    let authorization = head
+        .headers
+        .get(AUTHORIZATION)
+        .and_then(|header| header.to_str().ok());
     let answer = world.handle(
         now,
         &Request {
             target,
-            signed,
+            authorization,
             body: &body,
         },
     );

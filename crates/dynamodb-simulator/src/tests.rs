@@ -38,7 +38,7 @@ impl Ask {
         let text = body.to_string();
         let request = Request {
             target: &target,
-            signed: true,
+            authorization: Some(""),
             body: text.as_bytes(),
         };
         match self.world.handle(self.now, &request) {
@@ -145,7 +145,7 @@ fn unsigned_and_unknown_requests_are_refused() {
         1,
         &Request {
             target,
-            signed,
+            authorization: signed.then_some(""),
             body,
         },
     ) {

@@ -26,8 +26,8 @@ use crate::value::Item;
 pub struct Request<'a> {
     /// The header `X-Amz-Target`, which names the call.
     pub target: &'a str,
-    /// Whether the request has a signature. The signature itself is not checked.
-    pub signed: bool,
+    /// The header `Authorization`. Its signature is not checked.
+    pub authorization: Option<&'a str>,
     /// The request's body.
     pub body: &'a [u8],
 }
@@ -67,6 +67,8 @@ pub struct World {
     pub(crate) windows: BTreeMap<String, Window>,
     /// How many calls got an answer, and how many of the answers were errors, by the call's name.
     pub(crate) counts: BTreeMap<String, (u64, u64)>,
+    /// The read units and the write units that all tables have given. Each read counts as a consistent one.
+    pub(crate) units: [u64; 2],
 }
 
 impl World {
@@ -84,6 +86,7 @@ impl World {
             tokens: BTreeMap::new(),
             windows: BTreeMap::new(),
             counts: BTreeMap::new(),
+            units: [0; 2],
         }
     }
 
@@ -127,10 +130,21 @@ impl World {
     }
 
     fn run(&mut self, call: calls::Call, request: &Request<'_>) -> Result<Json> {
-        if !request.signed {
+        let Some(authorization) = request.authorization else {
             return Err(Error::new(
                 ErrorKind::MissingAuthenticationToken,
                 "Request must contain either a valid (registered) AWS access key ID or X.509 certificate.",
+            ));
+        };
+        if self
+            .options
+            .revoked_keys
+            .iter()
+            .any(|key| authorization.contains(&format!("Credential={key}/")))
+        {
+            return Err(Error::new(
+                ErrorKind::UnrecognizedClient,
+                "The security token included in the request is invalid.",
             ));
         }
         let json: Json = serde_json::from_slice(request.body).map_err(|error| {
@@ -285,6 +299,7 @@ impl World {
         };
         let window = self.windows.entry(format!("{write} {table}")).or_default();
         if self.fault != Some(Fault::Throttle) && window.take(units, limit, self.now) {
+            self.units[usize::from(write)] += units;
             return Ok(());
         }
         Err(Error::new(

@@ -2,7 +2,7 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::input::Input;
 use crate::table::{Table, seconds};
 use crate::world::World;
@@ -71,7 +71,14 @@ pub fn describe_backups(world: &mut World, input: &Input<'_>) -> Result<Json> {
 /// Answers an UpdateContinuousBackups request.
 pub fn update_backups(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let now = world.now;
+    let delay = world.options.table_delay_milliseconds;
     let table = table(world, input)?;
+    if now < table.created + 2 * delay {
+        return Err(Error::new(
+            ErrorKind::ContinuousBackupsUnavailable,
+            "Backups are being enabled for the table. Please retry later",
+        ));
+    }
     let asked = Input::new(input.required("PointInTimeRecoverySpecification")?)?;
     let is_on = asked.flag("PointInTimeRecoveryEnabled")?;
     table.recovery = if is_on {
