@@ -589,6 +589,7 @@ async fn engine(span: Span, total: u64) -> Duration {
             brake: None,
             complete: None,
             isolates_tables: false,
+            seldom_stored: None,
             permissions: Permissions {
                 force: true,
                 ..Permissions::default()

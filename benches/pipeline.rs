@@ -104,6 +104,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             brake: None,
             complete: None,
             isolates_tables: false,
+            seldom_stored: None,
             permissions: Permissions {
                 force: true,
                 ..Permissions::default()

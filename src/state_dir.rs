@@ -57,6 +57,8 @@ pub(crate) struct CachedState {
     differences: BTreeMap<String, String>,
     /// The last difference that `run` has found. It stays until an operator runs `verify`.
     pub found: Option<String>,
+    /// What the last copy could not take of its source, in one sentence each.
+    pub unseen: Vec<String>,
     /// When a comparison last found no difference.
     pub verified: Option<Micros>,
     /// When a drill last passed.
@@ -372,6 +374,11 @@ impl StateDir {
     /// Returns the time that [`StateDir::save_complete`] saved last.
     pub(crate) fn complete(&self) -> Option<Micros> {
         self.progress().complete
+    }
+
+    /// Takes back a saved time that is later than `at`.
+    pub(crate) fn limit_complete(&self, at: Micros) {
+        self.note_progress(|progress| progress.complete = progress.complete.min(Some(at)));
     }
 
     /// Removes the time that [`StateDir::save_complete`] saved. Call it when the copy starts over.

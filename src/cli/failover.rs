@@ -346,7 +346,7 @@ pub(super) async fn failback(
     if print_iam {
         let config = replicator.config();
 
-        crate::commands::check::policies(&[config, &direction::all_reversed(config)?])?
+        crate::commands::iam::policies(&[config, &direction::all_reversed(config)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);

@@ -59,6 +59,12 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
             options.output.as_ref().map(|_| printer),
         )?;
     }
+    // The files that a side names may exist only where driftless will run.
+    let variables = options.output.as_deref().and_then(|file| {
+        init::save_terraform_variables(file)
+            .inspect_err(|error| tracing::warn!(%error, "no variables for Terraform were written"))
+            .ok()?
+    });
     let file = options
         .output
         .as_ref()
@@ -78,6 +84,12 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         ))?;
     }
     if !printer.json {
+        if let Some(file) = variables {
+            printer.text(&format!(
+                "wrote {} for the Terraform module\n",
+                file.display()
+            ))?;
+        }
         let (next, file) = file
             .as_deref()
             .map_or(("Save this as clone.yaml. Then", "clone.yaml"), |file| {

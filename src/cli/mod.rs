@@ -281,7 +281,7 @@ async fn check(
     printer: Printer,
 ) -> Result<Exit> {
     if print_iam {
-        crate::commands::check::policies(&[replicator.config()])?
+        crate::commands::iam::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);

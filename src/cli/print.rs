@@ -327,7 +327,10 @@ pub(super) fn table(views: &[View]) -> String {
             view.unfit
                 .as_ref()
                 .map(|why| format!("no failover is possible: {why}")),
-            view.feed.map(|feed| feed.to_string()),
+            // Its RPO holds only for a replica that keeps up.
+            view.feed
+                .filter(|feed| view.lag_seconds <= Some(2.0 * feed.delay_seconds.max(5.0)))
+                .map(|feed| feed.to_string()),
             backup_sentence(view),
             (view.left_out > 0 && view.objects.is_none())
                 .then(|| format!("{} {LEFT_OUT}", number(view.left_out))),

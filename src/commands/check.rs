@@ -16,7 +16,7 @@ use crate::commands::standby;
 use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
-use crate::pipeline::outcome::{CheckResult, Policy};
+use crate::pipeline::outcome::CheckResult;
 use crate::pipeline::probe::{inspect, is_copied_once};
 use crate::pipeline::route::Route;
 use crate::pipeline::view::was_consistent;
@@ -103,67 +103,6 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     all
 }
 
-/// Returns the smallest IAM policy of driftless, and that of the auth servers, for all pipelines of `configs`.
-///
-/// # Errors
-/// Config, if a pipeline cannot be opened.
-pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
-    let mut all = Vec::new();
-    for config in configs {
-        for pipeline in &config.pipelines {
-            let route = Route::open(config, pipeline)?;
-            let servers = route
-                .sink
-                .server_policy
-                .clone()
-                .filter(|_| route.is_cluster() || pipeline.is_audit());
-            all.push([route.source.policy, route.sink.policy, servers]);
-        }
-        for pipeline in &config.backup_pipelines {
-            all.push([config.open_source(pipeline)?.policy, None, None]);
-        }
-        #[cfg(feature = "buckets")]
-        for backup in config.sources().filter_map(|pipeline| pipeline.backup) {
-            use driftless_objects::bucket::iam;
-            all.push([
-                None,
-                iam::policy(&backup.location, iam::User::Shipper),
-                None,
-            ]);
-            for member in &backup.members {
-                if let crate::config::Member::Objects(sides) = member
-                    && sides.dst.is_none()
-                {
-                    all.push([iam::policy(&sides.src, iam::User::Reader), None, None]);
-                }
-            }
-        }
-        #[cfg(feature = "buckets")]
-        all.extend(config.object_pipelines.iter().map(objects::check::policies));
-        all.push([None, None, config.standby.servers.key_policy()]);
-    }
-    let merged = |(role, sides): (&'static str, std::ops::Range<usize>)| {
-        let mut statements = Vec::new();
-        let documents = all.iter().flat_map(|one| &one[sides.clone()]).flatten();
-        for statement in documents
-            .filter_map(|policy| policy["Statement"].as_array())
-            .flatten()
-        {
-            if !statements.contains(&statement) {
-                statements.push(statement);
-            }
-        }
-        (!statements.is_empty()).then(|| Policy {
-            role,
-            policy: serde_json::json!({"Version": "2012-10-17", "Statement": statements}),
-        })
-    };
-    Ok([("driftless", 0..2), ("auth_servers", 2..3)]
-        .into_iter()
-        .filter_map(merged)
-        .collect())
-}
-
 /// Collects the findings of one pipeline.
 struct Findings {
     name: String,
@@ -234,10 +173,25 @@ impl Findings {
         if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
-        self.check_source(&route.source, pipeline.src.layout())
-            .await;
+        let ((), identity) = tokio::join!(
+            self.check_source(&route.source, pipeline.src.layout()),
+            route.source.inspector.identity()
+        );
+        let is_silent =
+            !self.has_no_errors("src") && identity.is_err_and(|error| error.fault().is_transient());
+        if is_silent {
+            // Each further question would wait for it again.
+            self.failed.push("src".to_owned());
+            route.source.mark_lost();
+        }
         self.check_side("dst", &*route.sink.inspector).await;
-        if !self.has_no_errors("dst") {
+        // A raw database learns its tables from the source.
+        let needs_source = route
+            .sink
+            .database
+            .as_ref()
+            .is_some_and(|one| one.sees_source());
+        if !self.has_no_errors("dst") || (is_silent && needs_source) {
             return;
         }
         // Of a destination that does not exist yet, only the server can be checked.

@@ -65,74 +65,153 @@ pub(crate) async fn cost(
     Ok(cost)
 }
 
-/// The most and the fewest seconds between two heartbeats of one item, roughly.
-const HEARTBEAT_EVERY: [f64; 2] = [300.0, 60.0];
-
 /// Estimates the monthly cost of a destination at which one write unit a second has this `price`.
 pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
-    // A transaction takes two units for each KiB. A lane writes its record even if it is idle.
-    let idle =
-        2.0 * price * f64::from(route.scope.lanes) / route.timing.periods.idle_commit.as_secs_f64();
-    let each = 2.0 * price;
-    let mut what = format!(
-        "at on-demand prices, the replica costs about ${idle:.0} a month, and ${each:.0} to ${:.0} more for each change \
-         a second of up to 1 KiB",
-        2.0 * each
-    );
-    if route.is_cluster()
-        && route.source.topic.is_none()
-        && !route.pipeline.rules.drop.contains(&Class::Presence)
-    {
-        match tokio::time::timeout(route.timing.limits.answer, heartbeats(route)).await {
-            Ok(Ok((0, _))) => {}
-            Ok(Ok((items, kibs))) => {
-                let [least, most] =
-                    HEARTBEAT_EVERY.map(|every| (kibs as f64 / every * each).ceil());
-                what += &format!(
-                    "; {items} heartbeats add ${least} to ${most}, which `drop: [presence]` saves"
-                );
-            }
-            _ => {
-                what +=
-                    "; the heartbeats, which are most of the changes, could not be counted in time"
-            }
-        }
-    }
-    Finding::info(what)
+    let limit = route.timing.limits.progress;
+    let counted = tokio::time::timeout(limit, heartbeats(route)).await;
+    let Ok(Ok(heartbeats)) = counted else {
+        return Finding::info("the cost is unknown: the heartbeats could not be counted");
+    };
+
+    let kept = heartbeats.units + checkpoint_units(route, route.scope.lanes, heartbeats.rate, true);
+    let (units, saving) = if route.pipeline.saves_on_heartbeats() {
+        (
+            checkpoint_units(route, route.scope.lanes, heartbeats.rate, false),
+            String::new(),
+        )
+    } else if heartbeats.items > 0 {
+        let least = checkpoint_units(route, 1, heartbeats.rate, false) * price;
+        (
+            kept,
+            format!(
+                "; without its {} heartbeats (`drop: [presence]`), about ${least:.2}",
+                heartbeats.items
+            ),
+        )
+    } else {
+        (kept, String::new())
+    };
+    Finding::info(format!(
+        "at on-demand prices, the replica costs about ${:.2} a month{saving}; each further change \
+         a second of up to 1 KiB adds ${:.0} to ${:.0}",
+        units * price,
+        2.0 * price,
+        2.0 * price * f64::from(route.scope.lanes + 1)
+    ))
 }
 
-/// Counts the source's heartbeats, and their started KiB.
-async fn heartbeats(route: &Route) -> Result<(usize, usize)> {
-    let store = &*route.source.store;
-    let Some(whole) = store.ranges(1).await?.pop() else {
-        return Ok((0, 0));
+/// Returns the write units a second for the records of `lanes` lanes, while the source has `rate` changes a second.
+fn checkpoint_units(route: &Route, lanes: u16, rate: f64, are_written: bool) -> f64 {
+    /// How many batches a second a source brings at most, if it is polled, and if not.
+    const POLLED: f64 = 2.0;
+    const STREAMED: f64 = 50.0;
+    /// The reads of an idle pipeline, in write units of the same price.
+    const READS: f64 = 0.2;
+
+    let periods = route.timing.periods;
+    let lanes = f64::from(lanes);
+    let batches = if route.pipeline.src.traits().is_billed {
+        POLLED
+    } else {
+        STREAMED
     };
+
+    // A lane commits each batch with changes for it. It holds back a mere position, from the moment that this arrives.
+    let with_changes = if are_written {
+        batches * (1.0 - (-rate / lanes / batches).exp())
+    } else {
+        0.0
+    };
+    let of_positions = rate.min(1.0 / (periods.position_delay().as_secs_f64() + 0.5 / batches));
+    let commits =
+        (lanes * with_changes.max(of_positions)).max(1.0 / periods.idle_commit.as_secs_f64());
+    // A transaction takes two units for each KiB.
+    2.0 * commits + READS
+}
+
+/// The heartbeats of a cluster, which are nearly all of its changes.
+#[derive(Default)]
+struct HeartbeatLoad {
+    items: usize,
+    /// Writes a second.
+    rate: f64,
+    /// The destination's write units a second.
+    units: f64,
+}
+
+impl HeartbeatLoad {
+    /// Adds the items of one kind, each with its expiry in nanoseconds and its write units. All get the same time to live,
+    /// so their expiries are spread over the time between two heartbeats.
+    fn add(mut self, mut items: Vec<(i128, u64)>) -> Self {
+        /// Seconds between two heartbeats if too few items show it, and the fewest and the most that Teleport uses.
+        const USUAL: f64 = 90.0;
+        const LIKELY: std::ops::Range<f64> = 3.0..900.0;
+
+        items.sort_unstable();
+        let count = items.len();
+        let spread =
+            (count >= 16).then(|| 2.0 * (items[count * 3 / 4].0 - items[count / 4].0) as f64 / 1e9);
+        let period = spread
+            .filter(|seconds| LIKELY.contains(seconds))
+            .unwrap_or(USUAL);
+
+        self.items += count;
+        self.rate += count as f64 / period;
+        self.units += items.iter().map(|(_, units)| units).sum::<u64>() as f64 / period;
+        self
+    }
+}
+
+/// Reads the source's heartbeats, also those that the pipeline leaves out.
+async fn heartbeats(route: &Route) -> Result<HeartbeatLoad> {
+    let write_units = route
+        .sink
+        .capacity
+        .as_ref()
+        .and_then(|capacity| capacity.write_units);
+    let (Some(store), Some([codec, _]), Some(write_units), None) = (
+        route.whole_source.as_deref(),
+        &route.codecs,
+        write_units,
+        &route.source.topic,
+    ) else {
+        return Ok(HeartbeatLoad::default());
+    };
+    let Some(whole) = store.ranges(1).await?.pop() else {
+        return Ok(HeartbeatLoad::default());
+    };
+
     let part = |prefix: &str| whole.part(prefix.as_bytes(), format!("{prefix}\x7f").as_bytes());
     let parts: Vec<_> = classes::prefixes(Class::Presence)
         .filter_map(part)
         .collect();
-    let count = |name: String| async move {
-        let (range, mut found) = (store.range(&name).await?, (0, 0));
+    let read = |name: String| async move {
+        let range = store.range(&name).await?;
         let mut pages = Pages::new(store, &range, 1 << 20);
+        let mut items = Vec::new();
         while let Some(page) = pages.next().await? {
-            for row in page
-                .rows()
-                .filter(|row| matches!(route.converter.expires(*row, false), Ok(true)))
-            {
-                found = (
-                    found.0 + 1,
-                    found.1 + (row.key.len() + row.body.len()).div_ceil(1 << 10),
-                );
+            for row in page.rows() {
+                let mut converted = Vec::new();
+                let body = match route
+                    .converter
+                    .translate(row, wall_clock(), &mut converted)?
+                {
+                    Verdict::AsIs => row.body,
+                    Verdict::Body => &converted,
+                    Verdict::Delete | Verdict::LeaveOut(_) => continue,
+                };
+                if let Some(expires) = codec.item(row)?.expires {
+                    items.push((expires, write_units(row.key, body)?));
+                }
             }
         }
-        Ok(found)
-    };
-    let add = |all: (usize, usize), one: (usize, usize)| async move {
-        Ok((all.0 + one.0, all.1 + one.1))
+        Ok(items)
     };
     stream::iter(parts)
-        .map(count)
+        .map(read)
         .buffer_unordered(8)
-        .try_fold((0, 0), add)
+        .try_fold(HeartbeatLoad::default(), async |load, items| {
+            Ok(load.add(items))
+        })
         .await
 }

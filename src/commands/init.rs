@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
 use driftless_objects::layout::Layout;
@@ -31,6 +31,16 @@ pub(crate) fn init(
         }
     }
     Ok(written)
+}
+
+/// Writes the variables of the Terraform module beside the new configuration `file`, if it has a replica at AWS.
+/// Returns their file.
+pub(crate) fn save_terraform_variables(file: &Path) -> Result<Option<PathBuf>> {
+    let Some(variables) = super::iam::terraform_variables(&config::load(file)?)? else {
+        return Ok(None);
+    };
+    let path = file.with_extension("auto.tfvars.json");
+    save(&path, &format!("{variables:#}\n")).map(|_| Some(path))
 }
 
 /// Returns the permissions of a backup's writer, and the commands that lock its bucket; `None` for a folder.

@@ -10,6 +10,7 @@ pub(crate) mod failover;
 pub(crate) mod forget;
 pub(crate) mod gate;
 pub(crate) mod history;
+pub(crate) mod iam;
 pub(crate) mod init;
 pub(crate) mod job;
 pub(crate) mod promote;

@@ -36,6 +36,16 @@ impl Config {
             ..options
         })
     }
+
+    /// The same for a pipeline that may have no destination, as a restore in place would.
+    pub(crate) fn open_source_in_place(
+        &self,
+        pipeline: &Pipeline<impl Destination>,
+    ) -> Result<SinkEndpoint> {
+        pipeline
+            .src
+            .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
+    }
 }
 
 impl Backup {

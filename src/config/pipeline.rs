@@ -9,6 +9,7 @@ use driftless_core::model::{Layout, Retention, Slice};
 use driftless_core::yaml::{Secret, Section};
 use driftless_engine::brake::Threshold;
 use driftless_lifecycle::{Direction, Site};
+use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
 use driftless_teleport::resource;
 
@@ -273,6 +274,11 @@ fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
 }
 
 impl Pipeline {
+    /// Whether it leaves out the heartbeats, and its destination bills each request.
+    pub(crate) fn saves_on_heartbeats(&self) -> bool {
+        self.rules.drop.contains(&Class::Presence) && self.dst.traits().is_billed
+    }
+
     /// Returns a pipeline from `src` to `dst`, with the defaults of a configuration file.
     pub fn new(name: &str, src: Arc<dyn Settings>, dst: Arc<dyn Settings>) -> Self {
         Self::with_defaults(name, src, dst)
@@ -553,9 +559,9 @@ fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
     journal.retain = keys.duration("retain")?.unwrap_or(journal.retain);
     journal.snapshot_every = interval(&keys, "snapshot_every", journal.snapshot_every)?;
     // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
-    journal.key = keys.text("key")?.map(|key| Secret::new(key, None));
+    journal.key = keys.text("key")?.map(Secret::new);
     let old = keys.texts("old_keys")?.unwrap_or_default();
-    journal.old_keys = old.into_iter().map(|key| Secret::new(key, None)).collect();
+    journal.old_keys = old.into_iter().map(Secret::new).collect();
     keys.finish()?;
     Ok(journal)
 }

@@ -13,7 +13,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Slice;
 use driftless_engine::reason::Reason;
 use driftless_engine::report;
-use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_engine::status::{LoginStatus, Phase, Status, StatusHandle};
 use driftless_lifecycle::{
     Action, Certainty, Command, Direction, Refusal, Site, SiteReading, TimelineId,
 };
@@ -206,6 +206,9 @@ impl Controller {
         let (ended, _, (next, has_failure)) =
             tokio::join!(Box::pin(replicating), protecting, watching);
         drop(locks);
+        if self.has_moved() {
+            self.reconnect()?;
+        }
         self.failed_terms = if has_failure {
             self.failed_terms + 1
         } else {
@@ -338,7 +341,14 @@ impl Controller {
             }
         };
 
+        let moved = async {
+            while !self.has_moved() {
+                sleep(POLL).await;
+            }
+        };
         tokio::select! {
+            // The other server may have other records.
+            () = moved => Ok(Plan { is_confirmed: false, ..plan.clone() }),
             () = command => self.plan(Inquiry::Brief, Some(plan)).await,
             next = self.watch_topology(plan, running) => next,
         }
@@ -543,6 +553,24 @@ impl Controller {
             (None, _) => Duty::Replicate,
         };
         Ok(Assignment { duty, direction })
+    }
+
+    fn has_moved(&self) -> bool {
+        self.statuses.values().any(|status| {
+            status.update(|status| {
+                [&status.source_login, &status.sink_login].contains(&&LoginStatus::Moved)
+            })
+        })
+    }
+
+    /// Closes the connections that outlive a term.
+    fn reconnect(&mut self) -> Result<()> {
+        for pipeline in self.written.sources() {
+            pipeline.src.close_idle();
+            pipeline.dst.inspect(|dst| dst.close_idle());
+        }
+        self.clusters = ClusterSites::all(&self.written)?;
+        Ok(())
     }
 
     fn is_yielding(&self, sites: &ClusterSites) -> bool {

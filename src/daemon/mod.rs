@@ -3,6 +3,7 @@
 mod clock;
 pub(crate) mod command_lock;
 pub(crate) mod controller;
+mod fresh_login;
 mod group;
 mod opposite;
 pub(crate) mod pipelines;

@@ -8,15 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::routing::{get, post};
+use driftless_core::endpoint::Side;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::wall_clock;
+use driftless_core::transform::Transform;
 use driftless_engine::diff::tally::Tally;
 use driftless_engine::pipeline::RepairRequest;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use driftless_journal::relay::{Ack, Relay};
+use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -25,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backup::capture;
 use crate::backup::ship::Shipping;
 use crate::config::{Config, PipelineRef};
+use crate::daemon::fresh_login::WatchedSide;
 use crate::daemon::group::Member;
 use crate::daemon::stand_in::StandIn;
 use crate::daemon::{clock, opposite, watch};
@@ -74,6 +78,7 @@ struct OpenJob {
     status: StatusHandle,
     lag_budget: Duration,
     sides: Sides,
+    logins: Vec<WatchedSide>,
     backup: Option<Box<Shipping>>,
     stand_in: Option<Box<StandIn>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
@@ -128,12 +133,16 @@ impl OpenJob {
         }));
         let has_history = self.stand_in.is_some();
         let work = async {
-            let ended = work.await;
-            report_end(
-                &StateDir::new(&config.state_dir, &name),
-                &self.status,
-                &ended,
-            );
+            let local = StateDir::new(&config.state_dir, &name);
+            let logins = self
+                .logins
+                .iter()
+                .map(|side| side.watch(&self.status, &local, config.timing));
+            let ended = tokio::select! {
+                ended = work => ended,
+                _ = join_all(logins), if !self.logins.is_empty() => unreachable!("a watch never ends"),
+            };
+            report_end(&local, &self.status, &ended);
             self.ended.cancel();
 
             let has_peer = || {
@@ -187,6 +196,13 @@ impl Pipelines {
         for &kind in &kinds {
             let status = status_of(kind.name());
             let mut stand_in = None;
+            let mut logins = Vec::new();
+            let mut watch = |side, inspector: &Arc<_>| {
+                logins.push(WatchedSide {
+                    side,
+                    inspector: Arc::clone(inspector),
+                })
+            };
             let (sides, lag_budget, backup) = match kind {
                 PipelineRef::Rows(pipeline) => {
                     let is_lost = lost.contains(&&*pipeline.name);
@@ -198,11 +214,14 @@ impl Pipelines {
                     route.overwrites_primary = false;
                     let relay = all.readers.get(&shared::folder(config, pipeline));
                     let backup = Shipping::open(config, &pipeline.to_any(), relay, &status)?;
+                    watch(Side::Source, &route.source.inspector);
+                    watch(Side::Sink, &route.sink.inspector);
                     stand_in = StandIn::open(config, pipeline, relay)?;
                     (Sides::Rows(route.into()), pipeline.lag_budget, backup)
                 }
                 PipelineRef::Backup(pipeline) => {
                     let source = config.open_source(pipeline)?;
+                    watch(Side::Source, &source.inspector);
                     let reader = reader(
                         config,
                         pipeline,
@@ -235,6 +254,7 @@ impl Pipelines {
                 status,
                 lag_budget,
                 sides,
+                logins,
                 backup,
                 stand_in,
                 leader: None,
@@ -316,6 +336,15 @@ impl Pipelines {
         }
     }
 
+    /// Passes the changes of each pipeline through `transform`.
+    pub(crate) fn transform(&mut self, transform: &Arc<dyn Transform>) {
+        for job in &mut self.jobs {
+            if let Sides::Rows(route) = &mut job.sides {
+                route.source.transform(transform);
+            }
+        }
+    }
+
     /// Returns the status of each pipeline.
     pub(crate) fn statuses(&self) -> Vec<StatusHandle> {
         self.jobs.iter().map(|job| job.status.clone()).collect()
@@ -352,6 +381,7 @@ impl Pipelines {
         for job in &mut self.jobs {
             job.backup = None;
             job.stand_in = None;
+            job.logins.clear();
         }
         let stops = Stops::below(&CancellationToken::new());
         let (statuses, ends): (Vec<_>, Vec<_>) = self
@@ -667,7 +697,10 @@ async fn saving_progress<T>(
                 .for_each(|topic| status.update(|status| status.delay = topic.delay(wall_clock())));
             tokio::time::sleep(route.timing.periods.tick).await;
             let status = status.get();
-            if let (Some(complete), true) = (status.complete_in_all(), status.consistent) {
+            if let (Some(complete), true) = (
+                status.complete_in_all(),
+                status.consistent && !status.has_doubtful_login(),
+            ) {
                 route.local.save_complete(complete, &status.frontier);
                 if !std::mem::replace(&mut is_noted, true) {
                     route.local.note(|state| state.replicated = route.sides());
@@ -684,7 +717,9 @@ async fn saving_progress<T>(
         never = clock::watch(route, status) => match never {},
         result = pipeline => {
             let status = status.get();
-            let is_whole = status.is_settled && was_consistent(&status.frontier);
+            let is_whole = status.is_settled
+                && was_consistent(&status.frontier)
+                && !status.has_doubtful_login();
             if let Some(complete) = status.complete_in_all().filter(|_| is_whole) {
                 route.local.save_complete(complete, &status.frontier);
             }

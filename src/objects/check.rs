@@ -89,6 +89,15 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
     let is_sound = source.is_ok() && sink.iter().all(|finding| finding.level != Level::Error);
     all.extend(sink.into_iter().map(|finding| ("dst", finding)));
     if is_sound {
+        let (source, sink) = (&*route.copier.source, &*route.copier.sink);
+        for (side, found) in [
+            ("src", source.source_findings().await),
+            ("dst", sink.lacking(source).await),
+        ] {
+            let found = found.unwrap_or_else(|error| vec![Finding::of_error(&error)]);
+            all.extend(found.into_iter().map(|finding| (side, finding)));
+        }
+
         let found = cost(route)
             .await
             .unwrap_or_else(|error| vec![Finding::of_error(&error)]);
@@ -161,17 +170,4 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         false => Finding::note(what),
     };
     Ok(warnings.chain([counts]).collect())
-}
-
-/// Returns the IAM policies for the source, for the destination, and for auth servers, where these are in S3.
-#[cfg(feature = "buckets")]
-pub(crate) fn policies(
-    ObjectPipeline { src, dst, .. }: &ObjectPipeline,
-) -> [Option<serde_json::Value>; 3] {
-    use driftless_objects::bucket::iam::{User, policy};
-    [
-        policy(src, User::Reader),
-        policy(dst, User::Writer),
-        policy(dst, User::AuthServer).filter(|_| dst.layout != Layout::Raw),
-    ]
 }

@@ -98,6 +98,7 @@ impl ObjectRoute {
     async fn connect(&self) -> Result<()> {
         check::refuse_sides(self).await?;
         self.copier.sink.make().await?;
+        self.copier.sink.protect_like(&*self.copier.source).await?;
         if !self.has_same_sides() {
             self.save(&ObjectStatus::default());
             self.local.save_cursor("");

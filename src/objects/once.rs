@@ -9,6 +9,7 @@ use driftless_engine::reason::Reason;
 use driftless_engine::status::{ObjectStatus, Phase};
 use driftless_objects::judge::Task;
 use driftless_objects::pass::Tally;
+use driftless_objects::store::Obstacle;
 use jiff::Timestamp;
 
 use crate::objects::run::frontier;
@@ -54,7 +55,17 @@ pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
     warnings(&tally)
         .iter()
         .for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
-    let ((left_out, left_out_bytes), problem) = (tally.uncopied(), problem(&tally));
+    let (left_out, left_out_bytes) = tally.uncopied();
+    // Of these, the replica has no version at all.
+    let lacking = [Obstacle::Archived, Obstacle::Name, Obstacle::Conflict]
+        .into_iter()
+        .find_map(|why| {
+            Some(format!(
+                "{} objects are left out, because {why}",
+                tally.left_out.get(&why)?.objects
+            ))
+        });
+    let problem = problem(&tally).or(lacking);
     if let Some(error) = tally
         .error
         .or(problem.map(|what| Error::rejected(format!("cannot copy {name}: {what}"))))

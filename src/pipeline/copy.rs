@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Alignment;
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Level;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
 use driftless_engine::pipeline::Pipeline as Work;
@@ -66,7 +67,8 @@ pub(crate) async fn copy(
     let Some(differences) = stop.run_until_cancelled(aligned).await else {
         return Ok(None);
     };
-    differences?
+    let differences = differences?;
+    differences
         .iter()
         .for_each(|finding| schema::log(&route, finding));
     if let Some(overridden) = overridden {
@@ -88,6 +90,12 @@ pub(crate) async fn copy(
             kept = copied.kept,
             "kept items that only the destination has; `prune: true` removes them"
         );
+    }
+    if let Some(what) = schema::summary(&differences, Level::Error) {
+        return Err(Error::rejected(format!(
+            "{}: the rows are copied, but {what}",
+            route.id
+        )));
     }
     Ok(Some(Copied {
         name: pipeline.name.clone(),

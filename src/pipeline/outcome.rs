@@ -85,7 +85,8 @@ pub struct CheckResult {
 /// What `--print-iam` prints for one role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Policy {
-    /// Who needs the policy: `driftless`, or the `auth_servers` that use the replica after `promote`.
+    /// Who needs the policy: `driftless`, the `auth_servers` that use the replica after `promote`, whoever runs
+    /// `restore`, or a `backup_bucket` in another account.
     pub role: &'static str,
     /// The policy document.
     pub policy: serde_json::Value,

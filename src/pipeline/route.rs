@@ -9,7 +9,9 @@ use driftless_core::append_only::AppendOnly;
 use driftless_core::convert::{Codec, Converter};
 use driftless_core::endpoint::{Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Layout, PipelineId, PipelineRecord, Retention, Scope, Slice, Unseen};
+use driftless_core::model::{
+    Batch, Edit, Layout, PipelineId, PipelineRecord, Retention, Scope, Slice, Unseen,
+};
 use driftless_core::source::Source;
 use driftless_core::store::Store;
 use driftless_core::timing::Timing;
@@ -143,6 +145,26 @@ impl Route {
             route
                 .source
                 .transform(&(Arc::new(filter::OneWayKeys) as Arc<dyn Transform>));
+        }
+        if route.is_cluster()
+            && pipeline.direction.timeline != TimelineId::INITIAL
+            && pipeline.src.backend() != pipeline.dst.backend()
+            && !pipeline.src.is_topic()
+            && let Ok(former) = config.open_source_as_sink(pipeline)
+        {
+            let largest = former
+                .capacity
+                .map(|capacity| capacity.largest)
+                .unwrap_or_default();
+            let earlier = converter(
+                pipeline.dst.registration(),
+                pipeline.src.registration(),
+                Layout::Cluster,
+                &largest,
+            )?;
+            route
+                .sink
+                .transform(&(Arc::new(NeverCopied(earlier)) as Arc<dyn Transform>));
         }
         let is_converted = conversion.is_some();
         if pipeline.is_audit() {
@@ -518,9 +540,14 @@ impl Route {
         Ok(all)
     }
 
-    /// Logs which data the copy will lack, if both sides answer.
+    /// Logs which data the copy will lack, if both sides answer, and saves that for a promotion without the source.
     pub(crate) async fn warn_of_unseen(&self) {
-        for unseen in self.unseen(false).await.unwrap_or_default() {
+        let Ok(all) = self.unseen(false).await else {
+            return;
+        };
+        self.local
+            .note(|state| state.unseen = all.iter().map(|one| one.what.clone()).collect());
+        for unseen in all {
             tracing::warn!(pipeline = %self.id, fix = unseen.advice, "{}", unseen.what);
         }
     }
@@ -550,6 +577,22 @@ impl Route {
             }
         }
         Ok(())
+    }
+}
+
+/// Hides the items of a former primary that its replica could not hold, by the converter of that direction. Nobody has
+/// deleted them, so a failback keeps them.
+struct NeverCopied(Arc<dyn Converter>);
+
+impl Transform for NeverCopied {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        batch.edit(|row, _| {
+            Ok(if matches!(self.0.left_out(row), Ok(Some(_))) {
+                Edit::LeaveOut
+            } else {
+                Edit::Keep
+            })
+        })
     }
 }
 
@@ -597,6 +640,8 @@ fn scope(pipeline: &Pipeline) -> Scope {
     let is_journaled = pipeline.journal.enabled != Enabled::Off;
     let lanes = match pipeline.lanes {
         Lanes::Fixed(lanes) => lanes,
+        // Each lane would write the positions of the heartbeats, and one carries all the rest.
+        Lanes::Auto if pipeline.saves_on_heartbeats() => 1,
         Lanes::Auto if is_journaled => dst.lanes(src),
         Lanes::Auto => 1,
     };

@@ -9,7 +9,7 @@ use driftless_core::source::{Feed, Way};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
-use driftless_engine::status::{BackupStatus, ObjectStatus, Phase, Status};
+use driftless_engine::status::{BackupStatus, LoginStatus, ObjectStatus, Phase, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::reasons::Reasons;
@@ -332,6 +332,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
             let lag = match status.lag {
                 _ if !status.stall.is_zero()
                     || status.difference.is_some()
+                    || login_problem(status).is_some()
                     || status.is_any_table_stopped() =>
                 {
                     return Some(reasons(status).to_string());
@@ -387,6 +388,7 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         status.reason.clone(),
         status.refusal.clone().map(Reason::Refused),
         status.problem.clone().map(Reason::Problem),
+        login_problem(status).map(Reason::Problem),
         status.schema_problem.clone().map(Reason::Problem),
         waits.map(Reason::Waiting),
     ];
@@ -395,6 +397,17 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         .chain(stale_tables(status))
         .chain(others.into_iter().flatten())
         .collect()
+}
+
+/// Returns what a fresh login has shown, unless the pipeline has met that failure itself.
+fn login_problem(status: &Status) -> Option<String> {
+    let is_known = !status.silence.is_zero()
+        || !status.stall.is_zero()
+        || matches!(status.reason, Some(Reason::Failed(_)));
+    [&status.source_login, &status.sink_login]
+        .into_iter()
+        .filter(|login| !(is_known && login.is_doubtful()))
+        .find_map(LoginStatus::problem)
 }
 
 /// Returns one reason for the tables that are being resynced, and one for each error that stops some.

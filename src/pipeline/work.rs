@@ -67,6 +67,9 @@ pub(crate) fn pipeline(
             isolates_tables: !(route.is_cluster() || configured.is_audit())
                 && route.whole_source.is_some()
                 && (route.source.slot.is_some() || route.sink.database.is_some()),
+            seldom_stored: configured
+                .saves_on_heartbeats()
+                .then_some(driftless_teleport::filter::classes::is_presence),
             permissions: Permissions {
                 // A fresh Teleport has preset roles and settings. The guard refuses a cluster that has more.
                 force: given.force

@@ -6,6 +6,7 @@ use driftless::config::{self, Config, Lanes};
 use driftless_core::endpoint::settings_of;
 use driftless_core::model::Layout;
 use driftless_core::yaml::Environment;
+use driftless_core::yaml::Secret;
 use driftless_dynamodb as dynamodb;
 use driftless_etcd::EtcdSettings;
 use driftless_postgres as postgres;
@@ -810,10 +811,11 @@ fn every_key_of_a_dynamodb_side_is_read() {
     let capacity = &dst.capacity;
     assert_eq!(
         (capacity.provisioned, capacity.read, capacity.write),
-        (Some(true), Some(20), Some(500))
+        (Some(false), Some(20), None),
+        "with auto scaling, a new table is on demand"
     );
     assert_eq!((dst.recoverable, dst.checkpoints.as_str()), (true, "ours"));
-    assert_eq!(dst.keys, Some(("a".into(), "planted-4".into())));
+    assert_eq!(dst.keys, Some((Secret::new("a"), Secret::new("planted-4"))));
     assert_eq!(dst.endpoint.as_deref(), Some("http://127.0.0.1:8000"));
 
     assert!(!format!("{config:?}").contains("planted"));

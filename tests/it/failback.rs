@@ -347,3 +347,24 @@ fn the_runbook_works_as_it_is_written() {
     }
     assert!(!log.contains("without an event"), "{log}");
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn an_item_that_the_replica_could_not_hold_survives_the_failback() {
+    let site = Site::new("failback-large", "");
+    let mut items = cluster_items();
+    items.push(crate::promote::item(
+        "/roles/large/params",
+        &"x".repeat(500 << 10).into(),
+    ));
+    let old = crate::brake::side(&site, "sqlite", "old", Some(&items));
+    let new = crate::brake::side(&site, "dynamodb", "new", None);
+    site.configure(&format!("src: {}\ndst: {}\n", old.yaml(), new.yaml()));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    site.done("promote", &["--force"]);
+    new.turns_source();
+    site.done("failback", &[]);
+    assert_eq!(old.keys("/roles/large/").len(), 1);
+}

@@ -578,6 +578,20 @@ fn no_object_keeps_another_from_being_copied() {
 }
 
 #[test]
+fn clone_fails_if_it_leaves_out_an_object() {
+    for object in [
+        json!(["a", "GLACIER", 403]),
+        json!(["x/../y", "STANDARD", 200]),
+    ] {
+        let [source, _] = odd_bucket(&json!([object]));
+        let dir = tempfile::tempdir().unwrap();
+        let cloned =
+            site("lacking", &pipeline("raw", &source, &uri(dir.path())), &[]).run("clone", &[]);
+        crate::promote::assert_says(&cloned, 1, &["left out"]);
+    }
+}
+
+#[test]
 fn a_restored_object_is_copied_and_a_store_without_conditions_is_refused() {
     let ([odd, _], dir) = (
         odd_bucket(&json!([["a.tar", "GLACIER", 200]])),

@@ -192,7 +192,7 @@ fn a_key_of_recordings_in_one_region_is_found() {
     let (site, source, _) = cloned(
         "recording_key",
         &[keys("1")],
-        &format!("{STANDBY}force: true\nbrake: false"),
+        &format!("{STANDBY}force: true\nbrake: {{ enabled: false }}"),
     );
     configure(&site, "", "ca_key_params: {aws_kms: {region: us-west-2}}");
     assert_unfit(&site, &["encrypted recordings", "only in us-east-1"]);

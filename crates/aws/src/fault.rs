@@ -30,7 +30,7 @@ pub fn find_cause<'a, E: StdError + 'static>(error: &'a (dyn StdError + 'static)
 /// Text in the AWS client's message when a profile needs a feature that is not built in. No error type marks this case.
 const MISSING_FEATURE: &str = "cargo feature(s) enabled";
 
-/// Whether the profile needs an interactive sign-in: IAM Identity Center or `aws login`.
+/// Whether the profile needs the sign-in of `aws login`.
 fn needs_sign_in(error: &CredentialsError) -> bool {
     chain(error)
         .skip(1)
@@ -67,7 +67,7 @@ pub fn of_credentials(attempt: &str, advice: &str, error: &CredentialsError) -> 
     }
     if needs_sign_in(error) {
         return Error::config(format!(
-            "cannot {attempt}: the profile signs in by IAM Identity Center or `aws login`, which driftless does not \
+            "cannot {attempt}: the profile signs in by `aws login`, which driftless does not \
              support; set `profile` to a new profile with `credential_process = aws configure export-credentials \
              --profile NAME`, where NAME is the old profile"
         ));

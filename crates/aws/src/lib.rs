@@ -11,28 +11,33 @@
 //! Of driftless, this crate uses only `driftless-core`.
 #![warn(unreachable_pub)]
 
+mod credentials;
 pub mod fault;
+pub mod rds;
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::environment::EnvironmentVariableRegionProvider;
+use aws_config::identity::IdentityCache;
 use aws_config::meta::region::ProvideRegion;
-use aws_config::profile::{ProfileFileCredentialsProvider, ProfileFileRegionProvider};
-use aws_config::provider_config::ProviderConfig;
+use aws_config::profile::ProfileFileRegionProvider;
 use aws_config::sts::AssumeRoleProvider;
 use aws_config::{BehaviorVersion, Region, SdkConfig};
 use aws_credential_types::Credentials;
-use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider, future};
+use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
+use aws_sdk_sts::config::SharedHttpClient;
+use aws_smithy_http_client::proxy::ProxyConfig;
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
+use aws_smithy_http_client::{Builder, Connector};
 use aws_types::service_config::ServiceConfigKey;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Result, root_cause};
 use driftless_core::model::is_loopback;
-use tokio::time::timeout;
+use serde_json::{Value, json};
 
+use self::credentials::ReloadingProvider;
+pub use self::credentials::{AccessKey, CredentialCache};
 use self::fault::of_credentials;
-
-/// LIMIT: how long a provider may take to give credentials.
-const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The configured region and credentials of a source or a destination.
 #[derive(Clone, Default)]
@@ -46,9 +51,128 @@ pub struct Account {
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
     /// An access key and its secret. If `None`, the AWS library looks for credentials in its usual places.
-    pub keys: Option<(String, String)>,
+    pub keys: Option<AccessKey>,
+    /// Whether to use FIPS addresses even if the environment and the profile do not ask for them.
+    pub is_fips: bool,
     /// Whether requests to another machine may be unencrypted.
     pub insecure: bool,
+}
+
+/// What the clients of one side share.
+#[derive(Clone)]
+pub struct Session {
+    /// The configuration of the SDK's clients.
+    pub config: SdkConfig,
+    /// The region that requests go to.
+    pub region: String,
+    /// The credentials in `config`.
+    pub credentials: Arc<CredentialCache>,
+    /// The authorities in `AWS_CA_BUNDLE` or `ca_bundle`, as PEM. They are trusted beside those of the system.
+    pub ca_bundle: Option<Vec<u8>>,
+}
+
+impl Session {
+    /// Returns the same with an HTTP client that has no connection yet.
+    ///
+    /// # Errors
+    /// Config if the authorities are unusable.
+    pub fn reconnected(&self) -> Result<Self> {
+        let http = http_client(self.ca_bundle.as_deref())?;
+        Ok(Self {
+            config: self.config.to_builder().http_client(http).build(),
+            ..self.clone()
+        })
+    }
+
+    /// Returns the id of the account to which the credentials belong. That needs no permission.
+    ///
+    /// # Errors
+    /// Refused if STS rejects the credentials. Transient if it does not answer.
+    pub async fn account_id(&self, account: &Account) -> Result<String> {
+        if let Some(id) = load_credentials(self, account).await?.account_id() {
+            return Ok(id.as_str().to_owned());
+        }
+
+        endpoint(&self.config, account, None, "STS")?;
+        let answer = aws_sdk_sts::Client::new(&self.config)
+            .get_caller_identity()
+            .send()
+            .await;
+        let id = match answer {
+            Ok(caller) => caller
+                .account
+                .ok_or_else(|| Error::transient("the answer is empty")),
+            Err(error) => Err(match (error.as_service_error(), error.raw_response()) {
+                (Some(refusal), Some(raw)) => {
+                    Error::refused(fault::describe_response(refusal, raw))
+                }
+                _ => Error::transient(root_cause(&error)),
+            }),
+        };
+        id.map_err(|error| {
+            error.during(format!(
+                "ask STS which account must own {}",
+                account.resource
+            ))
+        })
+    }
+}
+
+fn http_client(ca_bundle: Option<&[u8]>) -> Result<SharedHttpClient> {
+    let trusted = ca_bundle
+        .into_iter()
+        .fold(TrustStore::default(), TrustStore::with_pem_certificate);
+    let context = TlsContext::builder().with_trust_store(trusted).build();
+    let context =
+        context.map_err(|error| Error::config("cannot use AWS_CA_BUNDLE").because(error))?;
+
+    // The SDK builds its default client so. Its plainer builder takes no proxy.
+    Ok(
+        Builder::new().build_with_connector_fn(move |settings, components| {
+            let mut connector = Connector::builder()
+                .tls_provider(tls::Provider::Rustls(CryptoMode::AwsLc))
+                .tls_context(context.clone())
+                .proxy_config(ProxyConfig::from_env());
+            connector.set_connector_settings(settings.cloned());
+            if let Some(components) = components {
+                connector.set_sleep_impl(components.sleep_impl());
+            }
+            connector.build()
+        }),
+    )
+}
+
+fn ca_bundle(found: &SdkConfig) -> Result<Option<Vec<u8>>> {
+    let Some(path) =
+        setting(found, "STS", "AWS_CA_BUNDLE", "ca_bundle")?.filter(|path| !path.is_empty())
+    else {
+        return Ok(None);
+    };
+
+    let file = format!("AWS_CA_BUNDLE {path}");
+    let pem = std::fs::read(&path)
+        .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
+    // The SDK panics on a certificate that it cannot parse.
+    let mut roots = rustls::RootCertStore::empty();
+    for certificate in driftless_core::tls::certificates(&file, &pem)? {
+        roots
+            .add(certificate)
+            .map_err(|error| Error::config(format!("cannot read {file}")).because(error))?;
+    }
+    Ok(Some(pem))
+}
+
+/// Returns a setting of `service` from the environment's `variable`, or else from the profile's `key`.
+fn setting(found: &SdkConfig, service: &str, variable: &str, key: &str) -> Result<Option<String>> {
+    let key = ServiceConfigKey::builder()
+        .service_id(service)
+        .env(variable)
+        .profile(key)
+        .build();
+    let key = key.map_err(|_| Error::bug("cannot look for a setting: its key is incomplete"))?;
+    Ok(found
+        .service_config()
+        .and_then(|places| places.load_config(key)))
 }
 
 /// Finds the region and the credentials. Loads the credentials right away, so that missing credentials cause a clear
@@ -56,51 +180,62 @@ pub struct Account {
 ///
 /// # Errors
 /// Config if no region is found. Refused if no credentials are found. Transient if their provider does not answer.
-pub async fn find(account: &Account) -> Result<SdkConfig> {
-    let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12());
+pub async fn find(account: &Account) -> Result<Session> {
+    let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
+        .identity_cache(IdentityCache::no_cache());
     if let Some(region) = region(account).await? {
         loader = loader.region(region);
     }
     if let Some(profile) = &account.profile {
         loader = loader.profile_name(profile);
     }
-    if let Some((id, secret)) = &account.keys {
-        loader =
-            loader.credentials_provider(Credentials::new(id, secret, None, None, "configuration"));
+    if account.is_fips {
+        loader = loader.use_fips(true);
     }
-    let mut found = loader.load().await;
-    match found.region() {
-        None => {
-            return Err(Error::config(format!(
-                "cannot reach {}: no region is known; set `region`, or AWS_REGION in the environment",
-                account.resource
-            )));
-        }
-        Some(region) if account.region.is_none() => {
-            tracing::info!(resource = account.resource, %region, "`region` is not set; using this region");
-        }
-        Some(_) => {}
+    let found = loader.load().await;
+    let Some(region) = found.region().map(ToString::to_string) else {
+        return Err(Error::config(format!(
+            "cannot reach {}: no region is known; set `region`, or AWS_REGION in the environment",
+            account.resource
+        )));
+    };
+    if account.region.is_none() {
+        tracing::info!(resource = account.resource, %region, "`region` is not set; using this region");
     }
-    let by =
-        |found: SdkConfig, provider| found.into_builder().credentials_provider(provider).build();
-    if account.keys.is_none() {
-        let fresh = ReloadingProvider {
-            profile: account.profile.clone(),
-            region: found.region().cloned(),
-        };
-        found = by(found, SharedCredentialsProvider::new(fresh));
-    }
+
+    let ca_bundle = ca_bundle(&found)?;
+    let http = http_client(ca_bundle.as_deref())?;
+    let with_credentials = |provider| {
+        found
+            .to_builder()
+            .http_client(http.clone())
+            .credentials_provider(provider)
+            .build()
+    };
+    let mut provider = SharedCredentialsProvider::new(ReloadingProvider {
+        keys: account.keys.clone(),
+        profile: account.profile.clone(),
+        found: found.clone(),
+        http: http.clone(),
+    });
     if let Some(role) = &account.role_arn {
         endpoint(&found, account, None, "STS")?;
         let role = AssumeRoleProvider::builder(role)
             .session_name("driftless")
-            .configure(&found)
-            .build()
-            .await;
-        found = by(found, SharedCredentialsProvider::new(role));
+            .configure(&with_credentials(provider));
+        provider = SharedCredentialsProvider::new(role.build().await);
     }
-    load_credentials(&found, account).await?;
-    Ok(found)
+
+    let credentials = Arc::new(CredentialCache::new(provider));
+    let cached = Arc::clone(&credentials) as Arc<dyn ProvideCredentials>;
+    let session = Session {
+        config: with_credentials(cached.into()),
+        region,
+        credentials,
+        ca_bundle,
+    };
+    load_credentials(&session, account).await?;
+    Ok(session)
 }
 
 /// Returns the environment variables that give another program the region and the current credentials of `account`.
@@ -111,7 +246,7 @@ pub async fn variables(account: &Account) -> Result<Vec<(String, String)>> {
     let found = find(account).await?;
     let credentials = load_credentials(&found, account).await?;
     let all = [
-        ("AWS_REGION", found.region().map(AsRef::as_ref)),
+        ("AWS_REGION", Some(&*found.region)),
         ("AWS_ACCESS_KEY_ID", Some(credentials.access_key_id())),
         (
             "AWS_SECRET_ACCESS_KEY",
@@ -123,42 +258,6 @@ pub async fn variables(account: &Account) -> Result<Vec<(String, String)>> {
         .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())))
         .collect())
-}
-
-/// Reloads credentials from the environment, the shared files and the machine each time the AWS client needs them. The
-/// default providers read a file only once. They would keep using expired session credentials even after the file was
-/// updated.
-#[derive(Debug)]
-struct ReloadingProvider {
-    profile: Option<String>,
-    region: Option<Region>,
-}
-
-impl ProvideCredentials for ReloadingProvider {
-    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
-    where
-        Self: 'a,
-    {
-        future::ProvideCredentials::new(async {
-            let config = ProviderConfig::without_region().with_region(self.region.clone());
-            match &self.profile {
-                // Do not use the default chain here: it prefers the environment's credentials to those of the profile.
-                Some(profile) => {
-                    let profile = ProfileFileCredentialsProvider::builder()
-                        .profile_name(profile)
-                        .configure(&config);
-                    profile.build().provide_credentials().await
-                }
-                None => {
-                    // Without this region the chain would look for one, and ask the machine's metadata each time.
-                    let chain = DefaultCredentialsChain::builder()
-                        .configure(config)
-                        .region(self.region.clone());
-                    chain.build().await.provide_credentials().await
-                }
-            }
-        })
-    }
 }
 
 /// Returns the configured region, or else the region of the configured profile. If neither is set, returns `None`, and
@@ -184,9 +283,13 @@ async fn region(account: &Account) -> Result<Option<Region>> {
 }
 
 /// Loads the credentials once, and fails if there are none.
-async fn load_credentials(found: &SdkConfig, account: &Account) -> Result<Credentials> {
+async fn load_credentials(session: &Session, account: &Account) -> Result<Credentials> {
     let attempt = format!("find credentials for {}", account.resource);
-    let why = match (&account.role_arn, &account.profile) {
+    let profile = account
+        .profile
+        .clone()
+        .or_else(|| std::env::var("AWS_PROFILE").ok());
+    let why = match (&account.role_arn, profile) {
         (Some(role), _) => {
             format!(
                 "assuming role {role} failed; check `role_arn`, its trust policy, and your own credentials"
@@ -194,7 +297,8 @@ async fn load_credentials(found: &SdkConfig, account: &Account) -> Result<Creden
         }
         (None, Some(profile)) => {
             format!(
-                "profile {profile} has no credentials; check `profile`, ~/.aws/config and ~/.aws/credentials"
+                "profile {profile} has no credentials; check `profile`, ~/.aws/config and \
+                 ~/.aws/credentials, or run `aws sso login --profile {profile}`"
             )
         }
         (None, None) => {
@@ -202,18 +306,8 @@ async fn load_credentials(found: &SdkConfig, account: &Account) -> Result<Creden
                 .to_owned()
         }
     };
-    let provider = found
-        .credentials_provider()
-        .ok_or_else(|| Error::config(format!("cannot {attempt}: {why}")))?;
-    match timeout(CREDENTIALS_TIMEOUT, provider.provide_credentials()).await {
-        Ok(loaded) => loaded.map_err(|error| of_credentials(&attempt, &why, &error)),
-        // A `credential_process` may wait for a person's input.
-        Err(_) => Err(Error::transient(format!(
-            "no answer within {} seconds",
-            CREDENTIALS_TIMEOUT.as_secs()
-        ))
-        .during(attempt)),
-    }
+    let loaded = session.credentials.get().await;
+    loaded.map_err(|error| of_credentials(&attempt, &why, &error))
 }
 
 /// Returns the address for requests to `service`; `None` for the region's own address. `named` is the configured
@@ -230,17 +324,7 @@ pub fn endpoint(
     if let Some(named) = named {
         return Ok(Some(named.clone()));
     }
-    let key = ServiceConfigKey::builder()
-        .service_id(service)
-        .env("AWS_ENDPOINT_URL")
-        .profile("endpoint_url")
-        .build();
-    let key = key.map_err(|_| {
-        Error::bug("cannot look for an endpoint: the key for the lookup is incomplete")
-    })?;
-    let own = found
-        .service_config()
-        .and_then(|places| places.load_config(key));
+    let own = setting(found, service, "AWS_ENDPOINT_URL", "endpoint_url")?;
     let Some(url) = own.or_else(|| found.endpoint_url().map(str::to_owned)) else {
         return Ok(None);
     };
@@ -274,6 +358,20 @@ fn is_cleartext(url: &str) -> bool {
 pub fn parts(url: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     Some((scheme, rest.split(['/', '?', '#']).next()?))
+}
+
+/// Returns the policy statement that allows `actions` on a KMS `key`, which is an ARN, an id or an alias.
+pub fn allow_key(key: &str, actions: &[&str]) -> Value {
+    let mut statement = json!({"Effect": "Allow", "Action": actions, "Resource": key});
+    if let Some(at) = key.find("alias/") {
+        // In `Resource`, an alias does not stand for its key.
+        statement["Resource"] = "arn:*:kms:*:*:key/*".into();
+        statement["Condition"] =
+            json!({"ForAnyValue:StringEquals": {"kms:ResourceAliases": key[at..]}});
+    } else if !key.starts_with("arn:") {
+        statement["Resource"] = format!("arn:*:kms:*:*:key/{key}").into();
+    }
+    statement
 }
 
 /// Returns the AWS partition (group of regions) of `region`, for use in an ARN: `aws-cn` for `cn-north-1`.
@@ -326,8 +424,10 @@ mod tests {
             return;
         };
         let fresh = ReloadingProvider {
+            keys: None,
             profile: Some("p".into()),
             region: None,
+            config: ProviderConfig::without_region(),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

@@ -33,6 +33,11 @@ pub trait Sink: Send + Sync {
     /// from the server during that claim.
     fn limits(&self) -> Limits;
 
+    /// Returns what slows the commits down although they succeed, and what helps, in one sentence. Must not ask a server.
+    fn throttling(&self) -> Option<String> {
+        None
+    }
+
     /// Gives the sink a store in which it can look up the source's current rows, for example to decide which of two
     /// conflicting rows is outdated. Called before lanes are claimed. Not called if the source is a past state from a
     /// journal, because such a source has no current rows.

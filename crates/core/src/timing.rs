@@ -26,7 +26,7 @@ pub struct Timing {
 /// How often driftless acts by itself. A shorter period costs more requests, and makes nothing fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Periods {
-    /// The longest time between two commits of an idle lane: 2 s, a fifth of [`Limits::takeover`].
+    /// The longest time between two commits of an idle pipeline: 2 s, a fifth of [`Limits::takeover`].
     pub idle_commit: Duration,
     /// How often a pipeline asks for the source's head, updates and saves its status, and checks how much history the
     /// source retains; also how often a passive process reads the owner's record: 1 s.
@@ -76,6 +76,8 @@ pub struct Periods {
     pub backup: Duration,
     /// How often to list a small bucket, and to look for the recording of a session that has ended: 20 s.
     pub listing: Duration,
+    /// How often `run` logs in anew on each side: 30 s. Only that shows a moved name or a changed password.
+    pub fresh_login: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -153,6 +155,7 @@ impl Default for Periods {
             first_verify: seconds(10),
             backup: seconds(10),
             listing: seconds(20),
+            fresh_login: seconds(30),
         }
     }
 }
@@ -215,7 +218,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 38] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 39] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -240,6 +243,7 @@ impl Timing {
             ("first_verify", &mut periods.first_verify),
             ("backup", &mut periods.backup),
             ("listing", &mut periods.listing),
+            ("fresh_login", &mut periods.fresh_login),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),

@@ -37,6 +37,12 @@ impl WriteBudget {
         turn
     }
 
+    /// Whether a write was refused lately. A rate that only rises meets a lasting limit again within a minute.
+    pub(crate) fn is_throttled(&self, now: Instant) -> bool {
+        let memory = Duration::from_secs(120);
+        self.lowered.is_some_and(|at| now < at + memory)
+    }
+
     /// Notes a refusal by a table that is `provisioned` with these units. Those within a second count as one.
     pub(crate) fn throttled(&mut self, now: Instant, provisioned: Option<i64>) {
         if self

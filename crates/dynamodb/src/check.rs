@@ -1,4 +1,4 @@
-//! Checks the tables of one side for problems before a pipeline uses them. Only reads.
+//! Checks the tables of one side for problems before a pipeline uses them. Changes nothing.
 
 use driftless_core::error::Result;
 use driftless_core::model::{Finding, Layout, Level};
@@ -13,7 +13,7 @@ use crate::store::refuse_unless_teleport;
 use crate::stream::{
     Streams, {self},
 };
-use crate::{cost, create, units};
+use crate::{cost, create, protection, rights, units};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
 pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
@@ -28,9 +28,10 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
         );
         found.push(Finding::note(what));
     }
-    match describe(access, access.table()).await {
-        Err(error) => found.push(Finding::of_error(&error)),
-        Ok(Some(table)) => check_table(access, &table, &mut found).await,
+    let described = describe(access, access.table()).await;
+    match &described {
+        Err(error) => found.push(Finding::of_error(error)),
+        Ok(Some(table)) => check_table(access, table, &mut found).await,
         Ok(None) if role == Role::Sink => {
             let what = format!(
                 "table {} does not exist yet; `run` and `clone` create it",
@@ -48,6 +49,9 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
     }
     if role == Role::Sink {
         check_checkpoint_table(access, &mut found).await;
+    }
+    if let Ok(table) = &described {
+        found.extend(Box::pin(rights::findings(access, table.as_ref())).await);
     }
     found
 }
@@ -80,15 +84,18 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
     match options.role {
         Role::Source => {
             if table.shape.kms {
-                let what = "the table is encrypted with a KMS key; a table that driftless creates gets DynamoDB's own key";
-                let advice = "to use your own key there, too, create the table yourself, or set its key later with \
-                              `aws dynamodb update-table --sse-specification`";
+                let what = "the table has a KMS key; a new replica gets the key aws/dynamodb";
+                let advice = "for a key of your own, set `sse_kms_key` in `dst`";
                 found.push(Finding::new(Level::Note, what, advice));
             }
             check_reading(table, options, found);
             check_stream(access, table, found).await;
         }
-        Role::Sink => check_writing(table, found),
+        Role::Sink => {
+            check_writing(table, found);
+            let lacking = Box::pin(protection::findings(access)).await;
+            found.extend(lacking.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+        }
     }
 }
 
@@ -261,23 +268,19 @@ pub(crate) fn server_capacity(
         ""
     };
     let most = |key: &str, now: i64| storage[key].as_i64().unwrap_or(10 * now);
-    let (name, region) = (
-        &options.table,
-        options
-            .region
-            .as_ref()
-            .map(|region| format!(" --region {region}")),
-    );
+    let name = &options.table;
     let what = format!(
         "table {name} is at its minimum capacity, {read} read and {write} write units; after a failover all agents \
          reconnect at once{scaling}"
     );
-    let advice = format!(
-        "raise it first: `aws dynamodb update-table{} --table-name {name} --provisioned-throughput \
-         ReadCapacityUnits={},WriteCapacityUnits={}`",
-        region.unwrap_or_default(),
+    let units = format!(
+        "--provisioned-throughput ReadCapacityUnits={},WriteCapacityUnits={}",
         most("read_max_capacity", read),
         most("write_max_capacity", write)
+    );
+    let advice = format!(
+        "raise it first: `{}`",
+        options.command("update-table", &units)
     );
     (read <= least("read_min_capacity") || write <= least("write_min_capacity"))
         .then(|| Finding::warning(what, advice))

@@ -9,12 +9,11 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aws_config::SdkConfig;
 use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::SdkError;
-use driftless_aws::{Account, endpoint, find, parts};
+use driftless_aws::{Account, Session, endpoint, find, parts};
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
 use driftless_core::timing::Limits;
@@ -47,7 +46,7 @@ pub struct Access(Arc<Inner>);
 
 struct Inner {
     options: Options,
-    found: OnceCell<SdkConfig>,
+    found: OnceCell<Session>,
     client: OnceCell<Client>,
     streams: OnceCell<aws_sdk_dynamodbstreams::Client>,
     address: LastAddress,
@@ -123,7 +122,7 @@ impl Access {
     }
 
     /// Returns the region and the credentials. Looks for them on first use.
-    async fn sdk_config(&self) -> Result<&SdkConfig> {
+    async fn session(&self) -> Result<&Session> {
         // Boxed, because the future that finds credentials is large.
         self.0
             .found
@@ -133,12 +132,7 @@ impl Access {
 
     /// Returns the region that requests go to.
     pub async fn region(&self) -> Result<String> {
-        Ok(self
-            .sdk_config()
-            .await?
-            .region()
-            .map(ToString::to_string)
-            .unwrap_or_default())
+        Ok(self.session().await?.region.clone())
     }
 
     /// Appends table, region and address to `attempt`, for an error message.
@@ -160,8 +154,7 @@ impl Access {
             .0
             .found
             .get()
-            .and_then(SdkConfig::region)
-            .map(|region| format!("region {region}"));
+            .map(|session| format!("region {}", session.region));
         let location: Vec<String> = [table, region, address.name()]
             .into_iter()
             .flatten()
@@ -188,6 +181,7 @@ impl Access {
         let translated = fault(at, error);
         let is_replaced =
             cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
+        self.note_refusal(cause(error));
         if is_replaced {
             Error::transient(translated.to_string())
         } else {
@@ -195,10 +189,30 @@ impl Access {
         }
     }
 
+    /// Has the credentials read again, if new ones may help.
+    pub(crate) fn note_refusal(&self, cause: Cause) {
+        if let Some(session) = self.0.found.get()
+            && matches!(
+                cause,
+                Cause::BadCredentials | Cause::Expired | Cause::Denied
+            )
+        {
+            session.credentials.refused();
+        }
+    }
+
+    /// Returns a handle with the same credentials, and no connection.
+    pub(crate) async fn reconnected(&self) -> Result<Self> {
+        let fresh = Self::new(self.options());
+        let session = self.session().await?.reconnected()?;
+        fresh.0.found.get_or_init(|| async { session }).await;
+        Ok(fresh)
+    }
+
     /// Returns the client for the table, and creates it on first use.
     pub async fn client(&self) -> Result<&Client> {
         let make = || async {
-            let (found, options) = (self.sdk_config().await?, self.options());
+            let (found, options) = (&self.session().await?.config, self.options());
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
                 .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
@@ -217,7 +231,7 @@ impl Access {
     /// Returns the client for the table's stream, and creates it on first use.
     pub async fn streams(&self) -> Result<&aws_sdk_dynamodbstreams::Client> {
         let make = || async {
-            let (found, options) = (self.sdk_config().await?, self.options());
+            let (found, options) = (&self.session().await?.config, self.options());
             let mut config = aws_sdk_dynamodbstreams::config::Builder::from(found)
                 .interceptor(self.0.stream_address.clone())
                 .retry_config(RetryConfig::disabled())
@@ -277,7 +291,7 @@ impl Access {
                     self.0.has_succeeded.get_or_init(|| ());
                 }
                 Some(Cause::Throttled) => self.0.reads.throttled(),
-                Some(_) => {}
+                Some(cause) => self.note_refusal(cause),
             }
             !self.should_give_up(*asked, failure == Some(Cause::Unavailable))
                 && failure.is_some_and(is_transient)
@@ -333,6 +347,7 @@ pub(crate) fn account(options: &Options) -> Account {
         role_arn,
         keys,
         insecure,
+        is_fips: false,
     }
 }
 

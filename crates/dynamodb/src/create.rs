@@ -11,20 +11,22 @@ use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{
     AttributeDefinition, BillingMode, GlobalSecondaryIndex, KeySchemaElement, KeyType,
     LocalSecondaryIndex, OnDemandThroughput, PointInTimeRecoverySpecification, Projection,
-    ProjectionType, ProvisionedThroughput, ScalarAttributeType, StreamSpecification,
-    StreamViewType, TableClass, TimeToLiveSpecification,
+    ProjectionType, ProvisionedThroughput, ScalarAttributeType, SseSpecification, SseType,
+    StreamSpecification, StreamViewType, TableClass, TimeToLiveSpecification,
 };
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result};
+use tokio::sync::OnceCell;
 
-use crate::connect::Access;
+use crate::connect::{Access, Answer};
 use crate::describe::{
     Described, describe, {self},
 };
-use crate::fault::{Cause, cause};
+use crate::fault::{ApiError, Cause, cause};
 use crate::ledger::{
     PIPELINE, RECORD, {self},
 };
+use crate::protection::TableProtection;
 use crate::shape::{Index, MaxThroughput, Part, Shape};
 
 /// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
@@ -33,7 +35,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// create a table, and an emulator none.
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-fn checkpoint_shape() -> Shape {
+pub(crate) fn checkpoint_shape() -> Shape {
     let text = |name: &str| Part {
         name: name.to_owned(),
         kind: 'S',
@@ -101,6 +103,8 @@ pub(crate) async fn find_data_table(access: &Access, shape: &Shape) -> Result<Op
 /// [`checkpoint_table`].
 pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
     let name = access.table();
+    let protection = OnceCell::new();
+    let wanted = || protection.get_or_init(|| Box::pin(TableProtection::wanted(access)));
     let table = match find_data_table(access, shape).await? {
         Some(found) => {
             warn_if_expiry_differs(access, shape).await;
@@ -111,7 +115,9 @@ pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String>
             }
         }
         None => {
-            let paid = shape.clone().with_billing(&access.options().capacity);
+            let mut paid = shape.clone().with_billing(&access.options().capacity);
+            paid.protected |= wanted().await.against_deletion;
+            paid.kms |= wanted().await.kms;
             log_differences(access, shape, &paid);
             mark_unfinished(access).await?;
             make(access, name, &paid).await?
@@ -119,7 +125,9 @@ pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String>
     };
     if is_unfinished(access).await? {
         enable_expiry(access, shape).await?;
-        enable_backups(access).await?;
+        if wanted().await.recovery {
+            enable_backups(access).await?;
+        }
         mark_finished(access).await?;
     }
     Ok(table.id)
@@ -130,11 +138,10 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
     let (table, write) = (access.table(), |shape: &Shape| {
         shape.units.map(|(_, write)| write)
     });
-    if source.kms {
+    if made.kms && access.options().kms_key.is_none() {
         tracing::warn!(
             table,
-            "creating the table with DynamoDB's own encryption key, because other regions and accounts do not have the \
-             source's KMS key; to use a key of yours, run `aws dynamodb update-table --sse-specification`"
+            "creating the table with the KMS key aws/dynamodb; `sse_kms_key` names one of your own"
         );
     }
     if let (Some(source_units), Some(units), None) =
@@ -249,6 +256,13 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
             .build()
     });
     let stream = stream.transpose().map_err(|_| incomplete())?;
+    let encryption = shape.kms.then(|| {
+        SseSpecification::builder()
+            .enabled(true)
+            .sse_type(SseType::Kms)
+            .set_kms_master_key_id(access.options().kms_key.clone())
+            .build()
+    });
     let create = |client: Client| {
         client
             .create_table()
@@ -260,6 +274,7 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
             .billing_mode(billing.clone())
             .set_provisioned_throughput(units.clone())
             .set_stream_specification(stream.clone())
+            .set_sse_specification(encryption.clone())
             .set_on_demand_throughput(most(shape.most))
             .set_deletion_protection_enabled(shape.protected.then_some(true))
             .set_table_class(
@@ -314,7 +329,7 @@ async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
             .time_to_live_specification(ttl.clone())
             .send()
     };
-    match access.try_send(set).await? {
+    match change_new_table(access, set).await? {
         Ok(_) => Ok(()),
         // An earlier try succeeded, but its answer was lost.
         Err(_) if is_set().await? => Ok(()),
@@ -323,9 +338,6 @@ async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
 }
 
 async fn enable_backups(access: &Access) -> Result<()> {
-    if !access.options().recoverable {
-        return Ok(());
-    }
     let backups = PointInTimeRecoverySpecification::builder()
         .point_in_time_recovery_enabled(true)
         .build();
@@ -337,13 +349,29 @@ async fn enable_backups(access: &Access) -> Result<()> {
             .point_in_time_recovery_specification(backups.clone())
             .send()
     };
-    access
-        .send(
-            &format!("turn on the continuous backups of table {name}"),
-            set,
+    let attempt = format!("turn on the continuous backups of table {name}");
+    change_new_table(access, set)
+        .await?
+        .map(drop)
+        .map_err(|error| access.fault(&attempt, &error))
+}
+
+/// Sends a change of a table's settings. A table that has just become active refuses those for a while.
+async fn change_new_table<T, E: ApiError, F>(
+    access: &Access,
+    request: impl Fn(Client) -> F,
+) -> Result<Answer<T, E>>
+where
+    F: Future<Output = Answer<T, E>>,
+{
+    let is_early = |error| matches!(error, Cause::InUse | Cause::Missing | Cause::Limit);
+    Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1)
+        .within(READY_TIMEOUT)
+        .retry(
+            || access.try_send(&request),
+            |answer| matches!(answer, Ok(Err(error)) if is_early(cause(error))),
         )
         .await
-        .map(drop)
 }
 
 fn definitions(shape: &Shape) -> Result<Vec<AttributeDefinition>> {

@@ -1,10 +1,11 @@
 //! Opens a side of a pipeline that is a DynamoDB table.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::{
-    Capacity, Facts, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint,
+    Capacity, Facts, FreshLogin, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint,
+    settings_of,
 };
 use driftless_core::model::{Checkpoint, Finding, Layout, Table};
 use driftless_core::passes;
@@ -27,7 +28,7 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Sour
     let store = passes::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
         policy: Some(iam::policy(&options_in_region(&access))),
-        inspector: Arc::new(TableInspector { access }),
+        inspector: Arc::new(TableInspector::new(access)),
         ..SourceEndpoint::new(settings.place(), source, store)
     }
 }
@@ -54,7 +55,7 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
         policy: Some(iam::policy(&options)),
         server_policy: Some(iam::server_policy(&options)),
         capacity: Some(capacity),
-        inspector: Arc::new(TableInspector { access }),
+        inspector: Arc::new(TableInspector::new(access)),
         ..SinkEndpoint::new(settings.place(), sink, store)
     }
 }
@@ -62,6 +63,10 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
 fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
     let heartbeat_prefix =
         (settings.layout == Layout::Cluster).then_some(pipeline.heartbeat_prefix);
+    let source = settings_of::<Options>(pipeline.source)
+        .filter(|_| role == Role::Sink)
+        .cloned()
+        .map(Box::new);
     let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
     Access::new(&Options {
         pipeline,
@@ -69,6 +74,7 @@ fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, reader
         readers,
         manage_stream,
         heartbeat_prefix,
+        source,
         ..settings.clone()
     })
 }
@@ -87,9 +93,38 @@ fn options_in_region(access: &Access) -> Options {
 /// Implements [`Inspect`] for one table.
 struct TableInspector {
     access: Access,
+    /// The id of the table that the first fresh login has found.
+    first_id: OnceLock<String>,
+}
+
+impl TableInspector {
+    fn new(access: Access) -> Self {
+        Self {
+            access,
+            first_id: OnceLock::new(),
+        }
+    }
 }
 
 impl Inspect for TableInspector {
+    fn log_in(&self) -> Fut<'_, FreshLogin> {
+        Box::pin(async {
+            let found = describe::by_role(&self.access.reconnected().await?).await?;
+            let has_moved = match found {
+                Some(table) => *self.first_id.get_or_init(|| table.id.clone()) != table.id,
+                // If the open connections lack it too, it was deleted. That is for the pipeline to report.
+                None => {
+                    self.first_id.get().is_some()
+                        && describe::by_role(&self.access).await?.is_some()
+                }
+            };
+            Ok(FreshLogin {
+                has_moved,
+                problem: None,
+            })
+        })
+    }
+
     /// Returns the unique id that DynamoDB gave the table.
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {

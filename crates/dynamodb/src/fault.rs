@@ -100,7 +100,9 @@ pub(crate) fn of_reason(reason: &CancellationReason) -> Option<Cause> {
 fn of_code(code: &str, message: &str) -> Cause {
     match code {
         "ResourceNotFoundException" | "TableNotFoundException" => Cause::Missing,
-        "ResourceInUseException" | "TableInUseException" => Cause::InUse,
+        "ResourceInUseException"
+        | "TableInUseException"
+        | "ContinuousBackupsUnavailableException" => Cause::InUse,
         "ProvisionedThroughputExceededException"
         | "ProvisionedThroughputExceeded"
         | "ThrottlingException"
@@ -466,10 +468,10 @@ mod tests {
         // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
         let told = |error| of_credentials("find credentials", "there are none", &error);
         assert_eq!(told(missing()).fault(), Fault::Refused);
-        let people = "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: sso. ";
+        let people = "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: credentials-login.  ";
         let people = told(CredentialsError::invalid_configuration(people));
         assert!(
-            people.fault() == Fault::Config && people.to_string().contains("IAM Identity Center"),
+            people.fault() == Fault::Config && people.to_string().contains("`aws login`"),
             "{people}"
         );
         assert!(!told(missing()).to_string().contains("planted"));

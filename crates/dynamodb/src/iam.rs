@@ -1,6 +1,6 @@
 //! Writes the AWS policies for a table: one for driftless, and one for auth servers. Pure.
 
-use driftless_aws::partition;
+use driftless_aws::{allow_key, partition};
 use driftless_core::model::Layout;
 use serde_json::{Value, json};
 
@@ -38,6 +38,12 @@ pub(crate) fn server_policy(options: &Options) -> Value {
         // `driftless gate` reads from the checkpoint table whether the table was promoted.
         allow(options, &options.checkpoints, &["GetItem", "Query"]),
     ];
+    allowed.extend(
+        options
+            .kms_key
+            .iter()
+            .map(|key| allow_key(key, &["kms:Decrypt"])),
+    );
     if options.is_auto_scaled {
         let actions = [
             "application-autoscaling:PutScalingPolicy",
@@ -67,59 +73,92 @@ fn allow(options: &Options, table: &str, actions: &[&str]) -> Value {
     json!({"Effect": "Allow", "Action": actions, "Resource": resource})
 }
 
+/// What an action is allowed on.
+#[derive(Clone, Copy)]
+pub(crate) enum Resource {
+    Table,
+    Stream,
+    Checkpoints,
+}
+
+/// Returns the actions that a side needs. The policy and `check` both come from this.
+pub(crate) fn grants(options: &Options) -> Vec<(Resource, Vec<&'static str>)> {
+    let mut table = vec![
+        "DescribeTable",
+        "DescribeTimeToLive",
+        "DescribeContinuousBackups",
+        "BatchGetItem",
+    ];
+    if options.role == Role::Source {
+        table.push(if options.layout == Layout::Raw {
+            "Scan"
+        } else {
+            "Query"
+        });
+        table.extend(options.manage_stream.then_some("UpdateTable"));
+        return vec![
+            (Resource::Table, table),
+            (
+                Resource::Stream,
+                vec!["DescribeStream", "GetShardIterator", "GetRecords"],
+            ),
+            // If this table is a copy that was promoted, its checkpoint table holds the mark of the promotion.
+            (Resource::Checkpoints, vec!["Query", "GetItem"]),
+        ];
+    }
+
+    // If the source's table is emptied (TRUNCATE), the destination is scanned for the items to delete.
+    table.extend([
+        "Query",
+        "Scan",
+        "PutItem",
+        "DeleteItem",
+        "CreateTable",
+        "UpdateTimeToLive",
+    ]);
+    if options.recoverable || options.source.is_some() {
+        table.push("UpdateContinuousBackups");
+    }
+    let checkpoints = vec![
+        "DescribeTable",
+        "CreateTable",
+        "Query",
+        "Scan",
+        "GetItem",
+        "PutItem",
+        "UpdateItem",
+        "DeleteItem",
+        "ConditionCheckItem",
+    ];
+    vec![
+        (Resource::Table, table),
+        (Resource::Checkpoints, checkpoints),
+    ]
+}
+
+/// Returns the actions that a side needs on its `sse_kms_key`.
+pub(crate) fn key_actions(options: &Options) -> &'static [&'static str] {
+    match (&options.kms_key, options.role) {
+        (None, _) => &[],
+        (Some(_), Role::Source) => &["kms:Decrypt"],
+        (Some(_), Role::Sink) => &["kms:Decrypt", "kms:DescribeKey", "kms:CreateGrant"],
+    }
+}
+
 /// Returns the policy for the side with these `options`.
 pub(crate) fn policy(options: &Options) -> Value {
-    let allow = |table: &str, actions: &[&str]| allow(options, table, actions);
-    let walk = if options.layout == Layout::Raw {
-        "Scan"
-    } else {
-        "Query"
+    let statement = |(resource, actions): (Resource, Vec<_>)| match resource {
+        Resource::Table => allow(options, &options.table, &actions),
+        Resource::Stream => allow(options, &format!("{}/stream/*", options.table), &actions),
+        Resource::Checkpoints => allow(options, &options.checkpoints, &actions),
     };
-    let read = ["DescribeTable", "DescribeTimeToLive", "BatchGetItem", walk];
-    let mut statements = match options.role {
-        Role::Source => {
-            let stream = ["DescribeStream", "GetShardIterator", "GetRecords"];
-            let manage = options
-                .manage_stream
-                .then(|| allow(&options.table, &["UpdateTable"]));
-            let all = [
-                allow(&options.table, &read),
-                allow(&format!("{}/stream/*", options.table), &stream),
-                // If this table is a copy that was promoted, its checkpoint table holds the mark of the promotion.
-                allow(&options.checkpoints, &["Query", "GetItem"]),
-            ];
-            all.into_iter().chain(manage).collect()
-        }
-        Role::Sink => {
-            // If the source's table is emptied (TRUNCATE), the destination is scanned for the items to delete.
-            let mut data = vec![
-                "DescribeTable",
-                "DescribeTimeToLive",
-                "BatchGetItem",
-                "Query",
-                "Scan",
-            ];
-            data.extend(["PutItem", "DeleteItem", "CreateTable", "UpdateTimeToLive"]);
-            if options.recoverable {
-                data.push("UpdateContinuousBackups");
-            }
-            let ours = [
-                "DescribeTable",
-                "CreateTable",
-                "Query",
-                "Scan",
-                "GetItem",
-                "PutItem",
-                "UpdateItem",
-                "DeleteItem",
-                "ConditionCheckItem",
-            ];
-            vec![
-                allow(&options.table, &data),
-                allow(&options.checkpoints, &ours),
-            ]
-        }
-    };
+    let mut statements: Vec<_> = grants(options).into_iter().map(statement).collect();
+    statements.extend(
+        options
+            .kms_key
+            .iter()
+            .map(|key| allow_key(key, key_actions(options))),
+    );
     if let Some(role) = &options.role_arn {
         // This statement is for the identity that assumes the role. All others are for the role itself.
         let assume = json!({"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role});

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use driftless_aws::AccessKey;
 use driftless_core::model::{Layout, Retention};
 use driftless_core::timing::Timing;
 
@@ -95,7 +96,7 @@ pub struct Options {
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
     /// An access key and its secret. If `None`, the AWS library looks for credentials in its usual places.
-    pub keys: Option<(String, String)>,
+    pub keys: Option<AccessKey>,
     /// The configured limit on read units a second; see [`Options::max_read_units`].
     pub read_limit: Option<u32>,
     /// How many pipelines read the table at the same time, each with its own rate limit.
@@ -114,6 +115,10 @@ pub struct Options {
     pub capacity: Capacity,
     /// Whether a new table gets continuous backups, with which it can be restored to any moment.
     pub recoverable: bool,
+    /// The KMS key of a new table.
+    pub kms_key: Option<String>,
+    /// At a destination whose source is a table too: that table, whose protections a new one gets.
+    pub source: Option<Box<Options>>,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
 }
@@ -146,6 +151,8 @@ impl Options {
             manage_stream: false,
             capacity: Capacity::default(),
             recoverable: false,
+            kms_key: None,
+            source: None,
             timing: Timing::default(),
         }
     }
@@ -173,6 +180,19 @@ impl Options {
             place += &format!(" at {host}");
         }
         place
+    }
+
+    /// Returns a command of AWS's own program for this table.
+    pub(crate) fn command(&self, verb: &str, options: &str) -> String {
+        let region = self
+            .region
+            .as_ref()
+            .map(|region| format!(" --region {region}"));
+        format!(
+            "aws dynamodb {verb}{} --table-name {} {options}",
+            region.unwrap_or_default(),
+            self.table
+        )
     }
 
     /// Returns the shortest pause between two pages of a shard. If that `is_crowded`, driftless reads no more often than

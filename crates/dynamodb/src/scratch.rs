@@ -34,6 +34,7 @@ impl ScratchSpace for Access {
                 capacity: Capacity::default(),
                 is_auto_scaled: false,
                 recoverable: false,
+                source: None,
                 ..self.options().clone()
             };
             let scratch = Access::new(&options);

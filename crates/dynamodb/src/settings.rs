@@ -31,7 +31,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     let some = |key| Ok(keys.text(key)?.filter(|text| !text.is_empty()));
 
     options.is_auto_scaled = keys.boolean("auto_scaling")? == Some(true);
-    let (least_read, least_write) = auto_scaling(&keys, &options)?;
+    accept_auto_scaling(&keys, &options)?;
     options.region = some("region")?;
     options.endpoint = address(&keys, "endpoint", options.insecure)?;
     options.streams_endpoint = address(&keys, "streams_endpoint", options.insecure)?;
@@ -43,7 +43,11 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     }
     options.profile = some("profile")?;
     options.role_arn = some("role_arn")?;
-    let (access, secret) = (some("access_key")?, some("secret_key")?);
+    let credential =
+        |key| Ok::<_, Error>(keys.secret(key)?.filter(|text| !text.reveal().is_empty()));
+    let access = credential("access_key")?;
+    let secret = credential("secret_key")?;
+    options.kms_key = some("sse_kms_key")?;
     options.checkpoints = some("checkpoint_table")?.unwrap_or(options.checkpoints);
     options.read_limit = keys
         .number("read_limit", 1, 1_000_000)?
@@ -75,13 +79,15 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         provisioned: keys.choice("billing_mode", &modes)?.flatten(),
         read: keys
             .number("read_capacity_units", 0, 1_000_000)?
-            .filter(|units| *units > 0)
-            .max(least_read),
+            .filter(|units| *units > 0),
         write: keys
             .number("write_capacity_units", 0, 1_000_000)?
-            .filter(|units| *units > 0)
-            .max(least_write),
+            .filter(|units| *units > 0),
     };
+    if options.is_auto_scaled {
+        // Nobody scales a table before Teleport has opened it.
+        options.capacity.provisioned = Some(false);
+    }
     options.recoverable = keys.boolean("continuous_backups")?.unwrap_or(false);
     match (&access, &secret) {
         (Some(_), None) => return Err(keys.wrong("access_key", "needs `secret_key` beside it")),
@@ -112,7 +118,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
 
 /// LIMIT: the default number of lanes for a copy between two tables. Each lane has one transaction in flight,
 /// with about a hundred changes. With 80 ms between the regions, a first copy took a third less time with four lanes
-/// than with one; eight were no faster. Each lane writes its record every two seconds, which costs money.
+/// than with one; eight were no faster. Each lane writes every new position, which costs money.
 const BETWEEN_TABLES: u16 = 4;
 
 impl Settings for Options {
@@ -260,9 +266,7 @@ fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Opti
     Ok(Some(format!("{scheme}://{address}")))
 }
 
-/// Returns the minimum read and write units from the auto scaling settings. If driftless creates the table, the table
-/// starts with these units.
-fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, Option<i64>)> {
+fn accept_auto_scaling(keys: &Section<'_>, options: &Options) -> Result<()> {
     keys.accept(&[
         "read_min_capacity",
         "read_max_capacity",
@@ -271,18 +275,13 @@ fn auto_scaling(keys: &Section<'_>, options: &Options) -> Result<(Option<i64>, O
         "write_max_capacity",
         "write_target_value",
     ]);
-    if !options.is_auto_scaled {
-        return Ok((None, None));
-    }
-    if options.layout == Layout::Raw && !options.is_audit {
+    if options.is_auto_scaled && options.layout == Layout::Raw && !options.is_audit {
         let what = "works only for Teleport's tables, where Teleport sets it; for a raw table, use \
                     `aws application-autoscaling`";
         return Err(keys.wrong("auto_scaling", what));
     }
 
-    // Teleport treats 0 as not set.
-    let least = |key| Ok::<_, Error>(keys.number(key, 0, 1_000_000)?.filter(|units| *units > 0));
-    Ok((least("read_min_capacity")?, least("write_min_capacity")?))
+    Ok(())
 }
 
 #[cfg(test)]

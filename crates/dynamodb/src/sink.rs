@@ -140,6 +140,30 @@ impl Records for Tables {
         }
     }
 
+    fn throttling(&self) -> Option<String> {
+        if !self
+            .access
+            .writes()
+            .lock()
+            .is_throttled(tokio::time::Instant::now())
+        {
+            return None;
+        }
+
+        let table = self.access.table();
+        Some(match self.access.write_units() {
+            Some(units) => format!(
+                "DynamoDB throttles table {table}, which has {units} write units a second; run `{}`",
+                self.access
+                    .options()
+                    .command("update-table", "--billing-mode PAY_PER_REQUEST")
+            ),
+            None => format!(
+                "DynamoDB throttles table {table}; if that lasts, write less, as with `drop: [presence]`"
+            ),
+        })
+    }
+
     /// A missing table in Teleport's layout is created here. A missing raw table is created later, once the source has
     /// described it.
     async fn open(&self, create: bool) -> Result<()> {

@@ -220,6 +220,8 @@ impl<'a> ClaimedLanes<'a> {
     ) -> Runner {
         let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
         let id = &pipeline.settings.id;
+        // Another process must claim this one first.
+        lane.shows_life = number == 0;
         lane.coalescer.append_only.clone_from(&pipeline.append_only);
         Runner {
             report: report::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
@@ -391,13 +393,18 @@ impl<'a> ClaimedLanes<'a> {
         let may_arrive =
             self.is_open && (silence.is_zero() || open > 0 || changes > self.changes_before);
         let drained = if may_arrive { !self.is_busy() } else { passed };
+        let throttling = pipeline
+            .sink
+            .throttling()
+            .filter(|_| lag > pipeline.settings.timing.periods.linger);
         let status = pipeline.status.update(|status| {
             (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
             status.set_silence(silence, feed);
             status.changes = changes;
             status.complete =
                 complete.map(|complete| complete - status.delay.as_micros() as Micros);
-            (status.problem, status.feed) = (pipeline.source.problem(), feed);
+            status.problem = pipeline.source.problem().or(throttling);
+            status.feed = feed;
             status.lag_changes = routed.covers(&status.head).then_some(open);
             status.frontier = checkpoint;
             let lag = status

@@ -30,6 +30,9 @@ use crate::status::StatusHandle;
 /// this channel.
 pub type RepairRequest = oneshot::Sender<Result<Tally>>;
 
+/// Picks keys.
+pub type KeyPredicate = fn(&[u8]) -> bool;
+
 /// Settings of a pipeline.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -51,6 +54,9 @@ pub struct Settings {
     pub complete: Option<Micros>,
     /// Whether a table in trouble is resynced or stopped alone. That resync passes no journal and no brake.
     pub isolates_tables: bool,
+    /// Picks the keys that the stream deletes all the time, and that the sink seldom has. Needless deletes of them are not
+    /// sent, at the price of a scan of the sink for each session.
+    pub seldom_stored: Option<KeyPredicate>,
     /// What the operator allows.
     pub permissions: Permissions,
     /// The periods, and the limits for an answer.

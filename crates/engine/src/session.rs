@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Damage, Hold, PipelineRecord, Position, Table, WalkId};
+use driftless_core::pages::each_row;
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::transform::{Transform, Transformed};
@@ -20,6 +21,7 @@ use tokio::sync::mpsc;
 use crate::admit::Fact;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::diff::rollback_loss::RollbackLoss;
+use crate::flow::needless_deletes::NeedlessDeletes;
 use crate::phase::copy_once::{self, Copied};
 use crate::phase::follow::Ended;
 use crate::phase::gap::Gap;
@@ -210,6 +212,7 @@ async fn run_phases(
         pipeline.source_store.begin().await?;
     }
     hold::take_census(claimed, lanes).await?;
+    note_stored_keys(claimed).await?;
     if preflight::needs_source_check(&plan, claimed.foreign)
         && let Some(hold) = Box::pin(check_resync(claimed, lanes, !repairs.is_empty())).await?
     {
@@ -288,6 +291,20 @@ async fn run_phases(
     )
     .await?;
     follow_rounds(claimed, plan, &tables, tail, repairs, made_progress).await
+}
+
+/// Reads which of the seldom stored keys the sink has. Call it before the first change.
+async fn note_stored_keys(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
+    let pipeline = claimed.pipeline;
+    if let Some(picks) = pipeline.settings.seldom_stored
+        && claimed.dispatcher.needless_deletes.is_none()
+    {
+        let mut needless = NeedlessDeletes::new(picks);
+        let listed = each_row(&*pipeline.sink_store, |row| needless.note(row));
+        waiting("the destination to list its items", listed).await?;
+        claimed.dispatcher.needless_deletes = Some(needless);
+    }
+    Ok(())
 }
 
 /// Follows the source until the brake trips. Opens its stream again whenever stale tables come back.

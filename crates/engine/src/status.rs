@@ -126,6 +126,10 @@ pub struct Status {
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
     pub problem: Option<String>,
+    /// What the last new connection to the source has shown.
+    pub source_login: LoginStatus,
+    /// The same for the destination.
+    pub sink_login: LoginStatus,
     /// Set by whoever has found that the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
@@ -137,6 +141,38 @@ pub struct Status {
     pub tamper_alarm: Option<TamperAlarm>,
     /// Set by whoever backs up the pipeline's source.
     pub backup: Option<BackupStatus>,
+}
+
+/// The result of a fresh login. Open connections outlive a moved name and a changed password.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum LoginStatus {
+    /// Nothing is known to be wrong.
+    #[default]
+    Sound,
+    /// It has succeeded, and found this problem.
+    Troubled(String),
+    /// It has failed for this reason, so the open connections may lead to a server that nobody else uses.
+    Failed(String),
+    /// They do lead there, and the pipeline must be opened anew.
+    Moved,
+}
+
+impl LoginStatus {
+    /// Whether the open connections may have another server than the one that is configured.
+    pub fn is_doubtful(&self) -> bool {
+        matches!(self, Self::Failed(_) | Self::Moved)
+    }
+
+    /// Returns what an operator must know.
+    pub fn problem(&self) -> Option<String> {
+        match self {
+            Self::Sound => None,
+            Self::Troubled(what) | Self::Failed(what) => Some(what.clone()),
+            Self::Moved => {
+                Some("the server has restarted, or its name has moved; reconnecting".to_owned())
+            }
+        }
+    }
 }
 
 /// A table that is resynced or stopped alone.
@@ -182,7 +218,15 @@ impl Status {
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {
-        self.is_consistent_as_last_seen() && self.silence.is_zero() && self.stale_tables.is_empty()
+        self.is_consistent_as_last_seen()
+            && self.silence.is_zero()
+            && self.stale_tables.is_empty()
+            && !self.has_doubtful_login()
+    }
+
+    /// See [`LoginStatus::is_doubtful`].
+    pub fn has_doubtful_login(&self) -> bool {
+        self.source_login.is_doubtful() || self.sink_login.is_doubtful()
     }
 
     /// Returns whether a table is being resynced alone, or is about to be.

@@ -81,5 +81,5 @@ impl Options {
 pub fn generate_key() -> Result<Secret> {
     let mut bytes = [0; KEY];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Error::transient("cannot get random bytes"))?;
-    Ok(Secret::new(hex::encode(bytes), None))
+    Ok(Secret::new(hex::encode(bytes)))
 }

@@ -51,10 +51,7 @@ impl Connection {
             .set_log_level(RDKafkaLogLevel::Warning);
         for (name, value) in &self.properties {
             // Read a password again for each new client, because it may have been rotated.
-            config.set(
-                *name,
-                value.read_again().as_deref().unwrap_or(value.reveal()),
-            );
+            config.set(*name, value.current().text);
         }
         properties
             .iter()

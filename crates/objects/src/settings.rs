@@ -18,12 +18,13 @@ const EXPECTED: &str = "an address that begins with s3://, gs://, azblob:// or f
 
 /// The URI options that driftless either uses or can safely ignore. For any other option, driftless tells the user that
 /// the option is ignored.
-const OPTIONS: [&str; 14] = [
+const OPTIONS: [&str; 15] = [
     "complete_initiators",
     "container",
     "credentialsPath",
     "disablesse",
     "endpoint",
+    "expected_bucket_owner",
     "inprogress_container",
     "insecure",
     "path",
@@ -99,7 +100,11 @@ pub struct S3 {
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
     /// An access key and its secret, for example of a store outside AWS.
-    pub keys: Option<(String, Secret)>,
+    pub keys: Option<(Secret, Secret)>,
+    /// The id of the account that must own the bucket. `None`: at AWS, that of the credentials.
+    pub owner: Option<String>,
+    /// Whether it holds a backup, which proves its own origin, and so may be read in any account.
+    pub is_backup: bool,
 }
 
 impl fmt::Display for Settings {
@@ -154,7 +159,7 @@ impl Settings {
         }
         if let Location::S3(s3) = &mut settings.location {
             (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
-            s3.keys = match keys.text("access_key")? {
+            s3.keys = match keys.secret("access_key")? {
                 Some(id) => Some((
                     id,
                     keys.required_secret("secret_key", "the secret of `access_key`")?,
@@ -189,7 +194,7 @@ impl Settings {
                     "must have an absolute path, such as file:///var/lib/teleport/log".to_owned(),
                 );
             }
-            "s3" => (parts.s3()?, parts.path),
+            "s3" => (parts.s3(layout)?, parts.path),
             // Teleport has no URI for a backup, so these take the usual forms.
             "gs" if layout == Layout::Backup && parts.path.len() > 1 => {
                 let prefix = std::mem::take(&mut parts.path);
@@ -356,7 +361,7 @@ impl<'a> Uri<'a> {
         }
     }
 
-    fn s3(&self) -> Result<Location, String> {
+    fn s3(&self, layout: Layout) -> Result<Location, String> {
         let region = self.option("region");
         if !region
             .iter()
@@ -369,7 +374,16 @@ impl<'a> Uri<'a> {
                     .to_owned(),
             );
         }
+        let owner = self.option("expected_bucket_owner");
+        if owner
+            .as_ref()
+            .is_some_and(|id| id.len() != 12 || id.parse::<u64>().is_err())
+        {
+            return Err("must have 12 digits in `expected_bucket_owner`".to_owned());
+        }
         Ok(Location::S3(S3 {
+            owner,
+            is_backup: layout == Layout::Backup,
             bucket: self.host.to_owned(),
             region,
             endpoint: self.endpoint()?,

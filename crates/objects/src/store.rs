@@ -1,6 +1,6 @@
 //! The contract of a bucket or a folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -108,6 +108,24 @@ pub struct Upload {
     pub attributes: Attributes,
 }
 
+/// A setting of a bucket that guards its objects. Each one can be set after those before it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// Earlier versions are kept.
+    Versioning,
+    /// No policy or ACL can make an object public.
+    PublicAccessBlock,
+    /// New objects are encrypted with a KMS key.
+    Kms,
+    /// New objects cannot be deleted for some time.
+    Retention {
+        /// `GOVERNANCE` or `COMPLIANCE`.
+        mode: String,
+        /// For how long.
+        days: u32,
+    },
+}
+
 /// The objects of one side.
 pub trait Objects: Send + Sync {
     /// Lists the objects whose names fit the layout, begin with `prefix` and come after `after`. The listing is sorted
@@ -173,6 +191,26 @@ pub trait Objects: Send + Sync {
 
     /// Checks whether this side can be a destination. Changes nothing.
     fn findings(&self) -> Fut<'_, Vec<Finding>>;
+
+    /// The same for a source.
+    fn source_findings(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Returns what guards the objects, as far as driftless may read that.
+    fn protections(&self) -> Fut<'_, BTreeSet<Protection>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
+
+    /// Returns a warning for each protection of `source` that this side lacks, and could have.
+    fn lacking<'a>(&'a self, _source: &'a dyn Objects) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Gives a bucket versioning and the protections of `source`, as long as it is empty. Call it before the first write.
+    fn protect_like<'a>(&'a self, _source: &'a dyn Objects) -> Fut<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// Returns the object of this name, if `store` has one.

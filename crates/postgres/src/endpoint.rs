@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    Alignment, Database, Facts, Inspect, PipelineOptions, Side, SinkEndpoint, Slot, SourceEndpoint,
-    settings_of,
+    Alignment, Database, Facts, FreshLogin, Inspect, PipelineOptions, Side, SinkEndpoint, Slot,
+    SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Finding, Layout, Level, Table, Unseen};
 use driftless_core::source::Fut;
 use driftless_core::store::Store;
 
+use crate::admin::switchover::ServerWatch;
 use crate::admin::{check, unseen};
 use crate::catalog::{Need, Scope};
 use crate::conn::conninfo::{ConnInfo, Host};
@@ -125,6 +126,7 @@ fn open(
             options,
             side,
             raw_source,
+            watch: ServerWatch::default(),
         }),
     ))
 }
@@ -155,9 +157,15 @@ struct Server {
     side: Side,
     /// The source database, if this side is a destination in the raw layout. Otherwise `None`.
     raw_source: Option<postgres::Endpoint>,
+    watch: ServerWatch,
 }
 
 impl Inspect for Server {
+    fn log_in(&self) -> Fut<'_, FreshLogin> {
+        let source = (self.side == Side::Source).then_some(&self.options);
+        Box::pin(self.watch.log_in(&self.endpoint, source))
+    }
+
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(self.read_identity())
     }

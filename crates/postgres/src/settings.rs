@@ -17,8 +17,9 @@ use crate::conn::text;
 use crate::{AuthMode, Options, audit, endpoint};
 
 /// The values of `auth_mode`.
-const AUTH_MODES: [(&str, AuthMode); 3] = [
+const AUTH_MODES: [(&str, AuthMode); 4] = [
     ("", AuthMode::Password),
+    ("aws-rds", AuthMode::AwsRds),
     ("azure", AuthMode::Azure),
     ("gcp-cloudsql", AuthMode::GcpCloudSql),
 ];
@@ -43,9 +44,9 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     let feed = keys
         .secret("change_feed_conn_string")?
         .filter(|feed| !feed.reveal().is_empty());
-    let mut options = Options::new("", own.reveal());
+    let mut options = Options::new("", text::escaped(own.first()));
     options.timing = keys.context.timing;
-    options.change_feed_conn_string = feed.as_ref().map(|feed| feed.reveal().to_owned());
+    options.change_feed_conn_string = feed.as_ref().map(|feed| text::escaped(feed.first()));
     options.secrets = [own].into_iter().chain(feed).collect();
     options.tables = if is_audit {
         audit_tables(&keys)?
@@ -153,6 +154,10 @@ impl Settings for Options {
             .collect()
     }
 
+    fn close_idle(&self) {
+        self.pool.clear();
+    }
+
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         endpoint::source(self, pipeline)
     }
@@ -162,11 +167,11 @@ impl Settings for Options {
     }
 }
 
-/// Returns the name of a mode as written in `auth_mode`; `None` for the default.
+/// Returns the name of a mode as Teleport's `auth_mode` has it; `None` for a password.
 fn mode_name(auth_mode: AuthMode) -> Option<&'static str> {
     AUTH_MODES
         .iter()
-        .find(|(name, mode)| *mode == auth_mode && !name.is_empty())
+        .find(|(name, mode)| *mode == auth_mode && !name.is_empty() && *mode != AuthMode::AwsRds)
         .map(|(name, _)| *name)
 }
 

@@ -960,9 +960,14 @@ impl Proxy {
         }
     }
 
+    /// Sends new connections to another port, as a changed DNS record does.
+    pub fn redirect(&self, target: u16) {
+        *self.target.lock().unwrap() = target;
+    }
+
     /// Redirects the proxy to another port and closes open connections.
     pub fn lead_to(&self, target: u16) {
-        *self.target.lock().unwrap() = target;
+        self.redirect(target);
         self.set(Weather::Cut);
         self.set(Weather::Fair);
     }

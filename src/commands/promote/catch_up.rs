@@ -116,11 +116,15 @@ pub(super) async fn catch_up(
         running.timing.periods.idle_commit /= 2;
     }
     let has_run = !running.pipelines.is_empty();
-    let work = Pipelines::open(
+    let mut work = Pipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
         &mut StatusHandle::new,
     )?;
+    let truncates = Arc::new(planned::TruncateGuard::default());
+    if is_planned {
+        work.transform(&(Arc::clone(&truncates) as _));
+    }
     let statuses: HashMap<_, _> = work
         .statuses()
         .into_iter()
@@ -168,6 +172,7 @@ pub(super) async fn catch_up(
                 .filter(|(index, ..)| !left_behind.contains(&Some(*index)))
                 .filter_map(|(_, route, _)| Some((route, statuses.get(&route.pipeline.name)?)))
                 .collect();
+            truncates.arm();
             stopped = Some(planned::last_changes(config, &all, stop_servers).await?);
         }
         Ok(())
@@ -383,7 +388,7 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
              --repair`"
         )));
     }
-    let advice = "`driftless check` names them; save them before `failback`, which removes them from the source";
+    let advice = "`driftless check` names them; they stay at the source";
     Ok((verified.left_out > 0).then(|| {
         format!(
             "the replica lacks {} items that its backend cannot hold; {advice}",

@@ -16,8 +16,8 @@ use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Census, Claim, Damage, Finding, Hold, Item, Layout, Level, Micros, Owner, PipelineRecord,
-    Slice, commit_time,
+    Census, Claim, Damage, Dataset, Finding, Hold, Item, Layout, Level, Micros, Owner,
+    PipelineRecord, Slice, commit_time,
 };
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -685,6 +685,15 @@ impl Observed {
             None if route.pipeline.is_reversed() => refusals
                 .push("nothing was copied back yet; run `driftless failback` first".to_owned()),
             _ => refusals.push(self.why_incomplete()),
+        }
+        if route.pipeline.src.dataset() == Dataset::Raw {
+            let mut unseen = route.local.state().unseen;
+            if !is_lost
+                && let Ok(now) = probe::in_time(route, route.source.inspector.unseen(false)).await
+            {
+                unseen = now.into_iter().map(|one| one.what).collect();
+            }
+            unseen.into_iter().for_each(|what| receipt.warn(what));
         }
         let found = route.local.state().found;
         if is_lost {

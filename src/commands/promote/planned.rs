@@ -1,12 +1,15 @@
 //! A planned failover: the cluster runs until both sides are compared, and is down only for its last changes.
 
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::{Batch, Dataset, Micros, Op};
 use driftless_core::source::Fut;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
+use driftless_core::transform::Transform;
+use driftless_engine::preflight::holds_records;
 use driftless_engine::status::StatusHandle;
 use futures_util::future::try_join_all;
 
@@ -20,6 +23,34 @@ use crate::pipeline::route::Route;
 /// is written after that. An error ends the promotion, and the destination stays a replica.
 pub type StopServers<'a> = &'a (dyn Fn(bool) -> Fut<'a, ()> + Sync);
 
+/// Refuses a `TRUNCATE` after the comparison. The operator has not seen it, and a raw pipeline may have no brake.
+#[derive(Default)]
+pub(super) struct TruncateGuard(OnceLock<()>);
+
+impl TruncateGuard {
+    pub(super) fn arm(&self) {
+        self.0.get_or_init(|| ());
+    }
+}
+
+impl Transform for TruncateGuard {
+    fn rows(&self, batch: &mut Batch) -> Result<()> {
+        match batch
+            .rows()
+            .find(|row| row.op == Op::Clear && self.0.get().is_some())
+        {
+            Some(row) => Err(emptied(&row.table.name)),
+            None => Ok(()),
+        }
+    }
+}
+
+fn emptied(what: &str) -> Error {
+    Error::config(format!(
+        "{what} was emptied after both sides were compared; nothing was promoted"
+    ))
+}
+
 /// Has the servers stopped, and waits until the `running` pipelines have brought their last changes. Returns when the
 /// servers were said to be stopped.
 pub(super) async fn last_changes(
@@ -27,6 +58,16 @@ pub(super) async fn last_changes(
     running: &[(&Route, &StatusHandle)],
     stop_servers: StopServers<'_>,
 ) -> Result<Micros> {
+    let mut filled = Vec::new();
+    for (route, _) in running
+        .iter()
+        .filter(|(route, _)| route.pipeline.src.dataset() == Dataset::Raw)
+    {
+        if holds_records(&*route.sink.followed).await? {
+            filled.push(route);
+        }
+    }
+
     let mut is_written = false;
     loop {
         tokio::select! {
@@ -44,6 +85,11 @@ pub(super) async fn last_changes(
             .await?
             .contains(&false);
         if !is_written {
+            for route in &filled {
+                if !holds_records(&*route.sink.followed).await? {
+                    return Err(emptied(&route.source.place));
+                }
+            }
             return Ok(stopped);
         }
     }

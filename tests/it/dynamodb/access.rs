@@ -154,8 +154,7 @@ fn a_profile_that_needs_an_interactive_sign_in_is_refused() {
     let status = site.start("run", &[]).ended(PATIENCE);
     assert_eq!(status.code(), Some(2), "{}", site.log());
     assert!(
-        site.log()
-            .contains("the profile signs in by IAM Identity Center"),
+        site.log().contains("aws sso login --profile people"),
         "{}",
         site.log()
     );

@@ -110,7 +110,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
             PATIENCE,
             |status| {
                 status["reason"].as_str().is_some_and(|reason| {
-                    ["promote it", "127.0.0.1"]
+                    ["promote it", "promote this server", "127.0.0.1"]
                         .iter()
                         .any(|said| reason.contains(said))
                 })

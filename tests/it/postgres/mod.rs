@@ -9,6 +9,7 @@ mod connecting;
 mod failover;
 mod poolers;
 mod retained;
+mod routine;
 mod schema;
 mod tables;
 mod unique;

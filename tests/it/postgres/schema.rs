@@ -1,7 +1,9 @@
 //! A whole database is moved: its schema, later migrations, and the cutover.
 
 use std::process::Command;
+use std::time::Duration;
 
+use driftless_testkit::etcd::{Proxy, Weather};
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::PgDb;
@@ -9,6 +11,8 @@ use driftless_testkit::until::PATIENCE;
 
 use super::alone::paste;
 use super::tables::{route, until_alike};
+use crate::planned::Planned;
+use crate::promote::assert_says;
 
 /// Returns a route whose source has `shop.sql`, with the roles `<name>_owner` and `<name>_app`.
 fn shop(name: &str) -> (PgDb, PgDb, Site) {
@@ -300,5 +304,86 @@ fn an_index_on_a_function_in_the_search_path_is_not_missed() {
         found.code == Some(0) && !found.stdout.contains("t_f_idx"),
         "{}",
         found.stdout
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn check_finds_an_extension_in_another_schema() {
+    for (extension, value) in [("citext", "A"), ("hstore", "a=>b"), ("ltree", "a.b")] {
+        let (source, sink, site) = route(extension);
+        source.run(&format!(
+            "create schema ext; create extension {extension} schema ext;
+             create table t (id int primary key, v ext.{extension}); insert into t values (1, '{value}')"
+        ));
+        sink.run(&format!("create extension {extension}"));
+
+        sink.run(&crate::standby::remedy(&site, "is in schema public"));
+        site.done("clone", &[]);
+        assert_eq!(sink.run("table t"), source.run("table t"));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn promote_names_an_unlogged_table() {
+    let (source, _sink, site) = route("unlogged");
+    source.run(
+        "create table t (id int primary key); create unlogged table basket (id int primary key)",
+    );
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    for options in [&["--dry-run", "--source-lost"][..], &[]] {
+        let promoted = site.run("promote", options);
+        assert!(
+            promoted.stdout.contains("public.basket"),
+            "{}{}",
+            promoted.stdout,
+            promoted.stderr
+        );
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_source_that_is_emptied_at_the_prompt_is_not_promoted() {
+    for (name, harm) in [
+        ("prompt_all", "truncate t, u"),
+        ("prompt_one", "truncate t"),
+        ("prompt_delete", "delete from t; delete from u"),
+    ] {
+        let (source, _sink, site) = route(name);
+        source.run(
+            "create table t (id int primary key); create table u (like t including all);
+             insert into t values (1); insert into u values (1)",
+        );
+        let _running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+
+        let mut planned = Planned::start(&site);
+        source.run(harm);
+        while planned.answer("yes")["still_written"] == true {}
+        assert_eq!(planned.exit_code(), Some(2), "{harm}");
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn check_waits_for_a_silent_source_only_once() {
+    let (source, _sink, site) = route("silent_check");
+    let way = Proxy::to(source.server.port);
+    way.set(Weather::Silent);
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    let [direct, silent] = [source.server.port, way.port].map(|port| format!(":{port}/"));
+    std::fs::write(site.config(), config.replace(&direct, &silent)).unwrap();
+
+    site.timing("connect=10s,login=10s,request=10s,answer=10s");
+    let begun = std::time::Instant::now();
+    assert_says(&site.run("check", &[]), 1, &["src"]);
+    assert!(
+        begun.elapsed() < Duration::from_secs(20),
+        "{:?}",
+        begun.elapsed()
     );
 }

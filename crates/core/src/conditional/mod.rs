@@ -80,6 +80,11 @@ pub trait Records: Send + Sync + 'static {
     /// See [`Sink::limits`].
     fn limits(&self) -> Limits;
 
+    /// See [`Sink::throttling`].
+    fn throttling(&self) -> Option<String> {
+        None
+    }
+
     /// Prepares the store for a claim. Creates missing tables only if `create` is set.
     fn open(&self, create: bool) -> impl Future<Output = Result<()>> + Send;
 
@@ -248,6 +253,10 @@ impl<R: Records> ConditionalSink<R> {
 impl<R: Records> Sink for ConditionalSink<R> {
     fn limits(&self) -> Limits {
         self.records.limits()
+    }
+
+    fn throttling(&self) -> Option<String> {
+        self.records.throttling()
     }
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {

@@ -8,8 +8,23 @@ use crate::model::{Checkpoint, Finding, Table, Unseen};
 use crate::source::Fut;
 use crate::store::Store;
 
-/// Questions about a side. None of them changes anything.
+/// What a new connection has found out, and an open one cannot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FreshLogin {
+    /// Whether the side's name leads to another server than the one that its open connections may have.
+    pub has_moved: bool,
+    /// What needs an operator there, in one sentence.
+    pub problem: Option<String>,
+}
+
+/// Questions about a side. None of them changes its data.
 pub trait Inspect: Send + Sync {
+    /// Resolves the side's name, reads its secrets and logs in, as a new process would. `run` repeats this every
+    /// [`crate::timing::Periods::fresh_login`].
+    fn log_in(&self) -> Fut<'_, FreshLogin> {
+        Box::pin(async { Ok(FreshLogin::default()) })
+    }
+
     /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the
     /// store has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks
     /// that no partition name in the journal begins with this text.

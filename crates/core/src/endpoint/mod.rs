@@ -20,7 +20,8 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub use self::capabilities::{
-    Alignment, Capacity, Database, Facts, Inspect, Replicas, Slot, WriteUnits, are_mirrored,
+    Alignment, Capacity, Database, Facts, FreshLogin, Inspect, Replicas, Slot, WriteUnits,
+    are_mirrored,
 };
 pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
 pub use self::scratch::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};

@@ -192,6 +192,9 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
         Vec::new()
     }
 
+    /// Closes the connections that a side which is opened next would take over from earlier ones.
+    fn close_idle(&self) {}
+
     /// Opens the side as a source. Connects to nothing.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! Write `$${` for a literal `${`. A `$` before any other character is a plain `$`, because connection strings contain
 //! it. A variable that is not set is an error: a typing error must not become an empty password.
 
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -69,6 +70,23 @@ fn reason(error: std::io::Error) -> String {
 
 /// Replaces each `${…}` in a value. An error names the variable or file, but contains no value.
 pub fn expand(text: &str, environment: &dyn Environment) -> Result<String, String> {
+    expand_tracked(text, environment).map(|expanded| expanded.text)
+}
+
+/// A text whose references were replaced. It may hold secrets.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ExpandedText {
+    /// The whole text.
+    pub text: String,
+    /// The bytes of `text` that each reference has put there, in order. A parser must take them as values.
+    pub inserted: Vec<Range<usize>>,
+}
+
+pub(super) fn expand_tracked(
+    text: &str,
+    environment: &dyn Environment,
+) -> Result<ExpandedText, String> {
+    let mut inserted = Vec::new();
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, reference)) = rest.split_once("${") {
@@ -82,11 +100,16 @@ pub fn expand(text: &str, environment: &dyn Environment) -> Result<String, Strin
         let (name, after) = reference
             .split_once('}')
             .ok_or("has `${` without `}`; write `$${` for a plain `${`")?;
+        let start = out.len();
         out.push_str(&resolve(name, environment)?);
+        inserted.push(start..out.len());
         rest = after;
     }
     out.push_str(rest);
-    Ok(out)
+    Ok(ExpandedText {
+        text: out,
+        inserted,
+    })
 }
 
 fn resolve(name: &str, environment: &dyn Environment) -> Result<String, String> {

@@ -1,34 +1,90 @@
 //! A text of the configuration that is never printed, such as a password or a connection string.
 
 use std::fmt;
+use std::sync::Arc;
 
-use crate::yaml::expand::{Process, expand};
+use parking_lot::Mutex;
+
+use crate::yaml::expand::{Environment, ExpandedText, Process, expand_tracked};
 
 /// A text that is never printed, such as a password or a connection string.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Secret {
-    text: String,
-    /// The text before expansion, if it contains a `${file:…}` reference; otherwise `None`.
-    template: Option<String>,
+    first: Arc<ExpandedText>,
+    /// Set if it has a `${file:…}` reference.
+    rotation: Option<Arc<Rotation>>,
+}
+
+struct Rotation {
+    template: String,
+    latest: Mutex<ExpandedText>,
 }
 
 impl Secret {
-    /// Creates a secret. `template` is its text before references such as `${file:…}` were replaced.
-    pub fn new(text: String, template: Option<String>) -> Self {
-        Self { text, template }
+    /// Creates a secret that never changes.
+    pub fn new(text: impl Into<String>) -> Self {
+        let first = ExpandedText {
+            text: text.into(),
+            inserted: Vec::new(),
+        };
+        Self {
+            first: Arc::new(first),
+            rotation: None,
+        }
     }
 
-    /// Returns the text itself, for code that connects with it.
+    /// Creates a secret from a text with references.
+    ///
+    /// # Errors
+    /// As [`crate::yaml::expand::expand`].
+    pub fn expand(template: &str, environment: &dyn Environment) -> Result<Self, String> {
+        let first = expand_tracked(template, environment)?;
+        let rotation = template.contains("${file:").then(|| {
+            Arc::new(Rotation {
+                template: template.to_owned(),
+                latest: Mutex::new(first.clone()),
+            })
+        });
+        Ok(Self {
+            first: Arc::new(first),
+            rotation,
+        })
+    }
+
+    /// Returns the text as it was first read.
     pub fn reveal(&self) -> &str {
-        &self.text
+        &self.first.text
     }
 
-    /// Reads the text again, with the current contents of its `${file:…}` references. Returns `None` if the text has no
-    /// such reference, or if a file cannot be read.
-    pub fn read_again(&self) -> Option<String> {
-        expand(self.template.as_deref()?, &Process).ok()
+    /// The same with the places of its references.
+    pub fn first(&self) -> &ExpandedText {
+        &self.first
+    }
+
+    /// Reads its files again. While one is missing or empty, as in the middle of a rotation, the latest text stays.
+    pub fn current(&self) -> ExpandedText {
+        let Some(rotation) = &self.rotation else {
+            return self.first().clone();
+        };
+
+        let mut latest = rotation.latest.lock();
+        if let Ok(now) = expand_tracked(&rotation.template, &Process)
+            && std::iter::zip(&now.inserted, &latest.inserted)
+                .all(|(new, old)| old.is_empty() || !new.is_empty())
+        {
+            *latest = now;
+        }
+        latest.clone()
     }
 }
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.reveal() == other.reveal()
+    }
+}
+
+impl Eq for Secret {}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -256,11 +256,17 @@ impl<'a> Section<'a> {
             .iter()
             .filter(|entry| entry.key.name == key)
             .for_each(|entry| entry.is_secret.set(true));
-        let template = match self.node(key).map(|node| &node.value) {
-            Some(Value::Text(text)) if text.contains("${file:") => Some(text.clone()),
-            _ => None,
-        };
-        Ok(self.text(key)?.map(|text| Secret::new(text, template)))
+        self.record(key, Expected::Text);
+        match self.node(key) {
+            None => Ok(None),
+            Some(Node {
+                value: Value::Text(text),
+                ..
+            }) => Secret::expand(text, self.context.environment)
+                .map(Some)
+                .map_err(|why| self.wrong(key, why)),
+            Some(node) => Err(self.mistyped(key, TEXT, node)),
+        }
     }
 
     /// Reads a text. Fails if the key is missing or the text is empty.

@@ -11,6 +11,7 @@ mod tail;
 mod types;
 mod writing;
 
+use driftless_core::yaml::Secret;
 use driftless_dynamodb::{Options, Role};
 use driftless_testkit::boto::{Dynamo, SECRET};
 use driftless_testkit::timing::timing;
@@ -20,7 +21,7 @@ fn options_at(server: &Dynamo, role: Role, table: &str) -> Options {
     Options {
         region: Some("us-east-1".into()),
         endpoint: Some(server.url()),
-        keys: Some(("test".into(), SECRET.into())),
+        keys: Some((Secret::new("test"), Secret::new(SECRET))),
         reader_pause: std::time::Duration::from_millis(50),
         timing: timing(),
         ..Options::new("test", role, table)

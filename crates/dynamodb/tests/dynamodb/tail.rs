@@ -9,6 +9,7 @@ use driftless_core::error::Fault;
 use driftless_core::model::{Checkpoint, Op, PartitionId, Position};
 use driftless_core::pool::Pool;
 use driftless_core::source::{Source as _, Tail};
+use driftless_core::yaml::Secret;
 use driftless_dynamodb::{Access, DynamoSource, Options, Role};
 use driftless_testkit::scale::{figure, full};
 use driftless_testkit::simulated::{OtherReader, Simulated, TABLE};
@@ -21,7 +22,7 @@ fn options(source: &Simulated) -> Options {
     Options {
         region: Some("us-east-1".into()),
         endpoint: Some(source.service.url()),
-        keys: Some(("test".into(), "planted-9".into())),
+        keys: Some((Secret::new("test"), Secret::new("planted-9"))),
         stream_settle: Duration::from_millis(30),
         reader_pause: Duration::from_millis(1),
         ..Options::new("test", Role::Source, TABLE)

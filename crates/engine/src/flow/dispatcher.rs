@@ -9,6 +9,7 @@ use driftless_core::model::{Batch, Checkpoint, Hold, Micros, PartitionId, Positi
 
 use crate::brake::Brake;
 use crate::flow::frontier::Frontier;
+use crate::flow::needless_deletes::NeedlessDeletes;
 use crate::flow::window::Window;
 use crate::lane::inbox::Feeder;
 use crate::lane::route::{Router, Work};
@@ -27,6 +28,7 @@ pub(crate) struct Dispatcher {
     guard: Option<Arc<dyn Guard>>,
     /// Sees every change, and judges those of the tail.
     pub(crate) brake: Option<Brake>,
+    pub(crate) needless_deletes: Option<NeedlessDeletes>,
 }
 
 impl Dispatcher {
@@ -48,6 +50,7 @@ impl Dispatcher {
             open: None,
             guard,
             brake: None,
+            needless_deletes: None,
         }
     }
 
@@ -171,7 +174,10 @@ impl Dispatcher {
         self.open = earlier.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
     }
 
-    fn send(&mut self, batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
+    fn send(&mut self, mut batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
+        if let Some(needless) = &mut self.needless_deletes {
+            needless.apply(&mut batch)?;
+        }
         if let Some(brake) = self.brake.as_mut().filter(|_| batch.partition.is_engine()) {
             match &keep {
                 Some(keep) => keep

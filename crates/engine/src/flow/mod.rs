@@ -4,5 +4,6 @@ pub(crate) mod dispatcher;
 pub(crate) mod ended_partitions;
 pub(crate) mod frontier;
 pub(crate) mod guard_watch;
+pub(crate) mod needless_deletes;
 pub(crate) mod resync_handoff;
 pub(crate) mod window;

@@ -106,6 +106,8 @@ pub struct Lane {
     /// entries and empties the list.
     left_out: Vec<(LeftOut, String)>,
     periods: Periods,
+    /// Whether it commits even without news, to show that its owner is alive. One such lane is enough for a pipeline.
+    pub(crate) shows_life: bool,
 }
 
 struct InFlight {
@@ -124,6 +126,7 @@ impl Lane {
     ) -> Self {
         Self {
             periods,
+            shows_life: true,
             limits,
             converter,
             reached: record.checkpoint.clone(),
@@ -299,19 +302,22 @@ impl Lane {
             // The rest of an open transaction is still to come.
             return Ok(Action::Wait(now + self.periods.position_delay()));
         }
+        let sign_of_life = if self.shows_life {
+            self.last_commit
+        } else {
+            now
+        } + self.periods.idle_commit;
         if self.upto.is_empty() {
             self.held_since = None;
-            let due = self.last_commit + self.periods.idle_commit;
-            let is_due = due <= now && self.in_flight.is_empty();
-            return if is_due {
+            return if sign_of_life <= now && self.in_flight.is_empty() {
                 self.commit(now, wall)
             } else {
-                Ok(Action::Wait(due))
+                Ok(Action::Wait(sign_of_life))
             };
         }
         // If the periodic commit is due earlier, it includes the held positions.
-        let due = (*self.held_since.get_or_insert(now) + self.periods.position_delay())
-            .min(self.last_commit + self.periods.idle_commit);
+        let due =
+            (*self.held_since.get_or_insert(now) + self.periods.position_delay()).min(sign_of_life);
         if flush || due <= now {
             self.commit(now, wall)
         } else {

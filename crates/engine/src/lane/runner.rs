@@ -145,6 +145,10 @@ impl Runner {
     pub async fn turn(&mut self) -> Result<Turn> {
         self.lane
             .expect_rows(!self.signals.read_ahead.is_consistent());
+        if !self.lane.shows_life && self.answers.is_empty() {
+            // Its rest is no reason for a keepalive.
+            self.keepalive.landed();
+        }
         if !self.answers.is_empty() {
             // While the sink is busy, send a commit only if it is full. Otherwise let it collect more changes.
             self.lane.collect(self.clock.now())?;

@@ -10,7 +10,7 @@ use driftless_core::model::PipelineRecord;
 use driftless_core::pages::Pages;
 use driftless_core::store::{Range, Store};
 
-pub use self::trust::{distrust, rollback};
+pub use self::trust::{distrust, holds_records, rollback};
 pub(crate) use self::trust::{
     lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries, untrusted_source,
 };

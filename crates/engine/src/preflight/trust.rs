@@ -168,7 +168,10 @@ async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -
 }
 
 /// Whether a table of `store` has a row. Sequences do not count: they outlive a `truncate`.
-async fn holds_records(store: &dyn Store) -> Result<bool> {
+///
+/// # Errors
+/// When the store does not answer.
+pub async fn holds_records(store: &dyn Store) -> Result<bool> {
     Ok(
         super::first_range_with_rows(store, |range| !range.table.is_pseudo())
             .await?

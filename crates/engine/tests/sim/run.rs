@@ -503,6 +503,7 @@ impl Run {
                 brake: None,
                 complete: None,
                 isolates_tables: false,
+                seldom_stored: None,
                 permissions: Permissions {
                     takeover,
                     ..Permissions::default()

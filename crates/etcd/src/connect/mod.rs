@@ -64,6 +64,12 @@ struct Made {
     live: Connection,
 }
 
+impl RecentConnection {
+    pub(crate) fn close(&self) {
+        *self.0.lock() = None;
+    }
+}
+
 impl std::fmt::Debug for RecentConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RecentConnection").finish_non_exhaustive()

@@ -2,10 +2,10 @@
 
 pub(crate) mod settings;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use driftless_core::endpoint::{
-    Capacity, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of,
+    Capacity, FreshLogin, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Finding};
@@ -90,7 +90,14 @@ fn open(
 
     let place = format!("etcd {} {}", options.peers.join(","), options.prefix);
     let apart = src.zip(dst).is_some_and(|(src, dst)| src.is_apart(dst));
-    Ok((place, Prefix { cluster, apart }))
+    Ok((
+        place,
+        Prefix {
+            cluster,
+            apart,
+            first_id: OnceLock::new(),
+        },
+    ))
 }
 
 /// The etcd-specific operations of an endpoint, for one prefix.
@@ -98,9 +105,43 @@ struct Prefix {
     cluster: Cluster,
     /// Whether the prefixes of source and destination do not overlap.
     apart: bool,
+    /// The id of the cluster that the first fresh login has found.
+    first_id: OnceLock<u64>,
 }
 
 impl Inspect for Prefix {
+    /// Two clusters may have one id. But only within one cluster does no read show a lower revision than an earlier read.
+    fn log_in(&self) -> Fut<'_, FreshLogin> {
+        Box::pin(async {
+            let Some(&first_id) = self.first_id.get() else {
+                // The pipeline's own login is still fresh.
+                let (id, _) = KeyReader::new(&self.cluster).newest().await?;
+                self.first_id.get_or_init(|| id);
+                return Ok(FreshLogin {
+                    has_moved: false,
+                    problem: None,
+                });
+            };
+
+            let fresh = KeyReader::new(&Cluster::new(self.cluster.options())?);
+            let (id, before) = fresh.newest().await?;
+            let mut has_moved = first_id != id;
+
+            // The pipeline itself reports an open connection that fails.
+            if !has_moved
+                && let Ok((open_id, revision)) = KeyReader::new(&self.cluster).newest().await
+            {
+                has_moved = open_id != id
+                    || revision < before
+                    || (revision > before && fresh.newest().await?.1 < revision);
+            }
+            Ok(FreshLogin {
+                has_moved,
+                problem: None,
+            })
+        })
+    }
+
     /// Returns the id that the cluster reports. If the prefixes of source and destination do not overlap, appends this
     /// side's prefix. The two sides then have different identities, and may share a cluster.
     fn identity(&self) -> Fut<'_, Option<String>> {

@@ -191,6 +191,10 @@ impl Settings for EtcdSettings {
         keys
     }
 
+    fn close_idle(&self) {
+        self.recent.close();
+    }
+
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         endpoint::source(self, pipeline)
     }

@@ -49,8 +49,8 @@ impl Keyring {
         let identity = x25519::Identity::generate();
         let text = identity.to_string().expose_secret().to_owned();
         (
-            Secret::new(text, None),
-            Secret::new(identity.to_public().to_string(), None),
+            Secret::new(text),
+            Secret::new(identity.to_public().to_string()),
         )
     }
 

@@ -128,10 +128,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         ("tls_key_file", "ssl.key.location"),
     ];
     for (key, property) in files {
-        properties.extend(
-            keys.text(key)?
-                .map(|path| (property, Secret::new(path, None))),
-        );
+        properties.extend(keys.text(key)?.map(|path| (property, Secret::new(path))));
     }
     if keys.has_value("tls_cert_file") != keys.has_value("tls_key_file") {
         let key = if keys.has_value("tls_cert_file") {
@@ -161,7 +158,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         (false, true) => "sasl_ssl",
     };
     properties.extend(login);
-    properties.push(("security.protocol", Secret::new(protocol.into(), None)));
+    properties.push(("security.protocol", Secret::new(protocol)));
     Ok(Connection {
         brokers: brokers.join(","),
         properties,
@@ -181,7 +178,7 @@ fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
             None => Ok(Vec::new()),
         };
     };
-    let plain = |text: &str| Secret::new(text.to_owned(), None);
+    let plain = |text: &str| Secret::new(text.to_owned());
     let user = plain(&keys.required(
         "username",
         "the name of the user, or the client id for OAUTHBEARER",

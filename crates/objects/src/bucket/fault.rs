@@ -1,7 +1,7 @@
 //! Translates the errors of a bucket into driftless' [`Error`].
 //!
 //! The response to a wrong signature quotes the request, including its session token. So errors show only the HTTP
-//! status and the error code of a response.
+//! status and the error code of a response, and the reason for a denial.
 
 use driftless_aws::fault::{chain, find_cause};
 use driftless_core::error::{Error, Fault};
@@ -33,13 +33,15 @@ pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
     }
 }
 
+/// Returns the text of the first element `name` in a document of S3.
+pub(super) fn element<'d>(document: &'d str, name: &str) -> Option<&'d str> {
+    let (_, rest) = document.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once('<')?.0)
+}
+
 /// Translates an HTTP error response.
 pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
-    let code = body
-        .split_once("<Code>")
-        .and_then(|(_, rest)| rest.split_once('<'))
-        .map(|(code, _)| code);
-    let code = code
+    let code = element(body, "Code")
         .filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     let code = code.unwrap_or_default();
     let (fault, what) = match (status, code) {
@@ -75,7 +77,8 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
         (_, "RequestTimeTooSkewed") => (Fault::Transient, "this machine's clock is wrong; set it"),
         (403, _) => (
             Fault::Refused,
-            "a permission is missing; for AWS, `driftless check --print-iam` prints the policy",
+            "a permission is missing, or the bucket has another owner than `expected_bucket_owner`; \
+             for AWS, `driftless check --print-iam` prints the policy",
         ),
         (404 | 412, _) => (
             Fault::PositionLost,
@@ -87,7 +90,12 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
         ),
         _ => (Fault::Transient, "the store refuses the request"),
     };
-    let response = format!("HTTP {status} {code}");
+    let mut response = format!("HTTP {status} {code}");
+    if code == "AccessDenied"
+        && let Some(reason) = element(body, "Message")
+    {
+        response += &format!(": {:.600}", reason.replace("&quot;", "\""));
+    }
     Error::new(
         fault,
         format!("cannot {attempt}: {what} ({})", response.trim_end()),

@@ -1,6 +1,6 @@
 //! Generates the IAM policies for a bucket, and the rule for S3's own replication. Pure.
 
-use driftless_aws::partition;
+use driftless_aws::{allow_key, partition};
 use driftless_core::model::Finding;
 use serde_json::{Value, json};
 
@@ -21,6 +21,21 @@ pub enum User {
     AuthServer,
 }
 
+/// The actions that read a bucket's protections.
+pub(super) const READ_SETTINGS: [&str; 4] = [
+    "GetBucketVersioning",
+    "GetBucketPublicAccessBlock",
+    "GetEncryptionConfiguration",
+    "GetBucketObjectLockConfiguration",
+];
+/// Those that set them.
+const WRITE_SETTINGS: [&str; 4] = [
+    "PutBucketVersioning",
+    "PutBucketPublicAccessBlock",
+    "PutEncryptionConfiguration",
+    "PutBucketObjectLockConfiguration",
+];
+
 fn arn(bucket: &S3) -> String {
     format!(
         "arn:{}:s3:::{}",
@@ -36,10 +51,13 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
     };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
         User::Reader if side.layout == Layout::Backup => (&[], &[]),
-        User::Reader => (&[], &["GetObjectTagging", "GetObjectVersionTagging"]),
+        User::Reader => (
+            &READ_SETTINGS,
+            &["GetObjectTagging", "GetObjectVersionTagging"],
+        ),
         User::Shipper => (&["GetBucketObjectLockConfiguration"], &["PutObject"]),
         User::Writer => (
-            &["CreateBucket", "GetBucketVersioning", "PutBucketVersioning"],
+            [READ_SETTINGS, WRITE_SETTINGS].as_flattened(),
             &["PutObject", "PutObjectTagging", "AbortMultipartUpload"],
         ),
         User::AuthServer => (
@@ -57,12 +75,14 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
             ],
         ),
     };
+    let owner = bucket.owner.as_deref().unwrap_or("${aws:PrincipalAccount}");
+    let is_owned = json!({"StringEquals": {"s3:ResourceAccount": owner}});
     let allow = |resource: String, actions: Vec<&str>| {
         let actions: Vec<_> = actions
             .iter()
             .map(|action| format!("s3:{action}"))
             .collect();
-        json!({"Effect": "Allow", "Action": actions, "Resource": resource})
+        json!({"Effect": "Allow", "Action": actions, "Resource": resource, "Condition": is_owned})
     };
     let objects = format!("{}/{}*", arn(bucket), side.prefix);
     let mut statements = vec![
@@ -78,16 +98,75 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
         } else {
             &["kms:Decrypt", "kms:GenerateDataKey"]
         };
-        let mut statement = json!({"Effect": "Allow", "Action": actions, "Resource": key});
-        if let Some(at) = key.find("alias/") {
-            // In `Resource`, an alias does not stand for its key.
-            statement["Resource"] = "arn:*:kms:*:*:key/*".into();
-            statement["Condition"] =
-                json!({"ForAnyValue:StringEquals": {"kms:ResourceAliases": key[at..]}});
-        } else if !key.starts_with("arn:") {
-            statement["Resource"] = format!("arn:*:kms:*:*:key/{key}").into();
+        statements.push(allow_key(key, actions));
+    }
+    if user == User::Writer && bucket.owner.is_none() {
+        statements.push(
+            json!({"Effect": "Allow", "Action": ["s3:CreateBucket"], "Resource": arn(bucket)}),
+        );
+    }
+    if let Some(role) = bucket
+        .role_arn
+        .as_ref()
+        .filter(|_| user != User::AuthServer)
+    {
+        // This statement is for the identity that assumes the role. All others are for the role itself.
+        statements.push(json!({"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}));
+    }
+    // Another store knows no accounts, and would refuse the policy.
+    if bucket
+        .endpoint
+        .as_ref()
+        .is_some_and(|url| !url.contains(".amazonaws.com"))
+    {
+        for statement in statements
+            .iter_mut()
+            .take(2)
+            .filter_map(Value::as_object_mut)
+        {
+            statement.remove("Condition");
         }
-        statements.push(statement);
+    }
+    Some(json!({"Version": "2012-10-17", "Statement": statements}))
+}
+
+/// Returns the actions of [`policy`].
+pub(super) fn actions(side: &Settings, user: User) -> Vec<String> {
+    let policy = policy(side, user).unwrap_or_default();
+    let statements = policy["Statement"].as_array().into_iter().flatten();
+    statements
+        .filter_map(|one| one["Action"].as_array())
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the policy with which a bucket lets in the writer of its backup and the gate, if they are in another account.
+pub fn bucket_policy(backup: &Settings) -> Option<Value> {
+    let Location::S3(S3 {
+        owner: Some(_),
+        role_arn: None,
+        ..
+    }) = &backup.location
+    else {
+        return None;
+    };
+
+    let mut statements = Vec::new();
+    for (user, role) in [
+        (User::Shipper, "DRIFTLESS_ROLE_ARN"),
+        (User::Reader, "AUTH_SERVERS_ROLE_ARN"),
+    ] {
+        // The others are about its key.
+        for statement in policy(backup, user)?["Statement"]
+            .as_array_mut()?
+            .iter_mut()
+            .take(2)
+        {
+            statement["Principal"] = json!({"AWS": role});
+            statements.push(statement.take());
+        }
     }
     Some(json!({"Version": "2012-10-17", "Statement": statements}))
 }

@@ -4,12 +4,15 @@
 //! errors, and `iam.rs` writes AWS policies.
 
 mod attributes;
+mod connections;
 mod fault;
 pub mod iam;
 mod listing;
+mod protection;
 mod requests;
 mod s3;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +26,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use hyper::Method;
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::{HttpConnector as _, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
@@ -33,11 +37,12 @@ use object_store::{
 use tokio::sync::OnceCell;
 
 use self::fault::{NO_BUCKET, translated};
+use self::iam::User;
 use self::listing::Listing;
 use self::requests::{Cloud, Request, Requests};
 use crate::layout::{Layout, from_azure, in_azure};
 use crate::settings::{Location, Settings};
-use crate::store::{Attributes, Object, Objects, Upload};
+use crate::store::{Attributes, Object, Objects, Protection, Upload};
 
 /// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
 /// second.
@@ -128,7 +133,9 @@ impl Bucket {
             ))
         };
         let (client, cloud, url): (Arc<dyn Client>, _, _) = match &self.settings.location {
-            Location::S3(bucket) => return s3::connect(bucket).await,
+            Location::S3(bucket) => {
+                return s3::connect(bucket, self.settings.timing.periods.fresh_login).await;
+            }
             Location::Gcs {
                 bucket,
                 credentials,
@@ -184,9 +191,12 @@ impl Bucket {
                 return Err(Error::bug("cannot open a bucket: the location is a folder"));
             }
         };
+        let http = ReqwestConnector::default()
+            .connect(&options())
+            .map_err(unusable)?;
         Ok(Clients {
             client,
-            requests: Arc::new(Requests::new(cloud, url).map_err(unusable)?),
+            requests: Arc::new(Requests::new(cloud, url, http)),
             s3: None,
         })
     }
@@ -273,6 +283,49 @@ impl Bucket {
             )));
         }
         Ok((headers, bytes))
+    }
+
+    /// Tries the reads of `user` at AWS, and names the rest of its rights. The caller has tried to list and to write.
+    async fn try_rights(&self, user: User, exists: bool) -> Result<Vec<Finding>> {
+        let Some(s3) = self.clients().await?.s3.as_ref().filter(|s3| s3.is_aws) else {
+            return Ok(Vec::new());
+        };
+
+        let mut found = Vec::new();
+        let mut tried = Vec::new();
+        if exists {
+            tried.extend(["ListBucketVersions", "PutObject"]);
+            if user != User::Shipper {
+                found.extend(s3.protections().await?.1.iter().map(Finding::of_error));
+                tried.extend(iam::READ_SETTINGS);
+            }
+            if let Some(object) = self
+                .list("", "")
+                .try_next()
+                .await?
+                .filter(|one| one.obstacle.is_none())
+            {
+                self.get(&object, 0..object.size.min(1)).await?;
+                tried.push(if object.version.is_some() {
+                    "GetObjectVersion"
+                } else {
+                    "GetObject"
+                });
+            }
+        }
+
+        let mut untried = iam::actions(&self.settings, user);
+        untried.retain(|action| {
+            action
+                .strip_prefix("s3:")
+                .is_some_and(|name| !tried.contains(&name))
+                || action.starts_with("kms:")
+        });
+        found.push(Finding::info(format!(
+            "rights not tried: {}",
+            untried.join(", ")
+        )));
+        Ok(found)
     }
 
     /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
@@ -560,11 +613,11 @@ impl Objects for Bucket {
             let name = self.settings.to_string();
             let (exists, s3) = (self.exists().await?, &self.clients().await?.s3);
             if let Some(s3) = s3
-                && let Some(error) = s3.unconditional(&name, &self.settings.prefix).await
+                && let Some(error) = s3.try_write(&name, &self.settings.prefix).await
             {
                 return Ok(vec![error]);
             }
-            Ok(match (exists, s3) {
+            let mut found = match (exists, s3) {
                 (false, Some(_)) => vec![Finding::note(format!(
                     "`run` creates the bucket of {name}, with versioning"
                 ))],
@@ -582,7 +635,63 @@ impl Objects for Bucket {
                     Vec::from_iter(s3.unlocked(bucket).await)
                 }
                 (true, _) => Vec::new(),
-            })
+            };
+            let user = if self.settings.layout == Layout::Backup {
+                User::Shipper
+            } else {
+                User::Writer
+            };
+            found.extend(self.try_rights(user, exists).await?);
+            Ok(found)
+        })
+    }
+
+    fn source_findings(&self) -> Fut<'_, Vec<Finding>> {
+        Box::pin(self.try_rights(User::Reader, true))
+    }
+
+    fn protections(&self) -> Fut<'_, BTreeSet<Protection>> {
+        Box::pin(async {
+            match &self.clients().await?.s3 {
+                Some(s3) => Ok(s3.protections().await?.0),
+                None => Ok(BTreeSet::new()),
+            }
+        })
+    }
+
+    fn lacking<'a>(&'a self, source: &'a dyn Objects) -> Fut<'a, Vec<Finding>> {
+        Box::pin(async {
+            let Some(s3) = &self.clients().await?.s3 else {
+                return Ok(Vec::new());
+            };
+            if !self.exists().await? || s3.is_empty().await? {
+                return Ok(Vec::new());
+            }
+            let lacking = s3.lacking(source.protections().await?).await?;
+            Ok(lacking.iter().map(|one| s3.warning(one)).collect())
+        })
+    }
+
+    fn protect_like<'a>(&'a self, source: &'a dyn Objects) -> Fut<'a, ()> {
+        Box::pin(async {
+            let Some(s3) = &self.clients().await?.s3 else {
+                return Ok(());
+            };
+            if !s3.is_empty().await? {
+                return Ok(());
+            }
+
+            let mut wanted = source.protections().await?;
+            wanted.insert(Protection::Versioning);
+            for protection in s3.lacking(wanted).await? {
+                match s3.protect(&protection).await {
+                    Err(error) if !s3.is_aws && error.code().is_some() => {
+                        tracing::warn!(%error, "the store lacks a protection of the source")
+                    }
+                    protected => protected?,
+                }
+            }
+            Ok(())
         })
     }
 }

@@ -3,26 +3,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use driftless_aws::rds::QUERY;
 use driftless_core::backoff::Backoff;
 use driftless_core::error::{Error, Result, root_cause};
 use hyper::Method;
 use object_store::HeaderMap;
 use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
 use object_store::azure::{AzureAuthorizer, AzureCredentialProvider};
-use object_store::client::{HttpClient, HttpConnector as _, ReqwestConnector};
+use object_store::client::HttpClient;
 use object_store::gcp::GcpCredentialProvider;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
 use super::fault::{from_response, translated};
-use super::{options, retries};
+use super::retries;
 
-/// The characters that a signed query must escape, and those of a path.
-const QUERY: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
+/// The characters that a signed path must escape.
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// A cloud, and what signs its requests.
@@ -56,15 +52,25 @@ pub(super) struct Requests {
     http: HttpClient,
     /// The bucket's address, without a slash at its end.
     url: String,
+    pub(super) owner: Option<ExpectedOwner>,
 }
 
+/// The account that must own a bucket. S3 refuses a request that names another one.
+pub(super) struct ExpectedOwner {
+    pub id: String,
+    pub is_for_reads: bool,
+}
+
+pub(super) const OWNER: &str = "x-amz-expected-bucket-owner";
+
 impl Requests {
-    pub(super) fn new(cloud: Cloud, url: String) -> object_store::Result<Self> {
-        Ok(Self {
+    pub(super) fn new(cloud: Cloud, url: String, http: HttpClient) -> Self {
+        Self {
             cloud,
+            http,
             url,
-            http: ReqwestConnector::default().connect(&options())?,
-        })
+            owner: None,
+        }
     }
 
     /// Returns the headers and the body of the answer. Retries like `object_store`.
@@ -136,6 +142,11 @@ impl Requests {
         let mut request = headers.iter().fold(request, |request, (name, value)| {
             request.header(name, value)
         });
+        if let Some(owner) = &self.owner
+            && (owner.is_for_reads || method != Method::GET)
+        {
+            request = request.header(OWNER, &owner.id);
+        }
         if method == Method::PUT {
             request = request.header("content-length", body.len());
         }

@@ -1,45 +1,41 @@
 //! Connects to S3, creates a bucket, and checks one. Source of the requests: the Amazon S3 API Reference.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use aws_credential_types::provider::{ProvideCredentials as _, SharedCredentialsProvider};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_aws::fault::of_credentials;
-use driftless_aws::{self as aws, Account};
+use driftless_aws::{self as aws, Account, CredentialCache};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Finding;
 use hyper::Method;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
-use object_store::{CredentialProvider, HeaderMap, HeaderValue};
-use tokio::sync::Mutex;
+use object_store::client::HttpConnector as _;
+use object_store::{Certificate, ClientOptions, CredentialProvider, HeaderMap, HeaderValue};
 
-use super::requests::{Cloud, Request, Requests};
+use super::connections::RenewingConnector;
+use super::fault::NO_BUCKET;
+use super::requests::{Cloud, ExpectedOwner, OWNER, Request, Requests};
 use super::{Clients, options, retries};
 use crate::layout::UNFINISHED;
 use crate::settings::S3;
+use crate::store::Protection;
 
-/// LIMIT: how long credentials without an expiry time are cached.
-const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
-/// How long before their expiry driftless reloads temporary credentials. Such credentials last at least 15 minutes.
-const REFRESH_MARGIN: Duration = Duration::from_secs(300);
-/// The shortest time for which credentials are cached. Without this minimum, credentials that are about to expire would
-/// be reloaded for every request.
-const MIN_CREDENTIALS_TTL: Duration = Duration::from_secs(6);
-/// LIMIT: how long the provider of credentials may take to answer.
-const PROVIDER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
 
 /// What only S3 has.
 pub(super) struct Extras {
     /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,
     requests: Arc<Requests>,
-    bucket: String,
+    pub(super) bucket: S3,
     region: String,
+    /// Whether the store is Amazon's own.
+    pub(super) is_aws: bool,
 }
 
 /// Finds region and credentials, and creates the clients of a bucket.
-pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
+pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Clients> {
     let S3 {
         bucket: name,
         region,
@@ -49,7 +45,7 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
         insecure,
         ..
     } = bucket.clone();
-    let keys = keys.map(|(id, secret)| (id, secret.reveal().to_owned()));
+
     let account = Account {
         resource: format!("bucket {name}"),
         region,
@@ -57,13 +53,22 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
         role_arn,
         keys,
         insecure,
+        is_fips: bucket.is_fips,
     };
-    let found = aws::find(&account).await?;
-    let region = found.region().map(ToString::to_string).unwrap_or_default();
+    let session = aws::find(&account).await?;
+    let region = session.region.clone();
+    let endpoint = aws::endpoint(&session.config, &account, bucket.endpoint.as_ref(), "S3")?;
+    let is_aws = endpoint
+        .as_ref()
+        .is_none_or(|url| url.contains(".amazonaws.com"));
+    let is_fips = session.config.use_fips() == Some(true);
     let url = address(
-        bucket,
+        &S3 {
+            is_fips,
+            ..bucket.clone()
+        },
         &region,
-        aws::endpoint(&found, &account, bucket.endpoint.as_ref(), "S3")?,
+        endpoint,
     );
     let unusable = || {
         Error::config(format!(
@@ -75,45 +80,75 @@ pub(super) async fn connect(bucket: &S3) -> Result<Clients> {
         .ok()
         .and(url.parse::<hyper::Uri>().ok())
         .ok_or_else(unusable)?;
-    let provider = found.credentials_provider().ok_or_else(unusable)?;
+
+    // Anybody can create a bucket of a name that is still free, and open it to all.
+    let owner =
+        match &bucket.owner {
+            None if is_aws => Some(session.account_id(&account).await.map_err(|error| {
+                error.with("`expected_bucket_owner` in `uri` does without STS")
+            })?),
+            named => named.clone(),
+        };
+    let mut headers = HeaderMap::new();
+    if let Some(owner) = &owner {
+        headers.insert(OWNER, owner.parse().map_err(|_| unusable())?);
+    }
+
+    let authorities =
+        Certificate::from_pem_bundle(session.ca_bundle.as_deref().unwrap_or_default());
+    let options = authorities
+        .map_err(|_| unusable())?
+        .into_iter()
+        .fold(options(), ClientOptions::with_root_certificate);
+    let connector = RenewingConnector {
+        life: connection_life,
+        credentials: Arc::clone(&session.credentials),
+    };
+
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(&name)
         .with_region(&region)
         .with_endpoint(&url)
         .with_virtual_hosted_style_request(true)
-        .with_credentials(Arc::new(Credentials {
-            provider,
-            loaded: Mutex::default(),
-        }))
+        .with_credentials(Arc::new(Credentials(session.credentials)))
+        .with_http_connector(connector.clone())
         // S3 keeps this checksum with the object, and a bucket with Object Lock requires it.
         .with_checksum_algorithm(Checksum::SHA256)
         .with_retry(retries());
     if let Some(key) = &bucket.kms_key {
         builder = builder.with_sse_kms_encryption(key);
     }
-    let build = |options| {
+    let build = |headers| {
         builder
             .clone()
-            .with_client_options(options)
+            .with_client_options(options.clone().with_default_headers(headers))
             .build()
             .map_err(|_| unusable())
     };
-    let condition =
-        HeaderMap::from_iter([(hyper::header::IF_NONE_MATCH, HeaderValue::from_static("*"))]);
-    let (client, create_only) = (
-        build(options())?,
-        build(options().with_default_headers(condition))?,
-    );
+    let client = build(headers.clone())?;
+    headers.insert(hyper::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
+    let create_only = build(headers)?;
+
     let cloud = Cloud::S3 {
         credentials: Arc::clone(client.credentials()),
         region: region.clone(),
     };
-    let requests = Arc::new(Requests::new(cloud, url).map_err(|_| unusable())?);
+    let mut requests = Requests::new(
+        cloud,
+        url,
+        connector.connect(&options).map_err(|_| unusable())?,
+    );
+    requests.owner = owner.map(|id| ExpectedOwner {
+        id,
+        is_for_reads: !bucket.is_backup,
+    });
+    let requests = Arc::new(requests);
     let s3 = Some(Extras {
         create_only,
         requests: Arc::clone(&requests),
-        bucket: name,
+        bucket: bucket.clone(),
         region,
+        is_aws,
     });
     Ok(Clients {
         client: Arc::new(client),
@@ -148,56 +183,26 @@ fn address(bucket: &S3, region: &str, endpoint: Option<String>) -> String {
 
 /// Gives `object_store` the credentials that the AWS library finds.
 #[derive(Debug)]
-struct Credentials {
-    provider: SharedCredentialsProvider,
-    /// The last credentials, and until when they may be used.
-    loaded: Mutex<Option<(Arc<AwsCredential>, SystemTime)>>,
-}
+struct Credentials(Arc<CredentialCache>);
 
 #[async_trait::async_trait]
 impl CredentialProvider for Credentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        let (mut loaded, now) = (self.loaded.lock().await, SystemTime::now());
-        if let Some((credential, _)) = loaded.as_ref().filter(|(_, until)| now < *until) {
-            return Ok(Arc::clone(credential));
-        }
-        let failed = |error: Error| object_store::Error::Generic {
-            store: "S3",
-            source: error.into(),
-        };
-        let new = tokio::time::timeout(PROVIDER_TIMEOUT, self.provider.provide_credentials()).await;
-        let new = new.map_err(|_| {
-            failed(Error::transient(
-                "cannot load credentials: their provider timed out",
-            ))
-        })?;
-        let new = new.map_err(|error| {
-            failed(of_credentials(
-                "load credentials",
-                "none are available now",
-                &error,
-            ))
-        })?;
-        let until = new
-            .expiry()
-            .and_then(|expiry| expiry.checked_sub(REFRESH_MARGIN))
-            .unwrap_or(now + CREDENTIALS_TTL);
-        let (key_id, secret_key) = (
-            new.access_key_id().to_owned(),
-            new.secret_access_key().to_owned(),
-        );
-        let credential = Arc::new(AwsCredential {
-            key_id,
-            secret_key,
-            token: new.session_token().map(str::to_owned),
-        });
-        Ok(Arc::clone(
-            &loaded
-                .insert((credential, until.max(now + MIN_CREDENTIALS_TTL)))
-                .0,
-        ))
+        let current = self
+            .0
+            .get()
+            .await
+            .map_err(|error| object_store::Error::Generic {
+                store: "S3",
+                source: of_credentials("load credentials", "none are available now", &error).into(),
+            })?;
+        Ok(Arc::new(AwsCredential {
+            key_id: current.access_key_id().to_owned(),
+            secret_key: current.secret_access_key().to_owned(),
+            token: current.session_token().map(str::to_owned),
+        }))
     }
 }
 
@@ -214,7 +219,7 @@ fn checksum_headers(body: &str) -> Vec<(String, String)> {
 
 impl Extras {
     /// Sends a request about the bucket or one of its settings, and returns the body of the answer.
-    async fn send(
+    pub(super) async fn send(
         &self,
         attempt: &str,
         method: Method,
@@ -237,11 +242,26 @@ impl Extras {
         Ok(String::from_utf8_lossy(&self.requests.send(attempt, request).await?.1).into_owned())
     }
 
-    /// Returns an error if the store has no conditional `PUT`. Sends one with wrong checksums, which no store accepts.
-    pub(super) async fn unconditional(&self, name: &str, prefix: &str) -> Option<Finding> {
+    /// Returns an error if the store denies a conditional `PUT`, or has none. Sends one that can have no effect: at AWS
+    /// its condition cannot hold, and everywhere its checksums are wrong.
+    pub(super) async fn try_write(&self, name: &str, prefix: &str) -> Option<Finding> {
         let (key, mut headers) = (format!("{prefix}{UNFINISHED}"), checksum_headers(""));
+        let (condition, tag) = if self.is_aws {
+            ("if-match", "\"0\"")
+        } else {
+            ("if-none-match", "*")
+        };
+        if let Some(key) = &self.bucket.kms_key {
+            headers.extend([
+                ("x-amz-server-side-encryption".into(), "aws:kms".into()),
+                (
+                    "x-amz-server-side-encryption-aws-kms-key-id".into(),
+                    key.clone(),
+                ),
+            ]);
+        }
         headers.extend([
-            ("if-none-match".into(), "*".into()),
+            (condition.into(), tag.into()),
             ("content-md5".into(), BASE64_STANDARD.encode([0; 16])),
         ]);
         let request = Request {
@@ -256,12 +276,12 @@ impl Extras {
             .send_once(&format!("write to {name}"), &request)
             .await
             .err()?;
-        (refusal.fault() == Fault::Config).then(|| Finding::of_error(&refusal))
+        (refusal.fault() == Fault::Config || refusal.code() == Some("AccessDenied"))
+            .then(|| Finding::of_error(&refusal))
     }
 
     /// Creates the bucket with versioning, as Teleport does. `name` is the side's name in messages.
     pub(super) async fn create_bucket(&self, name: &str) -> Result<()> {
-        const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
         let attempt = format!("create the bucket of {name}");
         // S3 refuses `us-east-1` as a location constraint.
         let location = match self.region.as_str() {
@@ -276,17 +296,32 @@ impl Extras {
             Err(error) if error.code() == Some("BucketAlreadyOwnedByYou") => {}
             created => drop(created?),
         }
-        let versioning = format!(
-            "<VersioningConfiguration {SCHEMA}><Status>Enabled</Status></VersioningConfiguration>"
-        );
-        self.send(&attempt, Method::PUT, Some("versioning"), &versioning)
-            .await?;
+        self.protect(&Protection::Versioning).await?;
         tracing::info!(
-            bucket = self.bucket,
+            bucket = self.bucket.bucket,
             region = self.region,
             "created the bucket, with versioning"
         );
         Ok(())
+    }
+
+    /// Whether the whole bucket has no object, as after its creation.
+    pub(super) async fn is_empty(&self) -> Result<bool> {
+        let request = Request {
+            query: &[("max-keys", Some("1")), ("versions", Some(""))],
+            ..Request::default()
+        };
+        match self
+            .requests
+            .send(&format!("list bucket {}", self.bucket.bucket), request)
+            .await
+        {
+            Ok((_, listing)) => Ok(!String::from_utf8_lossy(&listing).contains("<Key>")),
+            Err(error) if error.code() == Some(NO_BUCKET) => Ok(true),
+            // Others use it too, and driftless may list only its prefix.
+            Err(error) if error.code() == Some("AccessDenied") => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns a warning unless the bucket is known to lock new objects.
@@ -296,7 +331,7 @@ impl Extras {
             .await;
         let what = format!(
             "bucket {} shows no default retention, so an intruder could delete the backup",
-            self.bucket
+            bucket.bucket
         );
         let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
         (!is_locked).then(|| Finding::warning(what, super::iam::lock(bucket).join(" && ")))
@@ -308,7 +343,7 @@ impl Extras {
             .send("read the versioning", Method::GET, Some("versioning"), "")
             .await
             .ok()?;
-        let bucket = &self.bucket;
+        let bucket = &self.bucket.bucket;
         (!answer.contains("<Status>Enabled</Status>")).then(|| {
             Finding::warning(
                 format!("bucket {bucket} keeps no versions, so a later upload can replace a recording"),

@@ -7,7 +7,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
 
-use crate::admin::{check_settings, check_sink, check_source, database, quoted};
+use crate::admin::{check_settings, check_sink, check_source, database, quoted, switchover};
 use crate::conn::conninfo::SslMode;
 use crate::conn::{Endpoint, Pooler};
 use crate::options::Options;
@@ -55,7 +55,12 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     findings.extend(pooler.ok().and_then(pooler_finding));
     findings.extend(check_source::slot(&client, options, &endpoint, &facts).await?);
     findings.extend(check_source::tables(&client, options).await?);
-    findings.extend(check_source::open_transactions(&client).await?);
+    let (transactions, standbys) = tokio::try_join!(
+        check_source::open_transactions(&client),
+        switchover::findings(&endpoint, &client, options)
+    )?;
+    findings.extend(transactions);
+    findings.extend(standbys);
     client.give_back();
     if options.change_feed_conn_string.is_some() {
         let reading = Endpoint::new(options)?;

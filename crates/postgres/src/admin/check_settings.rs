@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::error::Result;
+use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Finding, Layout, Level};
 use tokio_postgres::Client;
 
@@ -239,6 +239,30 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Fails if the server would refuse to create or to read a slot. Each attempt would be an error in its log.
+pub(crate) fn require_decoding(facts: &Facts) -> Result<()> {
+    let Some(finding) = logical(facts)
+        .into_iter()
+        .find(|finding| finding.level == Level::Error)
+    else {
+        return Ok(());
+    };
+    // Another program may free a slot at any time.
+    let is_full = facts.slots >= facts.number("max_replication_slots");
+    let fault = if is_full {
+        Fault::Transient
+    } else {
+        Fault::Refused
+    };
+    Err(Error::new(
+        fault,
+        format!(
+            "cannot follow PostgreSQL: {}; {}",
+            finding.what, finding.advice
+        ),
+    ))
 }
 
 /// Reports an error if the stream's slot leaves none for the next auth server. One starts before another has stopped, and

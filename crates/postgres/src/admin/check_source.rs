@@ -18,7 +18,7 @@ use crate::shape::Shape;
 pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
     let role = quoted(&facts.role);
     let fix = facts.how_to_allow_replication();
-    let pooled = |error: &Error| error.to_string().contains("08P01");
+    let pooled = |error: &Error| error.code() == Some("08P01");
     match endpoint.replication().await {
         Ok(_) => Finding::note(format!("role {role} may replicate")),
         Err(error) if pooled(&error) => Finding::error(

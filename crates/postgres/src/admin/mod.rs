@@ -23,10 +23,11 @@ pub mod slot;
 pub mod snapshot_position;
 pub(crate) mod unseen;
 
-mod check_settings;
+pub(crate) mod check_settings;
 pub(crate) mod check_sink;
 mod check_source;
 mod history;
+pub(crate) mod switchover;
 
 pub(crate) use check_settings::waits_for;
 

@@ -147,7 +147,7 @@ async fn try_password(endpoint: &Endpoint, user: &str, conn_string: &Value) -> O
     let password = value_in(conn_string, "password")?;
     let info = ConnInfo {
         user: user.to_owned(),
-        password: Some(Secret::new(password, None)),
+        password: Some(Secret::new(password)),
         ..endpoint.info().clone()
     };
     if (&info.user, &info.password) == (&endpoint.info().user, &endpoint.info().password) {

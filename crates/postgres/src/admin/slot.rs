@@ -247,12 +247,7 @@ pub async fn create(
 }
 
 fn with_advice(error: QueryError, attempt: &str) -> Error {
-    let in_recovery =
-        matches!(&error, QueryError::Server(error) if error.message.contains("recovery"));
     let advice = match error.code() {
-        Some(_) if in_recovery => {
-            "this server is a standby: promote it, or name its primary in `src`"
-        }
         // All slots are in use. This is transient, because another program may free a slot at any time.
         Some("53400") => {
             let advice = "raise max_replication_slots, or drop an unused slot";

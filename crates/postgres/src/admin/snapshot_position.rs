@@ -15,7 +15,7 @@ use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::waits::Waiting;
 use tokio_postgres::Client;
 
-use crate::admin::check_settings::{Facts, last_slot};
+use crate::admin::check_settings::{Facts, last_slot, require_decoding};
 use crate::admin::head::{self, Identity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
@@ -62,6 +62,7 @@ pub async fn snapshot_position(
     let name = options.slot();
     let (identity, facts) =
         tokio::try_join!(head::identify(&mut conn), Facts::read(&client, &name))?;
+    require_decoding(&facts)?;
     let state = if followed {
         let mut state = slot::inspect(&client, &name).await?;
         if let Some(state) = &mut state {

@@ -11,9 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_aws::rds;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::Limits;
 use driftless_core::yaml::Secret;
+use tokio::sync::OnceCell;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -27,7 +29,7 @@ use crate::conn::query::Query as _;
 use crate::conn::replication::{QueryError, ReplicationConn};
 use crate::conn::session::{Session, assign, assign_in_process};
 use crate::conn::tls::TlsSetup;
-use crate::conn::{errors, passfile, service, token, translate};
+use crate::conn::{errors, passfile, service, text, token, translate};
 use crate::options::{AuthMode, Options};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
@@ -47,6 +49,8 @@ struct Inner {
     limits: Limits,
     /// The endpoint of `change_feed_conn_string`, if that is set and this is the one of `conn_string`.
     feed: Option<Endpoint>,
+    /// For [`AuthMode::AwsRds`].
+    aws: Arc<OnceCell<driftless_aws::Session>>,
 }
 
 /// A new session that has its settings.
@@ -88,7 +92,7 @@ impl Endpoint {
         let configured = options
             .secrets
             .iter()
-            .find(|secret| secret.reveal() == conn_string)
+            .find(|secret| text::escaped(secret.first()) == conn_string)
             .cloned();
         let plain = Self::from_info(parse(conn_string)?, options.auth_mode, &options.pipeline);
         let (pool, login) = (
@@ -121,6 +125,7 @@ impl Endpoint {
             login,
             limits,
             feed: None,
+            aws: Arc::default(),
         }))
     }
 
@@ -142,6 +147,24 @@ impl Endpoint {
             pool: Pool::default(),
             ..(*self.0).clone()
         }))
+    }
+
+    /// Returns an endpoint for each server that the connection string names, whatever its role is now.
+    pub(crate) fn each_server(&self) -> Vec<Self> {
+        let alone = |target: &Target| {
+            let info = ConnInfo {
+                targets: vec![target.clone()],
+                session: TargetSession::Any,
+                ..self.0.info.clone()
+            };
+            Self(Arc::new(Inner {
+                info,
+                feed: None,
+                pool: Pool::default(),
+                ..(*self.0).clone()
+            }))
+        };
+        self.0.info.targets.iter().map(alone).collect()
     }
 
     /// Returns the parsed connection string.
@@ -408,7 +431,7 @@ impl Endpoint {
         address: Option<std::net::SocketAddr>,
         (encryption, tls): (Encryption, Option<&TlsSetup>),
     ) -> Result<L::Conn, Failure> {
-        let info = &self.0.info;
+        let info = &self.current_info().map_err(Failure::Final)?;
         let stream = dial::open(
             target,
             address,
@@ -418,7 +441,7 @@ impl Endpoint {
         )
         .await?;
         let password = self
-            .password(target, stream.is_encrypted())
+            .password(info, target, stream.is_encrypted())
             .await
             .map_err(Failure::Final)?;
         let credentials = Credentials {
@@ -436,33 +459,58 @@ impl Endpoint {
         Ok(conn)
     }
 
+    /// Returns the connection string with the user and the password that its files have now.
+    pub(super) fn current_info(&self) -> Result<ConnInfo> {
+        let mut info = self.0.info.clone();
+        if let Some(secret) = &self.0.configured
+            && let now = secret.current()
+            && now != *secret.first()
+        {
+            let now = parse(&text::escaped(&now))?;
+            info.user = now.user;
+            info.password = now.password;
+        }
+        Ok(info)
+    }
+
+    async fn rds_token(&self, target: &Target, user: &str) -> Result<Secret> {
+        let Host::Tcp(host) = &target.host else {
+            return Err(Error::config("cannot sign a token for RDS: name a host"));
+        };
+        let account = driftless_aws::Account {
+            resource: format!("PostgreSQL at {target}"),
+            region: rds::region_of(host).map(str::to_owned),
+            ..Default::default()
+        };
+        let session = self
+            .0
+            .aws
+            .get_or_try_init(|| Box::pin(driftless_aws::find(&account)))
+            .await?;
+        rds::token(session, &format!("{host}:{}", target.port), user).await
+    }
+
     pub(super) async fn password(
         &self,
+        info: &ConnInfo,
         target: &Target,
         is_encrypted: bool,
     ) -> Result<Option<Secret>> {
-        let info = &self.0.info;
         if self.0.auth != AuthMode::Password {
             if !is_encrypted {
                 return Err(Error::config(format!(
                     "cannot connect to PostgreSQL at {target}: an access token needs TLS; set sslmode=verify-full"
                 )));
             }
+            if self.0.auth == AuthMode::AwsRds {
+                return Box::pin(self.rds_token(target, &info.user)).await.map(Some);
+            }
             return token::fetch(self.0.auth, &|name| std::env::var(name).ok())
                 .await
                 .map(Some);
         }
         if info.password.is_some() {
-            // The password may have been rotated since this process started.
-            let now = self
-                .0
-                .configured
-                .as_ref()
-                .and_then(Secret::read_again)
-                .and_then(|text| parse(&text).ok());
-            return Ok(now
-                .and_then(|now| now.password)
-                .or_else(|| info.password.clone()));
+            return Ok(info.password.clone());
         }
         let host = match &target.host {
             Host::Tcp(name) => name.clone(),

@@ -330,9 +330,7 @@ impl Parameters {
             session: self.choice("target_session_attrs", TargetSession::Any, &attrs)?,
             dbname: self.take("dbname").unwrap_or_else(|| user.clone()),
             user,
-            password: self
-                .take("password")
-                .map(|password| Secret::new(password, None)),
+            password: self.take("password").map(Secret::new),
             passfile,
             options: self.options(),
             application_name: self

@@ -26,6 +26,8 @@ pub struct ServerError {
     pub message: String,
     /// The schema, table, column, constraint and type that the error names.
     pub about: Vec<(&'static str, String)>,
+    /// The server's function that has raised it. Unlike `message`, it is the same in every language.
+    pub routine: String,
     /// Whether the error ends the session.
     pub fatal: bool,
 }
@@ -40,6 +42,7 @@ impl ServerError {
                 b'C' => this.code = text(),
                 b'V' => this.fatal = matches!(field.value_bytes(), b"FATAL" | b"PANIC"),
                 b'M' => this.message = text(),
+                b'R' => this.routine = text(),
                 b's' => this.about.push(("schema", text())),
                 b't' => this.about.push(("table", text())),
                 b'c' => this.about.push(("column", text())),
@@ -63,6 +66,7 @@ impl ServerError {
         Self {
             code: error.code().code().to_owned(),
             message: error.message().to_owned(),
+            routine: error.routine().unwrap_or_default().to_owned(),
             fatal: matches!(
                 error.parsed_severity(),
                 Some(Severity::Fatal | Severity::Panic)
@@ -120,7 +124,7 @@ impl ServerError {
             sentence.push_str(&format!(", {what} {name:?}"));
         }
         // Give no advice for an error that a function or trigger raised: only its author knows the fix.
-        if let Some(advice) = advice(code, &self.message)
+        if let Some(advice) = advice(code, &self.routine)
             .filter(|_| !self.message.is_empty() || code.starts_with("22"))
         {
             sentence.push_str(&format!("; {advice}"));
@@ -155,7 +159,7 @@ fn fault_of(code: &str) -> Fault {
     }
 }
 
-fn advice(code: &str, message: &str) -> Option<&'static str> {
+fn advice(code: &str, routine: &str) -> Option<&'static str> {
     Some(match code {
         "22P05" => {
             "the database cannot encode a character of the row; recreate it with `encoding 'UTF8' template template0`"
@@ -165,13 +169,13 @@ fn advice(code: &str, message: &str) -> Option<&'static str> {
             "check the user in the connection string, the client certificate, and pg_hba.conf at the server"
         }
         "3D000" => "check the database in the connection string, or create it",
-        "42501" if message.contains("row-level security") => {
+        "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&routine) => {
             "run `alter role … bypassrls` for driftless's role"
         }
         "42501" => "grant the missing privilege; `driftless check` says how",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
         "53100" => "free up space on the server's disk",
-        "08P01" if message.contains("insufficient data") => {
+        "08P01" if routine.starts_with("pq_") => {
             "the types of a column may differ; run `driftless check`"
         }
         "08P01" => "connect to the server itself and not through a connection pooler",
@@ -250,7 +254,7 @@ mod tests {
             code: code.into(),
             message: "invalid input syntax for type uuid: \"planted\"".into(),
             about: vec![("constraint", "kv_pkey".into())],
-            fatal: false,
+            ..ServerError::default()
         }
     }
 

@@ -68,8 +68,9 @@ impl Endpoint {
             "standby",
             "prefer-standby",
         ];
+        let login = self.current_info()?;
         let password = self
-            .password(&info.targets[0], tls.mode >= SslMode::Require)
+            .password(&login, &info.targets[0], tls.mode >= SslMode::Require)
             .await?;
         for (name, value) in [
             ("PGSERVICE", None),
@@ -80,7 +81,7 @@ impl Endpoint {
             ),
             ("PGPORT", list(|target| target.port.to_string())),
             ("PGDATABASE", text(&info.dbname)),
-            ("PGUSER", text(&info.user)),
+            ("PGUSER", text(&login.user)),
             (
                 "PGPASSWORD",
                 password.map(|password| password.reveal().to_owned()),

@@ -10,7 +10,6 @@ mod connect;
 pub(crate) mod conninfo;
 mod dial;
 pub(crate) mod errors;
-mod http;
 mod keys;
 mod libpq;
 mod login;

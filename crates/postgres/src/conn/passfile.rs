@@ -46,7 +46,7 @@ fn find(text: &str, connection: [&str; 4]) -> Option<Secret> {
             }
             // As in libpq, the password ends at the next colon or at the end of the line.
             let password = unescape(split_field(rest).map_or(rest, |(field, _)| field));
-            (!password.is_empty()).then(|| Secret::new(password, None))
+            (!password.is_empty()).then(|| Secret::new(password))
         })
 }
 

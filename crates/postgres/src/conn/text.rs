@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use driftless_core::error::{Error, Result};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use driftless_core::yaml::expand::ExpandedText;
+use percent_encoding::utf8_percent_encode;
 
 use crate::conn::keys::{Rule, rule};
 
@@ -17,6 +18,56 @@ const LENGTH_MAX: usize = 64 << 10;
 
 /// Keys and values in their order in the string. If a key occurs twice, the later value counts.
 pub type Pairs = Vec<(String, String)>;
+
+/// Returns a configured connection string in which each reference that stands for a user or a password is escaped, so
+/// that it is read as it is. Any other may hold syntax, up to the whole string.
+pub(crate) fn escaped(expanded: &ExpandedText) -> String {
+    let ExpandedText { text, inserted } = expanded;
+    let mut out = String::new();
+    let mut done = 0;
+    for range in inserted {
+        out += &text[done..range.start];
+        done = range.end;
+
+        let value = &text[range.clone()];
+        match ["postgresql://", "postgres://"]
+            .iter()
+            .find_map(|scheme| out.strip_prefix(scheme))
+        {
+            Some(before) if is_login_in_url(before, &text[done..]) => out += &encode(value),
+            None if ends_in_login(&out) => value.chars().for_each(|c| out.extend(['\\', c])),
+            _ => out += value,
+        }
+    }
+    out + &text[done..]
+}
+
+fn is_login_key(key: &str) -> bool {
+    key == "user" || key.ends_with("password")
+}
+
+/// Whether a user or a password stands between these parts of a URL, which have no scheme.
+fn is_login_in_url(before: &str, after: &str) -> bool {
+    match before
+        .rsplit_once(['?', '&'])
+        .filter(|_| before.contains('?'))
+    {
+        Some((_, parameter)) => parameter
+            .split_once('=')
+            .is_some_and(|(key, _)| is_login_key(key)),
+        None => {
+            !before.contains('/')
+                && after.contains('@')
+                && (before.contains(':') || after.starts_with(':'))
+        }
+    }
+}
+
+/// Whether the next character after these `key=value` pairs would belong to a user or a password.
+fn ends_in_login(pairs: &str) -> bool {
+    let read = read_words(&format!("{pairs}x")).or_else(|_| read_words(&format!("{pairs}x'")));
+    read.is_ok_and(|pairs| pairs.last().is_some_and(|(key, _)| is_login_key(key)))
+}
 
 /// Reads a connection string in either form.
 pub fn read(text: &str) -> Result<Pairs> {
@@ -125,12 +176,7 @@ pub(crate) fn url_without_passwords(text: &str) -> Option<String> {
 
 /// Percent-encodes a value for a URL or a form.
 pub(super) fn encode(text: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
-        .remove(b'-')
-        .remove(b'.')
-        .remove(b'_')
-        .remove(b'~');
-    utf8_percent_encode(text, ESCAPED).to_string()
+    utf8_percent_encode(text, driftless_aws::rds::QUERY).to_string()
 }
 
 /// Advice for a user name or a password that contains a character with a meaning in URLs.
@@ -467,6 +513,35 @@ mod tests {
             let quoted = value.replace('\\', "\\\\").replace('\'', "\\'");
             prop_assert_eq!(read(&format!("password = '{quoted}' host=h")).unwrap(),
                 vec![("password".to_owned(), value), ("host".to_owned(), "h".to_owned())]);
+        }
+    }
+
+    #[test]
+    fn a_password_from_a_file_is_a_value_in_every_form() {
+        use driftless_core::yaml::Secret;
+        use driftless_core::yaml::expand::Process;
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let reference = format!("${{file:{}}}", file.path().display());
+        for form in [
+            "postgresql://u:SECRET@h/d",
+            "postgres://u@h/d?password=SECRET&port=1",
+            "host=h password=SECRET port=1",
+            "password = 'SECRET' host=h",
+        ] {
+            let secret = Secret::expand(&form.replace("SECRET", &reference), &Process).unwrap();
+            for password in ["k9?x#Q", "a%41/@:&host=evil", r" it's \ host=evil", "ä${x}"] {
+                // An empty file is one that is being written.
+                for written in [password, ""] {
+                    std::fs::write(&file, written).unwrap();
+                    let keys = BTreeMap::from_iter(read(&escaped(&secret.current())).unwrap());
+                    assert_eq!(
+                        [&keys["password"], &keys["host"]],
+                        [password, "h"],
+                        "{form}"
+                    );
+                }
+            }
         }
     }
 }

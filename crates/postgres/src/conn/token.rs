@@ -5,11 +5,10 @@
 //! Google, it asks the machine's metadata server. Invariants: driftless fetches a token for each new connection, and
 //! never stores it. No error message contains a request or a response.
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Result, root_cause};
 use driftless_core::yaml::Secret;
 use serde::Deserialize;
 
-use crate::conn::http;
 use crate::conn::text::encode;
 use crate::options::AuthMode;
 
@@ -20,6 +19,44 @@ const AZURE_ATTEMPT: &str = "fetch an Azure access token for PostgreSQL";
 const GOOGLE_ATTEMPT: &str = "fetch a Google Cloud access token for PostgreSQL";
 
 type Env<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
+
+/// LIMIT: bytes in a response. A token has only a few KiB.
+const ANSWER_MAX: usize = 256 << 10;
+
+/// It may hold secrets, so it is never shown.
+enum TokenRequest {
+    /// A GET of this URL with this header. The machine's own service is never behind a proxy.
+    Metadata(String, &'static str, String),
+    /// A POST of this form to this URL, over TLS, and through the proxy of the environment.
+    Form(String, String),
+}
+
+impl TokenRequest {
+    /// Returns the status and the body of the answer.
+    async fn send(self) -> reqwest::Result<(u16, Vec<u8>)> {
+        let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
+        let request = match self {
+            Self::Metadata(url, name, value) => {
+                client.no_proxy().build()?.get(url).header(name, value)
+            }
+            Self::Form(url, form) => client
+                .https_only(true)
+                .build()?
+                .post(url)
+                .header("Content-Type", "application/x-www-form-urlencoded")
+                .body(form),
+        };
+
+        let mut answer = request.send().await?;
+        let mut body = Vec::new();
+        while body.len() < ANSWER_MAX
+            && let Some(chunk) = answer.chunk().await?
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Ok((answer.status().as_u16(), body))
+    }
+}
 
 #[derive(Deserialize)]
 struct Answer {
@@ -35,13 +72,20 @@ pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
             azure(&env, &|path| std::fs::read_to_string(path).ok())?,
         ),
         AuthMode::GcpCloudSql => (GOOGLE_ATTEMPT, google(&env)?),
-        AuthMode::Password => {
+        AuthMode::Password | AuthMode::AwsRds => {
             return Err(Error::bug(
-                "cannot fetch an access token: auth_mode must name a cloud",
+                "cannot fetch an access token: auth_mode names no service",
             ));
         }
     };
-    let (status, body) = http::send(&request, attempt).await?;
+    let (status, body) = request.send().await.map_err(|error| {
+        if error.is_builder() {
+            Error::config("the token server has no valid URL; a secret needs https://")
+        } else {
+            Error::transient(root_cause(&error.without_url()))
+        }
+        .during(attempt)
+    })?;
     if status != 200 {
         let error = format!(
             "cannot {attempt}: HTTP status {status}; check that this machine has a cloud identity"
@@ -57,10 +101,10 @@ pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
             "cannot {attempt}: the answer holds no access_token"
         ))
     })?;
-    Ok(Secret::new(answer.access_token, None))
+    Ok(Secret::new(answer.access_token))
 }
 
-fn google(env: Env<'_>) -> Result<http::Request> {
+fn google(env: Env<'_>) -> Result<TokenRequest> {
     if env("GOOGLE_APPLICATION_CREDENTIALS").is_some() {
         return Err(Error::config(format!(
             "cannot {GOOGLE_ATTEMPT}: driftless does not read key files (GOOGLE_APPLICATION_CREDENTIALS); run with a \
@@ -72,11 +116,14 @@ fn google(env: Env<'_>) -> Result<http::Request> {
     let scope = encode(GOOGLE_SCOPE);
     let path =
         format!("/computeMetadata/v1/instance/service-accounts/default/token?scopes={scope}");
-    Ok(http::Request::get(&format!("http://{host}"), &path)?
-        .with_header("Metadata-Flavor", "Google"))
+    Ok(TokenRequest::Metadata(
+        format!("http://{host}{path}"),
+        "Metadata-Flavor",
+        "Google".to_owned(),
+    ))
 }
 
-fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Request> {
+fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<TokenRequest> {
     let client = env("AZURE_CLIENT_ID");
     if let (Some(tenant), Some(client)) = (env("AZURE_TENANT_ID"), &client) {
         let proof = if let Some(secret) = env("AZURE_CLIENT_SECRET") {
@@ -104,7 +151,10 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Re
                 encode(client)
             );
             let path = format!("/{}/oauth2/v2.0/token", encode(&tenant));
-            return http::Request::post(authority.trim_end_matches('/'), &path, body);
+            return Ok(TokenRequest::Form(
+                authority.trim_end_matches('/').to_owned() + &path,
+                body,
+            ));
         }
     }
     let identity = client.map_or_else(String::new, |client| {
@@ -113,14 +163,22 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<http::Re
     let resource = encode(AZURE_RESOURCE);
     if let (Some(url), Some(header)) = (env("IDENTITY_ENDPOINT"), env("IDENTITY_HEADER")) {
         let path = format!("?api-version=2019-08-01&resource={resource}{identity}");
-        return Ok(http::Request::get(&url, &path)?.with_header("X-IDENTITY-HEADER", &header));
+        return Ok(TokenRequest::Metadata(
+            url + &path,
+            "X-IDENTITY-HEADER",
+            header,
+        ));
     }
     let host =
         env("AZURE_POD_IDENTITY_AUTHORITY_HOST").unwrap_or_else(|| "http://169.254.169.254".into());
     let path = format!(
         "/metadata/identity/oauth2/token?api-version=2018-02-01&resource={resource}{identity}"
     );
-    Ok(http::Request::get(host.trim_end_matches('/'), &path)?.with_header("Metadata", "true"))
+    Ok(TokenRequest::Metadata(
+        host.trim_end_matches('/').to_owned() + &path,
+        "Metadata",
+        "true".to_owned(),
+    ))
 }
 
 #[cfg(test)]
@@ -170,8 +228,10 @@ mod tests {
             ),
         ] {
             let request = azure(&env(&[&identity[..], more].concat()), &read).unwrap();
-            assert!(request.url().starts_with(url), "{}", request.url());
-            assert!(request.body().contains(body));
+            let (TokenRequest::Metadata(asked, _, sent) | TokenRequest::Form(asked, sent)) =
+                request;
+            assert!(asked.starts_with(url), "{asked}");
+            assert!(sent.contains(body));
         }
         let missing = env(&[&identity[..], &[("AZURE_FEDERATED_TOKEN_FILE", "/none")]].concat());
         assert_eq!(azure(&missing, &read).err().unwrap().fault(), Fault::Config);

@@ -55,11 +55,27 @@ const PREREQUISITES: &str = "\
         where not coalesce(pg_has_role(o.oid, 'usage'), current_setting('is_superuser')::bool) \
     union all select format('the server lacks the extension %I', e), 'install its package' \
         from unnest($3) e where e not in (select name from pg_available_extensions) \
-    union all select format('the role may not create tables in schema %I', s), case when n.oid is null \
+    union all select format('only a superuser may create the extension %I', e), \
+    format('create extension %I; -- as a superuser, in the schema that it has at the source', e) \
+  from unnest($3) e join pg_available_extensions a on a.name = e \
+    join pg_available_extension_versions v on v.name = e and v.version = a.default_version \
+  where v.superuser and not v.trusted and not current_setting('is_superuser')::bool \
+    and not exists (select from pg_settings where name ~ '^(rds|azure|cloudsql|alloydb)[.]') \
+union all select format('the role may not create tables in schema %I', s), case when n.oid is null \
             then format('grant create on database %I to %I', current_database(), current_user) \
             else format('grant usage, create on schema %I to %I', s, current_user) end \
         from unnest($4) s left join pg_namespace n on nspname = s \
         where not coalesce(has_schema_privilege(n.oid, 'create'), has_database_privilege(current_database(), 'create'))";
+
+/// Finds the extensions `$1` that a destination has in other schemas than `$2`, with a remedy. A dump names their types
+/// and functions with the schema.
+const MISPLACED_EXTENSIONS: &str = "\
+select format('extension %I is in schema %I, and at the source in %I', e, nspname, s), \
+  format('create schema if not exists %I; ', s) || case when extrelocatable \
+    then format('alter extension %I set schema %I;', e, s) \
+    else format('drop extension %I; create extension %1$I schema %I;', e, s) end \
+from unnest($1::text[], $2::text[]) w(e, s) join pg_extension on extname = e \
+  join pg_namespace n on n.oid = extnamespace where nspname <> s";
 
 /// Lists the materialized views, each after those that it reads.
 const MATERIALIZED: &str = "\
@@ -289,11 +305,47 @@ impl Schema {
         let pairs = dumps.pairs(session, Stage::Live).into_iter();
         let missing =
             pairs.filter(|(entry, there)| there.is_none() && !foreign.contains(&entry.id));
-        self.prerequisites(
-            session,
-            &missing.map(|(entry, _)| entry).collect::<Vec<_>>(),
-        )
-        .await
+        let missing: Vec<_> = missing.map(|(entry, _)| entry).collect();
+
+        let mut found = self.prerequisites(session, &missing).await?;
+        found.extend(
+            self.misplaced_extensions(session, &dumps.source, &missing)
+                .await?,
+        );
+        Ok(found)
+    }
+
+    async fn misplaced_extensions(
+        &self,
+        session: &Session,
+        archive: &Archive,
+        missing: &[&Entry],
+    ) -> Result<Vec<Finding>> {
+        const SCHEMAS: &str = "select extname::text, nspname::text from pg_extension e \
+            join pg_namespace n on n.oid = extnamespace where e.oid = any($1)";
+
+        let extensions = archive
+            .entries
+            .iter()
+            .filter(|entry| entry.kind == "EXTENSION");
+        let oids: Vec<_> = extensions.map(|entry| entry.oid).collect();
+        if oids.is_empty() || missing.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let source = self.source.0.borrow().await?;
+        let rows = source.rows(SCHEMAS, &[&oids]).await.map_err(failed)?;
+        source.give_back();
+        let column = |at| {
+            rows.iter()
+                .map(|row| get(row, at))
+                .collect::<Result<Vec<String>>>()
+        };
+        let misplaced = session
+            .client
+            .rows(MISPLACED_EXTENSIONS, &[&column(0)?, &column(1)?])
+            .await;
+        errors_in(&misplaced.map_err(failed)?)
     }
 
     async fn prerequisites(&self, session: &Session, entries: &[&Entry]) -> Result<Vec<Finding>> {
@@ -321,14 +373,7 @@ impl Schema {
             .rows(PREREQUISITES, &[&roles, &owners, &extensions, &schemas])
             .await
             .map_err(failed)?;
-        rows.iter()
-            .map(|row| {
-                Ok(Finding::error(
-                    get::<String>(row, 0)?,
-                    get::<String>(row, 1)?,
-                ))
-            })
-            .collect()
+        errors_in(&rows)
     }
 
     /// Creates the missing tables and partitions. With `may_drop`, first drops the partitions that the source has lost.
@@ -590,6 +635,17 @@ impl Schema {
             })
             .collect())
     }
+}
+
+/// Reads rows that have a fault and its remedy.
+fn errors_in(rows: &[tokio_postgres::Row]) -> Result<Vec<Finding>> {
+    let error = |row| {
+        Ok(Finding::error(
+            get::<String>(row, 0)?,
+            get::<String>(row, 1)?,
+        ))
+    };
+    rows.iter().map(error).collect()
 }
 
 fn refuse(findings: &[Finding]) -> Result<()> {

@@ -99,22 +99,22 @@ pub(crate) async fn align(
         // A foreign key locks two tables, which a commit may lock in the other order.
         if restored
             .as_ref()
-            .is_ok_and(|refused| refused.iter().flatten().any(|why| why.contains("deadlock")))
+            .is_ok_and(|refused| refused.iter().flatten().next().is_some())
         {
             restored = schema.restore(&session, &shapes, stage).await;
         }
         note(restored.map(|refused| refused.is_some()))?;
     }
+    // First, because the comparison needs `pg_dump`, which may fail.
+    let sequences = schema
+        .align_sequences(&session, &shapes, how, false)
+        .await?;
     found.extend(
         schema
             .differences(&session, &shapes, stage, how != Alignment::DryRun)
             .await?,
     );
-    found.extend(
-        schema
-            .align_sequences(&session, &shapes, how, false)
-            .await?,
-    );
+    found.extend(sequences);
     Ok(found)
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn claim(
         ..
     } = raise_epoch(&session, destination.layout, claim).await?;
     tracing::debug!(pipeline = %claim.pipeline, lane = claim.lane, epoch = record.epoch, "claimed");
-    warn_about_settings(&session, destination.layout);
+    warn_about_settings(&session, destination.layout, destination.has_secrets);
     if !destination.has_secrets
         && let Some(found) = check_sink::superuser(&session.client).await?
     {
@@ -64,7 +64,7 @@ pub(crate) async fn claim(
 }
 
 /// Logs a warning if driftless' database role may not change server settings that driftless needs.
-fn warn_about_settings(session: &Session, layout: Layout) {
+fn warn_about_settings(session: &Session, layout: Layout, is_teleports: bool) {
     // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
     let settings = session
         .refused
@@ -72,7 +72,8 @@ fn warn_about_settings(session: &Session, layout: Layout) {
         .filter(|name| **name != "log_parameter_max_length");
     let (triggers, log): (Vec<&str>, Vec<&str>) =
         settings.partition(|name| **name == "session_replication_role");
-    if !triggers.is_empty() {
+    // Teleport's tables have neither.
+    if !triggers.is_empty() && !is_teleports {
         tracing::warn!(
             "the destination's role may not set session_replication_role: triggers may fire, and foreign keys may \
              refuse rows"

@@ -420,17 +420,12 @@ fn interrupted(why: &str) -> Error {
 /// Converts the server's error about a stream into an error whose [`Fault`] tells the engine how to react. Appendix A
 /// of PostgreSQL's manual lists the codes.
 fn refused(error: &ServerError) -> Error {
-    let about = |what| error.message.contains(what);
     let (fault, advice) = match error.code.as_str() {
-        // WAL was removed; the slot was invalidated or dropped.
-        "58P01" => (Fault::PositionLost, ""),
-        "55000" | "42704" if about("slot") => (Fault::PositionLost, ""),
-        // The publication was dropped, or was created after the change that the server is decoding. The next pin
-        // creates it, or reports the statement to run.
-        "42704" if about("publication") => (Fault::PositionLost, ""),
-        // The slot is in use by our previous connection, which the server has not given up yet, or by another program.
-        "55006" => (Fault::Transient, ""),
-        "42704" | "42P01" => (Fault::Refused, ""),
+        // WAL was removed, or the slot or the publication was dropped. A resync creates them, or reports the statement.
+        "58P01" | "42704" => (Fault::PositionLost, ""),
+        // The slot is invalid or in use, or the server cannot decode. The catalog tells which, at the next attempt.
+        "55000" | "55006" => (Fault::Transient, ""),
+        "42P01" => (Fault::Refused, ""),
         "42501" | "28000" | "28P01" => (
             Fault::Refused,
             "; the role needs REPLICATION and SELECT on the tables",

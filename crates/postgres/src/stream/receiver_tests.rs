@@ -71,7 +71,7 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
             "55000",
             "can no longer get changes from replication slot \"x\""
         ),
-        Fault::PositionLost
+        Fault::Transient
     );
     assert_eq!(
         fault(
@@ -85,7 +85,10 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
         Fault::PositionLost,
         "the next pin creates the publication"
     );
-    assert_eq!(fault("42704", "type \"x\" does not exist"), Fault::Refused);
+    assert_eq!(
+        fault("42704", "Publikation »x« existiert nicht"),
+        Fault::PositionLost
+    );
     assert_eq!(
         fault("55006", "replication slot \"x\" is active for PID 7"),
         Fault::Transient

@@ -19,6 +19,7 @@ use super::receiver::{self, Plan};
 use super::table_changes::{self, Tables};
 use super::tail::PostgresTail;
 use super::watch::Watch;
+use crate::admin::check_settings::{Facts, require_decoding};
 use crate::admin::head::{self, HeadTracker, Identity};
 use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
 use crate::catalog::{self, Need, Scope};
@@ -148,7 +149,11 @@ impl PostgresSource {
         let catalog = async {
             let client = self.feed.session(&Session::ADMIN).await?;
             self.withdraw_keyless(&client).await?;
-            let found = catalog::find(&client, &scope, Need::Tail).await?;
+            let (found, facts) = tokio::try_join!(
+                catalog::find(&client, &scope, Need::Tail),
+                Facts::read(&client, &name)
+            )?;
+            require_decoding(&facts)?;
             Result::Ok((client, found))
         };
         let server = async {

@@ -26,6 +26,7 @@ const DYNAMODB: &[&str] = &[
     "role_arn",
     "access_key",
     "secret_key",
+    "sse_kms_key",
 ];
 const FIRESTORE: &[&str] = &[
     "project_id",
@@ -303,7 +304,19 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
         } else {
             &[]
         };
-        let keys = keys(store, &[new_table, retention].concat());
+        let mut keys = keys(store, &[new_table, retention].concat());
+        if keys.str("billing_mode") == Some("provisioned") && keys.get("auto_scaling").is_none() {
+            // driftless writes in transactions, which take twice the units. Teleport's default is 10.
+            let units = keys
+                .text("write_capacity_units")
+                .ok()
+                .flatten()
+                .and_then(|units| units.parse::<i128>().ok());
+            keys = keys.set(
+                "write_capacity_units",
+                Value::Int(units.unwrap_or(10).saturating_mul(2)),
+            );
+        }
         let head = keys.only(&["type"]);
         let head = if pipeline.part == Part::State {
             head

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::Finding;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cluster::{ClusterSettings, Contents};
 use crate::init::cluster::Cluster;
 use crate::init::store::Store;
 
 mod drill;
+mod iam;
 mod keys;
 mod settings;
 mod storage;
@@ -85,29 +86,6 @@ impl Standby {
             Some(Store::DynamoDb(keys) | Store::Etcd(keys) | Store::Postgres(keys)) => keys.json(),
             _ => Value::Null,
         }
-    }
-
-    /// Returns the IAM policy with which they sign, if their keys are in AWS KMS. A rotation needs more; see "AWS KMS"
-    /// in Teleport's guides.
-    pub fn key_policy(&self) -> Option<Value> {
-        let region =
-            self.config()["auth_service"]["ca_key_params"]["aws_kms"]["region"].as_str()?;
-        let name = self.config()["auth_service"]["cluster_name"]
-            .as_str()
-            .unwrap_or("*");
-        let cluster = json!({"StringLike": {"aws:ResourceTag/TeleportCluster": name}});
-        let (actions, keys) = (
-            [
-                "kms:Decrypt",
-                "kms:DescribeKey",
-                "kms:GetPublicKey",
-                "kms:Sign",
-            ],
-            format!("arn:*:kms:{region}:*:key/*"),
-        );
-        Some(
-            json!({"Statement": [{"Effect": "Allow", "Action": actions, "Resource": keys, "Condition": cluster}]}),
-        )
     }
 
     /// Returns the host and port under which users reach the cluster.

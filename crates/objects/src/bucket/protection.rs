@@ -1,0 +1,198 @@
+//! Reads and sets the [`Protection`]s of an S3 bucket. Source of the documents: the Amazon S3 API Reference.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use driftless_core::backoff::Backoff;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::Finding;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::fault::{NO_BUCKET, element};
+use super::s3::{Extras, SCHEMA};
+use crate::settings::S3;
+use crate::store::Protection;
+
+const BLOCKS: [&str; 4] = [
+    "BlockPublicAcls",
+    "BlockPublicPolicy",
+    "IgnorePublicAcls",
+    "RestrictPublicBuckets",
+];
+
+/// LIMIT: a bucket that was just created may seem missing, or busy, for some seconds.
+const WHILE_NEW: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2))
+    .within(Duration::from_secs(60));
+
+/// A protection in the words of S3.
+struct BucketSetting {
+    /// For messages.
+    name: &'static str,
+    query: &'static str,
+    root: &'static str,
+    /// The verb and the option of `aws s3api`.
+    command: [&'static str; 2],
+    /// As that program takes it.
+    value: Value,
+}
+
+impl BucketSetting {
+    fn of(protection: &Protection, bucket: &S3) -> Self {
+        match protection {
+            Protection::Versioning => Self {
+                name: "versioning",
+                query: "versioning",
+                root: "VersioningConfiguration",
+                command: ["put-bucket-versioning", "versioning"],
+                value: json!({"Status": "Enabled"}),
+            },
+            Protection::PublicAccessBlock => Self {
+                name: "a block of public access",
+                query: "publicAccessBlock",
+                root: "PublicAccessBlockConfiguration",
+                command: ["put-public-access-block", "public-access-block"],
+                value: BLOCKS.into_iter().map(|block| (block, true)).collect(),
+            },
+            Protection::Kms => {
+                let mut default = json!({"SSEAlgorithm": "aws:kms"});
+                if let Some(key) = &bucket.kms_key {
+                    default["KMSMasterKeyID"] = key.as_str().into();
+                }
+                Self {
+                    name: "encryption with KMS",
+                    query: "encryption",
+                    root: "ServerSideEncryptionConfiguration",
+                    command: ["put-bucket-encryption", "server-side-encryption"],
+                    value: json!({"Rules": [{"ApplyServerSideEncryptionByDefault": default}]}),
+                }
+            }
+            Protection::Retention { mode, days } => {
+                let rule = json!({"DefaultRetention": {"Mode": mode, "Days": days}});
+                Self {
+                    name: "a default retention",
+                    query: "object-lock",
+                    root: "ObjectLockConfiguration",
+                    command: ["put-object-lock-configuration", "object-lock"],
+                    value: json!({"ObjectLockEnabled": "Enabled", "Rule": rule}),
+                }
+            }
+        }
+    }
+}
+
+/// Writes `value` as S3's XML, where a list is its elements, each under the singular of its name.
+fn xml(value: &Value) -> String {
+    let field = |(name, value): (&String, &Value)| match value {
+        Value::Array(all) => all
+            .iter()
+            .map(|one| xml(&json!({name.trim_end_matches('s'): one})))
+            .collect(),
+        value => format!("<{name}>{}</{name}>", xml(value)),
+    };
+    match value {
+        Value::Object(fields) => fields.iter().map(field).collect(),
+        Value::String(text) => quick_xml::escape::escape(text).into_owned(),
+        other => other.to_string(),
+    }
+}
+
+impl Extras {
+    /// Returns the bucket's protections, and the denials that have hidden some.
+    pub(super) async fn protections(&self) -> Result<(BTreeSet<Protection>, Vec<Error>)> {
+        let attempt = format!("read the settings of bucket {}", self.bucket.bucket);
+        let asked = [
+            "versioning",
+            "publicAccessBlock",
+            "encryption",
+            "object-lock",
+        ]
+        .map(|query| self.send(&attempt, Method::GET, Some(query), ""));
+
+        let mut all = String::new();
+        let mut denials = Vec::new();
+        for answer in futures_util::future::join_all(asked).await {
+            match answer {
+                Ok(document) => all += &document,
+                Err(error) if error.code() == Some("AccessDenied") => denials.push(error),
+                Err(error)
+                    if error.fault().is_transient() && (self.is_aws || error.code().is_none()) =>
+                {
+                    return Err(error);
+                }
+                // It is not set, or the store has no such setting.
+                Err(_) => {}
+            }
+        }
+
+        let number = |name| element(&all, name)?.parse::<u32>().ok();
+        let days = number("Days").or_else(|| number("Years")?.checked_mul(365));
+        let has_kms = element(&all, "SSEAlgorithm").is_some_and(|name| name.starts_with("aws:kms"));
+        let found = [
+            (element(&all, "Status") == Some("Enabled")).then_some(Protection::Versioning),
+            BLOCKS
+                .iter()
+                .all(|block| element(&all, block) == Some("true"))
+                .then_some(Protection::PublicAccessBlock),
+            (has_kms || self.bucket.kms_key.is_some()).then_some(Protection::Kms),
+            element(&all, "Mode")
+                .zip(days)
+                .map(|(mode, days)| Protection::Retention {
+                    mode: mode.to_owned(),
+                    days,
+                }),
+        ];
+        Ok((found.into_iter().flatten().collect(), denials))
+    }
+
+    /// Returns those of the `wanted` protections that the bucket is known to lack. Its own retention is never replaced.
+    pub(super) async fn lacking(
+        &self,
+        mut wanted: BTreeSet<Protection>,
+    ) -> Result<BTreeSet<Protection>> {
+        let (found, denials) = self.protections().await?;
+        let kind = std::mem::discriminant::<Protection>;
+        wanted.retain(|one| denials.is_empty() && found.iter().all(|own| kind(own) != kind(one)));
+        Ok(wanted)
+    }
+
+    pub(super) async fn protect(&self, protection: &Protection) -> Result<()> {
+        let BucketSetting {
+            name,
+            query,
+            root,
+            value,
+            ..
+        } = BucketSetting::of(protection, &self.bucket);
+        let attempt = format!("give bucket {} {name}", self.bucket.bucket);
+        let body = format!("<{root} {SCHEMA}>{}</{root}>", xml(&value));
+
+        let is_early = |error: &Error| {
+            matches!(
+                error.code(),
+                Some(NO_BUCKET | "OperationAborted" | "InvalidBucketState")
+            )
+        };
+        WHILE_NEW
+            .retry(
+                || self.send(&attempt, Method::PUT, Some(query), &body),
+                |answer| answer.as_ref().is_err_and(is_early),
+            )
+            .await
+            .map(drop)
+    }
+
+    pub(super) fn warning(&self, lacking: &Protection) -> Finding {
+        let BucketSetting {
+            name,
+            command: [verb, option],
+            value,
+            ..
+        } = BucketSetting::of(lacking, &self.bucket);
+        let bucket = &self.bucket.bucket;
+        Finding::warning(
+            format!("bucket {bucket} lacks {name}, unlike its source"),
+            format!("aws s3api {verb} --bucket {bucket} --{option}-configuration '{value}'"),
+        )
+    }
+}

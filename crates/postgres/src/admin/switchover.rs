@@ -1,0 +1,240 @@
+//! Watches a server that has standbys: its name may move, a demoted primary keeps our slot, and a failover slot waits
+//! for the standbys.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use driftless_core::endpoint::FreshLogin;
+use driftless_core::error::Result;
+use driftless_core::model::Finding;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio_postgres::Client;
+
+use crate::admin::{head, slot};
+use crate::conn::{Query as _, translate};
+use crate::wire::Lsn;
+use crate::{Endpoint, Options, Session};
+
+/// LIMIT: at how many logins in a row a slot must stand still before it is dropped. Patroni advances its copies of a
+/// permanent slot every few seconds.
+const ROUNDS_BEFORE_DROP: u32 = 3;
+
+/// What the fresh logins of one side have seen.
+#[derive(Default)]
+pub(crate) struct ServerWatch {
+    /// When the first one's server was started. Unlike its system identifier, no copy of it shares that.
+    started: Mutex<Option<SystemTime>>,
+    /// For how many logins each server's slot has been at this position.
+    abandoned: Mutex<BTreeMap<(String, Lsn), u32>>,
+}
+
+impl ServerWatch {
+    /// See [`driftless_core::endpoint::Inspect::log_in`]. `source` is set at the side that has a slot.
+    pub(crate) async fn log_in(
+        &self,
+        endpoint: &Endpoint,
+        source: Option<&Options>,
+    ) -> Result<FreshLogin> {
+        let client = endpoint.session(&Session::ADMIN).await?;
+        let started = start_time(&client).await?;
+        let mut login = FreshLogin {
+            has_moved: *self.started.lock().get_or_insert(started) != started,
+            problem: None,
+        };
+
+        if let Some(options) = source.filter(|_| !login.has_moved) {
+            if options.change_feed_conn_string.is_some() {
+                endpoint.for_change_feed().session(&Session::ADMIN).await?;
+            }
+            let kept = self
+                .drop_abandoned(endpoint.for_change_feed(), &client, options)
+                .await;
+            let finding = awaited_standbys(&client, options).await?.or(kept);
+            login.problem = finding.map(|finding| format!("{}; {}", finding.what, finding.advice));
+        }
+        Ok(login)
+    }
+
+    /// Drops our slot on demoted servers. Returns one that is left to the operator.
+    async fn drop_abandoned(
+        &self,
+        feed: &Endpoint,
+        source: &Client,
+        options: &Options,
+    ) -> Option<Finding> {
+        let found = abandoned_slots(feed, source, options).await;
+        let before = std::mem::take(&mut *self.abandoned.lock());
+
+        let mut kept = None;
+        for one in found {
+            let key = (one.server.clone(), one.confirmed);
+            let rounds = before.get(&key).unwrap_or(&0) + 1;
+            self.abandoned.lock().insert(key, rounds);
+            if rounds < ROUNDS_BEFORE_DROP {
+                continue;
+            }
+
+            if options.manage_slot && slot::drop(&one.client, &options.slot()).await.is_ok() {
+                tracing::info!(
+                    pipeline = options.pipeline,
+                    server = one.server,
+                    "dropped the slot on a demoted primary"
+                );
+            } else {
+                kept = Some(one.finding(options));
+            }
+        }
+        kept
+    }
+}
+
+async fn start_time(client: &Client) -> Result<SystemTime> {
+    let started = client
+        .value("select pg_catalog.pg_postmaster_start_time()", &[])
+        .await;
+    started.map_err(|error| translate(&error, "ask when the PostgreSQL server has started"))
+}
+
+/// Returns what `check` must say about the standbys of a `source`.
+pub(crate) async fn findings(
+    feed: &Endpoint,
+    source: &Client,
+    options: &Options,
+) -> Result<Vec<Finding>> {
+    // In a later timeline than the first, any standby may be a former primary.
+    const MAY_HAVE_DEMOTED: &str = "select case when not pg_catalog.pg_is_in_recovery() then \
+        pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) > '00000001' \
+        and exists (select from pg_catalog.pg_stat_replication r where not exists ( \
+          select from pg_catalog.pg_replication_slots where active_pid = r.pid and slot_type = 'logical')) end is true";
+
+    let (awaited, may_have_demoted) = tokio::join!(
+        awaited_standbys(source, options),
+        source.value::<bool>(MAY_HAVE_DEMOTED, &[])
+    );
+    let mut all = Vec::from_iter(awaited?);
+    all.extend(
+        abandoned_slots(feed, source, options)
+            .await
+            .iter()
+            .map(|one| one.finding(options)),
+    );
+    // A managed service may lack these functions, and has no former primary.
+    if feed.info().targets.len() == 1 && may_have_demoted.unwrap_or_default() {
+        all.push(Finding::warning(
+            format!(
+                "a former primary may still keep WAL for slot {}, and driftless cannot see it",
+                options.slot()
+            ),
+            "name every server in the connection string, with target_session_attrs=primary",
+        ));
+    }
+    Ok(all)
+}
+
+/// Names the standbys without which the server sends nothing through our failover slot.
+async fn awaited_standbys(client: &Client, options: &Options) -> Result<Option<Finding>> {
+    const SQL: &str = "select name from pg_catalog.regexp_split_to_table( \
+          pg_catalog.current_setting('synchronized_standby_slots', true), '[\", ]+') name \
+        where name <> '' \
+          and not exists (select from pg_catalog.pg_replication_slots where slot_name = name and active \
+            and slot_type = 'physical') \
+          and not exists (select from pg_catalog.pg_replication_slots s where slot_name = $1 \
+            and pg_catalog.to_jsonb(s)->>'failover' = 'false')";
+
+    let absent: Vec<String> = client
+        .values(SQL, &[&options.slot()])
+        .await
+        .map_err(|error| translate(&error, "read synchronized_standby_slots"))?;
+    let what = format!(
+        "the source sends no change, because synchronized_standby_slots waits for {}",
+        absent.join(", ")
+    );
+    let advice = "start that standby, or remove its slot from the setting";
+    Ok((!absent.is_empty()).then(|| Finding::error(what, advice)))
+}
+
+/// Our slot on a standby of the source, as it was left in an earlier timeline.
+struct AbandonedSlot {
+    server: String,
+    client: Client,
+    confirmed: Lsn,
+    retained: u64,
+}
+
+impl AbandonedSlot {
+    fn finding(&self, options: &Options) -> Finding {
+        let name = options.slot();
+        Finding::warning(
+            format!(
+                "the former primary {} keeps {} MiB of WAL for slot {name}",
+                self.server,
+                self.retained >> 20
+            ),
+            format!("select pg_drop_replication_slot('{name}'); -- on that server"),
+        )
+    }
+}
+
+/// Looks at the other servers of the connection string. One that is down gets no WAL, and is skipped.
+async fn abandoned_slots(
+    feed: &Endpoint,
+    source: &Client,
+    options: &Options,
+) -> Vec<AbandonedSlot> {
+    let servers = feed.each_server();
+    if servers.len() < 2 {
+        return Vec::new();
+    }
+
+    let ask = |server| {
+        tokio::time::timeout(
+            feed.limits().answer,
+            Box::pin(abandoned_slot(server, source, options)),
+        )
+    };
+    let answers = join_all(servers.into_iter().map(ask)).await;
+    answers
+        .into_iter()
+        .filter_map(|answer| answer.ok()?.ok()?)
+        .collect()
+}
+
+async fn abandoned_slot(
+    server: Endpoint,
+    source: &Client,
+    options: &Options,
+) -> Result<Option<AbandonedSlot>> {
+    let client = server.session(&Session::ADMIN).await?;
+    let state = slot::inspect(&client, &options.slot())
+        .await?
+        .unwrap_or_default();
+    let Some(confirmed) = state.confirmed.filter(|_| state.reader.is_none()) else {
+        return Ok(None);
+    };
+    let is_standby = client
+        .value("select pg_catalog.pg_is_in_recovery()", &[])
+        .await;
+    if !is_standby.unwrap_or(false)
+        || state.plugin.as_deref() != Some(slot::PLUGIN)
+        || start_time(&client).await? == start_time(source).await?
+        || head::database_id(&client).await? != head::database_id(source).await?
+    {
+        return Ok(None);
+    }
+
+    let mut conn = server.replication().await?;
+    let timeline = head::identify(&mut conn).await?.timeline;
+    let fork = head::ancestors(&mut conn, timeline).await?.pop();
+    // While the source's own slot stands still, so do its copies.
+    let current = slot::inspect(source, &options.slot())
+        .await?
+        .and_then(|slot| slot.confirmed);
+    let is_abandoned = fork.is_some_and(|fork| confirmed <= fork.at && current > Some(fork.at));
+    Ok(is_abandoned.then(|| AbandonedSlot {
+        server: server.info().targets[0].to_string(),
+        client,
+        confirmed,
+        retained: state.retained.unwrap_or(0),
+    }))
+}

@@ -1,0 +1,94 @@
+//! Logs in anew on each side, twice a minute.
+//!
+//! Open connections outlive a changed password, and stay with a server that has lost its name. A pipeline on them would
+//! look healthy while it follows a server that nobody writes to, or until the restart that it cannot survive.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use driftless_core::endpoint::{FreshLogin, Inspect, Side};
+use driftless_core::model::Micros;
+use driftless_core::timing::{Timing, wall_clock};
+use driftless_engine::status::{LoginStatus, StatusHandle};
+use tokio::time::{sleep, timeout};
+
+use crate::state_dir::StateDir;
+
+/// One side of a running pipeline.
+pub(super) struct WatchedSide {
+    pub side: Side,
+    pub inspector: Arc<dyn Inspect>,
+}
+
+impl WatchedSide {
+    /// Shows the result of each login in `status`. After a move, the controller opens the pipeline anew.
+    pub(super) async fn watch(
+        &self,
+        status: &StatusHandle,
+        local: &StateDir,
+        timing: Timing,
+    ) -> Infallible {
+        let side = self.side;
+        let mut confirmed: Micros = wall_clock();
+        loop {
+            let begun = wall_clock();
+            let mut login = self.inspector.log_in();
+            let answer = match timeout(timing.limits.request, &mut login).await {
+                Ok(answer) => answer,
+                Err(_) => {
+                    self.show(
+                        status,
+                        LoginStatus::Failed(format!("a new login at `{side}` gets no answer")),
+                    );
+                    match timeout(timing.limits.login * 2, login).await {
+                        Ok(answer) => answer,
+                        Err(_) => continue,
+                    }
+                }
+            };
+
+            let pause = match answer {
+                Ok(FreshLogin {
+                    has_moved: true, ..
+                }) => {
+                    self.show(status, LoginStatus::Moved);
+                    local.limit_complete(confirmed);
+                    return std::future::pending().await;
+                }
+                Ok(FreshLogin { problem, .. }) => {
+                    confirmed = begun;
+                    self.show(
+                        status,
+                        problem.map_or(LoginStatus::Sound, LoginStatus::Troubled),
+                    );
+                    timing.periods.fresh_login
+                }
+                Err(error) => {
+                    self.show(
+                        status,
+                        LoginStatus::Failed(format!("a new login at `{side}` fails: {error}")),
+                    );
+                    timing.periods.retry
+                }
+            };
+            sleep(pause).await;
+        }
+    }
+
+    fn show(&self, status: &StatusHandle, login: LoginStatus) {
+        status.update(|status| {
+            let shown = match self.side {
+                Side::Source => &mut status.source_login,
+                Side::Sink => &mut status.sink_login,
+            };
+            // Before its first claim, a pipeline reports that itself.
+            if std::mem::discriminant(shown) != std::mem::discriminant(&login)
+                && status.epoch > 0
+                && let Some(problem) = login.problem()
+            {
+                tracing::warn!(pipeline = status.name, side = %self.side, "{problem}");
+            }
+            *shown = login;
+        });
+    }
+}

@@ -1,0 +1,139 @@
+//! What happens to a server in an ordinary month. `make chaos` has these events for every backend, and in any order.
+
+use std::time::Duration;
+
+use driftless_testkit::etcd::Proxy;
+use driftless_testkit::pg;
+use driftless_testkit::program::Site;
+use driftless_testkit::teleport::{PgDb, SqliteDb};
+use driftless_testkit::until::{PATIENCE, until};
+use serde_json::json;
+
+use crate::promote::{assert_says, cluster_items, item};
+
+#[test]
+#[ignore = "make test-long"]
+fn a_moved_name_is_followed_within_a_minute_while_the_old_server_lives() {
+    let blue = PgDb::create(pg::own("blue", &[]), "moved", &cluster_items());
+    let name = Proxy::to(blue.server.port);
+    let site = Site::new("moved", "");
+    let replica = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!(
+        "src: {}\ndst: {}\n",
+        blue.yaml_by(name.port),
+        replica.yaml()
+    ));
+    site.timing("fresh_login=30s");
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let green = PgDb {
+        server: Box::leak(Box::new(blue.server.standby("green"))),
+        name: blue.name.clone(),
+    };
+    green.run("select pg_promote()");
+    name.redirect(green.server.port);
+    green.put(&item("/locks/mallory", &json!({"kind": "lock"})));
+
+    site.wait("the lock arrives", Duration::from_secs(60), || {
+        replica.query("select count(*) from kv where key = '/locks/mallory'") == "1"
+    });
+}
+
+#[test]
+fn a_changed_password_is_noticed_while_sessions_live_and_may_have_any_character() {
+    let replica = PgDb::empty(pg::secondary(), "odd_password");
+    let role = &replica.name;
+    replica.run(&format!(
+        "create role {role} login password 'planted-first'; alter database {role} owner to {role};
+         grant all on schema public to {role}"
+    ));
+
+    let site = Site::new("odd-password", "");
+    let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
+    let file = site.folder().join("password");
+    std::fs::write(&file, "planted-first").unwrap();
+    let login = format!("{role}:${{file:{}}}", file.display());
+    let dst = replica
+        .yaml_by(replica.server.port)
+        .replace(&format!("postgres:{}", pg::PASSWORD), &login);
+    site.configure(&format!("src: {}\ndst: {dst}\n", source.yaml()));
+    site.timing("fresh_login=200ms,retry=200ms");
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    for password in ["planted-k9?x#Q", "planted %41@/:'\\&="] {
+        replica.run(&format!("alter role {role} password $q${password}$q$"));
+        site.until("the refusal shows", PATIENCE, |status| {
+            status["consistent"] == false && status["reason"].to_string().contains("28P01")
+        });
+
+        std::fs::write(&file, password).unwrap();
+        site.until_caught_up(PATIENCE);
+    }
+    // The role is no superuser, but a cluster has no triggers.
+    assert!(!site.log().contains("trigger"), "{}", site.log());
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_standby_that_stalls_the_stream_is_named() {
+    let source = PgDb::create(pg::recent("stalled"), "stalled", &cluster_items());
+    let site = Site::new("stalled", "");
+    let replica = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!(
+        "src: {}\ndst: {}\n",
+        source.yaml_by(source.server.port),
+        replica.yaml()
+    ));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let await_standbys = |names: &str| {
+        source.run(&format!(
+            "alter system set synchronized_standby_slots = '{names}'"
+        ));
+        source.run("select pg_reload_conf()");
+    };
+    source.run("select pg_create_physical_replication_slot('db_2', true)");
+    await_standbys("db_2");
+    let stall = "synchronized_standby_slots waits for db_2";
+    site.until("the stall is named", PATIENCE, |status| {
+        status["reason"].to_string().contains(stall)
+    });
+    assert_says(&site.run("check", &["--json"]), 1, &[stall]);
+
+    await_standbys("");
+    site.until("it is over", PATIENCE, |status| {
+        !status["reason"].to_string().contains(stall)
+    });
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn waiting_for_a_free_slot_leaves_no_error_in_the_log_of_the_source() {
+    let source = PgDb::create(
+        pg::own("full", &["max_replication_slots=2"]),
+        "full",
+        &cluster_items(),
+    );
+    let site = Site::new("no-free-slot", "");
+    let replica = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!(
+        "src: {}\ndst: {}\n",
+        source.yaml_by(source.server.port),
+        replica.yaml()
+    ));
+    source
+        .run("select pg_create_physical_replication_slot(name) from unnest('{a,b}'::name[]) name");
+
+    let _running = site.start("run", &[]);
+    until("it has tried", || {
+        site.log().contains("max_replication_slots")
+    });
+    source.run("select pg_drop_replication_slot(name) from unnest('{a,b}'::name[]) name");
+    site.until_caught_up(PATIENCE);
+
+    let log = std::fs::read_to_string(&source.server.log).unwrap();
+    assert!(!log.contains("ERROR"), "{log}");
+}
