@@ -60,13 +60,16 @@ impl Backend {
                     options: &["--heartbeat-interval=50", "--election-timeout=250"],
                     ..Setup::default()
                 };
-                let server = Etcd::start("chaos", Release::Old, &setup);
-                let empty = folder.with_extension("empty");
-                let backend = Self::Etcd(Box::new(server), empty.clone());
-                backend.dump(&empty);
-                backend
+                Self::of_etcd(Etcd::start("chaos", Release::Old, &setup), folder)
             }
         }
+    }
+
+    pub fn of_etcd(server: Etcd, folder: &Path) -> Self {
+        let empty = folder.with_extension("empty");
+        let backend = Self::Etcd(Box::new(server), empty.clone());
+        backend.dump(&empty);
+        backend
     }
 
     /// Creates what an auth server creates at its first start.

@@ -17,7 +17,8 @@ use tempfile::NamedTempFile;
 use crate::OPTIONS;
 
 /// Overrides of the tests' timing. On a busy machine these cause needless takeovers, which must do no harm.
-const TIMING: &str = "takeover=2s,owner_watch=700ms,leave=1s,stop_grace=2s,first_verify=3s,retry=500ms,listing=500ms";
+const TIMING: &str = "takeover=2s,owner_watch=700ms,leave=1s,stop_grace=2s,first_verify=3s,retry=500ms,\
+                      listing=500ms,fresh_login=3s";
 
 /// How long the supervisor waits between two starts.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);

@@ -11,6 +11,7 @@ mod cluster;
 mod machine;
 mod operator;
 mod oracles;
+mod routine;
 mod site;
 mod steps;
 mod world;
@@ -145,6 +146,12 @@ fn sequences() -> Vec<(String, Sequence)> {
     let length = variable("STEPS").unwrap_or(12);
     let backends = variable("BACKENDS").unwrap_or_else(|| USUAL_BACKENDS.to_owned());
     let backends: Vec<_> = backends.split(',').map(BackendKind::parse).collect();
+    let routine = (first..first + variable("ROUTINE").unwrap_or(count / 3)).map(|seed| {
+        (
+            format!("routine-{seed}"),
+            Sequence::generate_routine(seed, length / 2),
+        )
+    });
     (first..first + count)
         .map(|seed| {
             (
@@ -152,6 +159,7 @@ fn sequences() -> Vec<(String, Sequence)> {
                 Sequence::generate(seed, length, &backends),
             )
         })
+        .chain(routine)
         .collect()
 }
 
@@ -172,6 +180,10 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
     transcript.note(&sequence.to_string());
     let play = || {
         let root = tempfile::tempdir().unwrap();
+        if sequence.is_routine() {
+            return routine::play(&sequence, root.path(), &transcript);
+        }
+
         let mut world = World::new(&sequence, root.path(), &transcript);
         if world.play(&sequence.steps, wanted).is_ok() {
             world.report.count("sequences that ended protected");
@@ -286,6 +298,10 @@ fn simplifications(sequence: &Sequence) -> Vec<Sequence> {
             ..sequence.clone()
         },
     ];
+    if sequence.is_routine() {
+        all.clear();
+    }
+
     let length = sequence.steps.len();
     for size in [length / 3, 2, 1].into_iter().filter(|size| *size > 0) {
         for start in (0..length).step_by(size) {

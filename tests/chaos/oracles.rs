@@ -53,16 +53,23 @@ pub enum Oracle {
     HistoryUnused,
     /// The brake has let overwritten users and roles pass.
     GarbageReplicated,
+    /// After routine events, `run` has ended, holds, or does not catch up.
+    PersonNeeded,
+    /// A change has been missing for a minute, and the replica is called up to date.
+    StaleButGreen,
+    /// A write of the cluster has failed.
+    ApplicationError,
 }
 
 impl Oracle {
     pub fn promise(self) -> &'static str {
         match self {
-            Self::ChangesLost => "P1",
+            Self::ChangesLost | Self::PersonNeeded => "P1",
+            Self::ApplicationError => "P8",
             Self::StepBack => "P3",
             Self::PrimaryWritten | Self::GateOpen => "P11",
             Self::DisasterReplicated | Self::GarbageReplicated | Self::HistoryUnused => "P13",
-            Self::WrongBackup | Self::WrongReceipt => "P14",
+            Self::WrongBackup | Self::WrongReceipt | Self::StaleButGreen => "P14",
             Self::InexactTime | Self::ReportedTimeRefused | Self::WrongRestore => "P15",
             Self::BackupStalled | Self::RunEnded => "P16",
             Self::GateShut | Self::DeadEnd | Self::Panic => "P17",

@@ -42,8 +42,68 @@ pub enum PromoteOption {
     Now,
 }
 
+/// What happens to a server in an ordinary month.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoutineEvent {
+    /// PostgreSQL stops, and its standby takes over. The one member of etcd restarts.
+    Switchover,
+    /// A copy of the server gets its name, and the old one keeps its connections.
+    MoveName,
+    RestartPooler,
+    RotatePassword,
+    RotateCertificates,
+    Throttle,
+    /// The server refuses driftless for a moment.
+    Refuse,
+}
+
+impl RoutineEvent {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Switchover => "switch-over",
+            Self::MoveName => "move-name",
+            Self::RestartPooler => "restart-pooler",
+            Self::RotatePassword => "rotate-password",
+            Self::RotateCertificates => "rotate-certificates",
+            Self::Throttle => "throttle",
+            Self::Refuse => "refuse",
+        }
+    }
+
+    /// Returns the steps that can befall this `backend`.
+    fn steps(role: Role, backend: BackendKind) -> Vec<Step> {
+        let common = [
+            Self::MoveName,
+            Self::RotatePassword,
+            Self::Throttle,
+            Self::Refuse,
+        ];
+        let own: &[Self] = match backend {
+            BackendKind::Sqlite => return Vec::new(),
+            BackendKind::Postgresql => &[Self::Switchover, Self::RestartPooler],
+            BackendKind::Etcd => &[Self::Switchover, Self::RotateCertificates],
+            BackendKind::Dynamodb => &[],
+        };
+        common
+            .iter()
+            .chain(own)
+            .map(|event| Step::Routine(role, *event))
+            .collect()
+    }
+
+    fn of_both([src, dst]: [BackendKind; 2]) -> Vec<Step> {
+        [
+            Self::steps(Role::Primary, src),
+            Self::steps(Role::Replica, dst),
+        ]
+        .concat()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
+    /// A sequence with one of these has no other steps but `Protect`, which then only waits.
+    Routine(Role, RoutineEvent),
     /// The cluster does some ordinary work.
     Write,
     /// Both backends are dumped. The first dump is made before the first step.
@@ -200,6 +260,8 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Routine(Role::Primary, event) => write!(f, "{}:src", event.name()),
+            Self::Routine(Role::Replica, event) => write!(f, "{}:dst", event.name()),
             Self::Crash(CrashPoint::AfterMillis(millis)) => write!(f, "crash:{millis}ms"),
             Self::Crash(CrashPoint::Failpoint(name)) => write!(f, "crash:{name}"),
             _ => f.write_str(STEPS.iter().find(|row| row.1 == *self).unwrap().0),
@@ -269,6 +331,33 @@ impl Sequence {
         }
     }
 
+    /// Returns `length` routine events. A third of them come before driftless has got over the last one.
+    pub fn generate_routine(seed: u64, length: usize) -> Self {
+        use BackendKind::{Dynamodb, Etcd, Postgresql};
+
+        let mut random = SplitMix(seed);
+        let backends = [(); 2].map(|()| random.pick(&[Postgresql, Postgresql, Etcd, Dynamodb]));
+
+        let mut steps = Vec::new();
+        for _ in 0..length {
+            steps.push(random.pick(&RoutineEvent::of_both(backends)));
+            if random.below(3) > 0 {
+                steps.push(Step::Protect);
+            }
+        }
+        Self {
+            backends,
+            has_logs: false,
+            steps,
+        }
+    }
+
+    pub fn is_routine(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step, Step::Routine(..)))
+    }
+
     pub fn parse(text: &str) -> Self {
         let mut words = text.split_whitespace();
         let setup: Vec<_> = words.next().unwrap_or_default().split(',').collect();
@@ -277,9 +366,17 @@ impl Sequence {
                 "a sequence begins with its backends, such as `sqlite,etcd` or `sqlite,etcd,logs`"
             );
         };
-        let step = |word| Step::parse(word).unwrap_or_else(|| panic!("`{word}` is no step"));
+        let backends = [src, dst].map(BackendKind::parse);
+        let step = |word| {
+            let routine = RoutineEvent::of_both(backends)
+                .into_iter()
+                .find(|step| step.to_string() == word);
+            routine
+                .or_else(|| Step::parse(word))
+                .unwrap_or_else(|| panic!("`{word}` is no step for these backends"))
+        };
         Self {
-            backends: [src, dst].map(BackendKind::parse),
+            backends,
             has_logs: setup.len() == 3,
             steps: words.map(step).collect(),
         }

@@ -191,6 +191,7 @@ impl World {
                 .for_each(|machine| machine.must_stay_up = false);
         }
         match step {
+            Step::Routine(..) => unreachable!("`routine` plays these sequences"),
             Step::Write => self.write(),
             Step::Dump => self.dump(),
             Step::Strike(Role::Primary, disaster) => self.strike_primary(disaster)?,

@@ -1,0 +1,428 @@
+//! Sequences of what happens every month. Nobody types a command in them, and `run` is started once.
+
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use driftless_testkit::etcd::{Certificates, Etcd, Proxy, Release, Setup, Weather};
+use driftless_testkit::pg;
+use driftless_testkit::pgbouncer::PgBouncer;
+use driftless_testkit::program::has_passed;
+use driftless_testkit::until::{until, within};
+use serde_json::json;
+
+use crate::OPTIONS;
+use crate::backend::{Backend, BackendKind};
+use crate::cluster::{Changes, Class, Items, difference, ordinary_changes};
+use crate::machine::{Machine, Transcript};
+use crate::oracles::{Oracle, SequenceReport};
+use crate::site::{DST, SITE_NAMES, SRC};
+use crate::steps::{Role, RoutineEvent, Sequence, Step};
+
+/// How long throttling or a refusal lasts.
+const SPELL: Duration = Duration::from_secs(3);
+/// How long a change may be missing under a green status.
+const LONGEST_UNNOTICED: Duration = Duration::from_secs(60);
+const LOGOUT: &str =
+    "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'driftless'";
+
+/// A backend with a name that can move, and with secrets in files.
+struct ManagedSite {
+    folder: PathBuf,
+    kind: BackendKind,
+    backend: Backend,
+    name: Proxy,
+    /// The name of the application's pooler, and all that have had it.
+    poolers: Option<(Proxy, Vec<PgBouncer>)>,
+    /// Servers that have lost the name, and still run.
+    retired: Vec<Backend>,
+    certificates: Certificates,
+    /// All passwords or access keys so far.
+    secrets: Vec<String>,
+}
+
+fn start_backend(kind: BackendKind, folder: &Path, certificates: &Certificates) -> Backend {
+    if kind != BackendKind::Etcd {
+        return Backend::start(kind, folder, || pg::own("routine", &["shared_buffers=8MB"]));
+    }
+
+    let setup = Setup {
+        options: &[
+            "--heartbeat-interval=50",
+            "--election-timeout=250",
+            "--bcrypt-cost=4",
+        ],
+        certificates: Some(certificates),
+        mutual: true,
+        ..Setup::default()
+    };
+    Backend::of_etcd(Etcd::start("routine", Release::Old, &setup), folder)
+}
+
+impl ManagedSite {
+    fn start(folder: PathBuf, kind: BackendKind, is_pooled: bool) -> Self {
+        let certificates = Certificates::generate();
+        let backend = start_backend(kind, &folder, &certificates);
+        match &backend {
+            Backend::Postgresql(db) => drop(db.run("create role driftless superuser login")),
+            Backend::Etcd(server, _) => server.ask_for_users("driftless", "/", true),
+            _ => {}
+        }
+
+        let port = backend.port().expect("routine events need servers");
+        let mut site = Self {
+            folder,
+            kind,
+            backend,
+            name: Proxy::to(port),
+            poolers: is_pooled.then(|| (Proxy::to(port), Vec::new())),
+            retired: Vec::new(),
+            certificates,
+            secrets: Vec::new(),
+        };
+        site.start_pooler();
+        site.rotate_password();
+        site
+    }
+
+    fn yaml(&self) -> String {
+        let port = self.name.port;
+        let secret = self.folder.with_extension("secret");
+        let reference = format!("${{file:{}}}", secret.display());
+        let side = match &self.backend {
+            Backend::Postgresql(db) => {
+                let url = |login: &str, port| {
+                    format!(
+                        "postgresql://{login}@127.0.0.1:{port}/{}?sslmode=disable",
+                        db.name
+                    )
+                };
+                let direct = url(&format!("driftless:{reference}"), port);
+                match &self.poolers {
+                    None => json!({"type": "postgresql", "conn_string": direct}),
+                    Some((name, _)) => json!({
+                        "type": "postgresql",
+                        "conn_string": url(&format!("postgres:{}", pg::PASSWORD), name.port),
+                        "change_feed_conn_string": direct,
+                    }),
+                }
+            }
+            Backend::Etcd(..) => json!({
+                "type": "etcd",
+                "peers": [format!("https://127.0.0.1:{port}")],
+                "prefix": "/teleport",
+                "username": "driftless",
+                "password_file": secret,
+                "tls_ca_file": self.certificates.file("ca.crt"),
+                "tls_cert_file": self.certificates.file("root.crt"),
+                "tls_key_file": self.certificates.file("root.key"),
+            }),
+            backend => {
+                let keys = format!("{{ access_key: '{reference}', secret_key: planted-secret,");
+                return backend.addresses(Some(port)).0.replacen('{', &keys, 1);
+            }
+        };
+        side.to_string()
+    }
+
+    fn start_pooler(&mut self) {
+        if let (Backend::Postgresql(db), Some((name, all))) = (&self.backend, &mut self.poolers) {
+            let pooler = PgBouncer::start(db.server, &["pool_mode = transaction"]);
+            name.redirect(pooler.port);
+            all.push(pooler);
+        }
+    }
+
+    fn restart_pooler(&mut self) {
+        if let Some((_, all)) = &mut self.poolers {
+            all.clear();
+        }
+        self.start_pooler();
+    }
+
+    /// Gives the name to a copy of the server. The old one is stopped first, or lives on with its connections.
+    fn replace_server(&mut self, stops_first: bool) {
+        match &mut self.backend {
+            Backend::Postgresql(db) => {
+                let standby = Box::leak(Box::new(db.server.standby("s")));
+                let has_all = format!(
+                    "select pg_last_wal_replay_lsn() >= '{}'",
+                    db.run("select pg_current_wal_flush_lsn()")
+                );
+                until("the standby streams", || {
+                    standby.psql(
+                        "postgres",
+                        &format!("{has_all} from pg_stat_wal_receiver where status = 'streaming'"),
+                    ) == "t"
+                });
+                if stops_first {
+                    db.server.stop();
+                }
+                standby.psql("postgres", "select pg_promote()");
+                db.server = standby;
+            }
+            Backend::Etcd(server, _) if stops_first => server.restart(),
+            old => {
+                let dump = self.folder.with_extension("dump");
+                let new = start_backend(self.kind, &self.folder, &self.certificates);
+                old.dump(&dump);
+                new.load(&dump);
+                self.retired.push(std::mem::replace(old, new));
+            }
+        }
+        self.name.redirect(self.backend.port().unwrap());
+        self.start_pooler();
+    }
+
+    /// Makes the server refuse every secret but this one.
+    fn accept_only(&self, secret: &str) {
+        match &self.backend {
+            Backend::Postgresql(db) => {
+                drop(db.run(&format!("alter role driftless password $q${secret}$q$")))
+            }
+            Backend::Etcd(server, _) => {
+                let passwd =
+                    server.ctl_command(&["user", "passwd", "driftless", "--interactive=false"]);
+                driftless_testkit::etcd::run(passwd, format!("{secret}\n").as_bytes()).unwrap();
+            }
+            Backend::Dynamodb(service) => {
+                let revoked: Vec<_> = self.secrets.iter().filter(|old| *old != secret).collect();
+                service.simulate("options", &json!({"revoked_keys": revoked}));
+            }
+            Backend::Sqlite(_) => {}
+        }
+    }
+
+    fn rotate_password(&mut self) {
+        let odd = if self.kind == BackendKind::Dynamodb {
+            ""
+        } else {
+            "?#@/%41':"
+        };
+        let secret = format!("planted{odd}{}", self.secrets.len());
+        self.accept_only(&secret);
+        fs::write(self.folder.with_extension("secret"), &secret).unwrap();
+        self.secrets.push(secret);
+    }
+
+    /// Replaces the authority, and the certificates of the server and of its clients.
+    fn rotate_certificates(&self) {
+        if let Backend::Etcd(server, _) = &self.backend {
+            let new = Certificates::generate();
+            for name in ["ca.crt", "server.crt", "server.key", "root.crt", "root.key"] {
+                fs::rename(new.file(name), self.certificates.file(name)).unwrap();
+            }
+            server.restart();
+        }
+    }
+
+    fn set_refusing(&self, is_on: bool) {
+        self.accept_only(if is_on {
+            "planted-unknown"
+        } else {
+            self.secrets.last().unwrap()
+        });
+        if let (Backend::Postgresql(db), true) = (&self.backend, is_on) {
+            db.run(LOGOUT);
+        }
+    }
+
+    /// Other servers than DynamoDB stall when they are out of I/O.
+    fn set_throttling(&self, is_on: bool) {
+        match &self.backend {
+            Backend::Dynamodb(service) => {
+                service.simulate(
+                    "options",
+                    &json!({"faults": {"throttle": if is_on { 900 } else { 0 }}}),
+                );
+            }
+            _ => self.name.set(if is_on {
+                Weather::Silent
+            } else {
+                Weather::Fair
+            }),
+        }
+    }
+}
+
+impl Drop for ManagedSite {
+    fn drop(&mut self) {
+        self.name.set(Weather::Cut);
+    }
+}
+
+struct RoutineWorld {
+    machine: Machine,
+    sites: [ManagedSite; 2],
+    items: Items,
+    serial: u64,
+    /// When the oldest change was written that the replica was not yet seen to have.
+    missing_since: Option<Instant>,
+    /// Until driftless has compared such a copy, the cluster writes only locks. Any other lasting change looks as if the
+    /// copy had lost one, which the brake must hold.
+    is_source_a_new_copy: bool,
+}
+
+type Verdict = Result<(), (Oracle, String)>;
+
+pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> SequenceReport {
+    let sites = [(SRC, Role::Primary), (DST, Role::Replica)].map(|(site, role)| {
+        let is_pooled = sequence
+            .steps
+            .contains(&Step::Routine(role, RoutineEvent::RestartPooler));
+        ManagedSite::start(
+            root.join(SITE_NAMES[site]),
+            sequence.backends[site],
+            is_pooled,
+        )
+    });
+    let mut world = RoutineWorld {
+        machine: Machine::new("first", root, transcript),
+        sites,
+        items: Items::new(),
+        serial: 0,
+        missing_since: None,
+        is_source_a_new_copy: false,
+    };
+
+    let mut report = SequenceReport::default();
+    let played = world.set_up().and_then(|()| {
+        sequence
+            .steps
+            .iter()
+            .chain([&Step::Protect])
+            .try_for_each(|step| {
+                report.steps += 1;
+                transcript.note(&format!("=== step {}: {step}", report.steps));
+                match *step {
+                    Step::Routine(role, event) => {
+                        report.count(event.name());
+                        world.befall(role, event)
+                    }
+                    Step::Protect => world.await_replica(),
+                    _ => panic!("only `protect` goes with routine events"),
+                }
+            })
+    });
+    match played {
+        Ok(()) => report.count("routine sequences that needed nobody"),
+        Err((oracle, detail)) => report.add(oracle, detail),
+    }
+    report
+}
+
+impl RoutineWorld {
+    fn set_up(&mut self) -> Verdict {
+        let [src, dst] = self.sites.each_ref().map(ManagedSite::yaml);
+        self.machine
+            .configure(&format!("- name: state\n  src: {src}\n  dst: {dst}\n"));
+        self.sites[SRC].backend.create_schema();
+
+        let items = Class::ALL.into_iter().flat_map(|class| class.items(0));
+        self.commit(items.map(|(key, value)| (key, Some(value))).collect())?;
+        self.machine.start();
+        self.await_replica()
+    }
+
+    fn befall(&mut self, role: Role, event: RoutineEvent) -> Verdict {
+        if (role, event) == (Role::Primary, RoutineEvent::MoveName) {
+            self.await_replica()?;
+            self.is_source_a_new_copy = true;
+        }
+        // The event meets a change on its way.
+        self.write()?;
+
+        let site = &mut self.sites[if role == Role::Primary { SRC } else { DST }];
+        let spell = |site: &ManagedSite, set: fn(&ManagedSite, bool)| {
+            set(site, true);
+            std::thread::sleep(SPELL);
+            set(site, false);
+        };
+        match event {
+            RoutineEvent::Switchover => site.replace_server(true),
+            RoutineEvent::MoveName => site.replace_server(false),
+            RoutineEvent::RestartPooler => site.restart_pooler(),
+            RoutineEvent::RotatePassword => site.rotate_password(),
+            RoutineEvent::RotateCertificates => site.rotate_certificates(),
+            RoutineEvent::Throttle => spell(site, ManagedSite::set_throttling),
+            RoutineEvent::Refuse => spell(site, ManagedSite::set_refusing),
+        }
+        self.write()
+    }
+
+    fn write(&mut self) -> Verdict {
+        self.serial += 1;
+        let mut changes = ordinary_changes(&self.items, self.serial);
+        changes.retain(|(key, _)| !self.is_source_a_new_copy || key.starts_with("/locks/"));
+        self.commit(changes)
+    }
+
+    fn commit(&mut self, changes: Changes) -> Verdict {
+        let source = &self.sites[SRC];
+        let application = || {
+            source.backend.write(&changes);
+            if let (Backend::Postgresql(db), Some((_, poolers))) =
+                (&source.backend, &source.poolers)
+            {
+                // It fails in a session that has our `search_path`, or that we have left read-only.
+                poolers
+                    .last()
+                    .unwrap()
+                    .psql(&db.name, "delete from kv where false");
+            }
+        };
+        catch_unwind(AssertUnwindSafe(application)).map_err(|_| {
+            (
+                Oracle::ApplicationError,
+                format!("write {} has failed; see above", self.serial),
+            )
+        })?;
+
+        self.missing_since.get_or_insert_with(Instant::now);
+        for (key, value) in changes {
+            match value {
+                Some(value) => self.items.insert(key, value),
+                None => self.items.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    /// Waits until the server that has the replica's name is equal to the primary, and `run` says so.
+    fn await_replica(&mut self) -> Verdict {
+        let mut verdict = Ok(());
+        within(OPTIONS.patience, || {
+            self.machine.supervise();
+            if let Some(exit) = &self.machine.last_exit {
+                verdict = Err((Oracle::PersonNeeded, exit.summary()));
+                return true;
+            }
+
+            let is_overdue = self
+                .missing_since
+                .is_some_and(|since| since.elapsed() > LONGEST_UNNOTICED);
+            let status = &self.machine.status().unwrap_or_default()["pipelines"][0];
+            verdict = Err((
+                Oracle::PersonNeeded,
+                format!("{}: {}", status["state"], status["reason"]),
+            ));
+            if !has_passed(status, 0) {
+                return status["state"] == "held";
+            }
+
+            verdict = match difference(&self.sites[DST].backend.read(), &[&self.items]) {
+                None => Ok(()),
+                Some(missing) => Err((Oracle::StaleButGreen, missing)),
+            };
+            verdict.is_ok() || is_overdue
+        });
+        self.missing_since = None;
+        self.is_source_a_new_copy = false;
+
+        match difference(&self.sites[SRC].backend.read(), &[&self.items]) {
+            Some(wrong) => Err((Oracle::PrimaryWritten, wrong)),
+            None => verdict,
+        }
+    }
+}
