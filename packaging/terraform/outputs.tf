@@ -1,0 +1,30 @@
+locals {
+  annotations = {
+    for name, role in aws_iam_role.pod : name => var.identity == "irsa" ? { "eks.amazonaws.com/role-arn" = role.arn } : {}
+  }
+}
+
+output "driftless_values" {
+  description = "Values for the chart of driftless."
+  value = yamlencode({
+    serviceAccount = { name = var.service_accounts.driftless, annotations = local.annotations.driftless }
+  })
+}
+
+output "teleport_values" {
+  description = "Values for the standby's release of `teleport-cluster`."
+  value = yamlencode({
+    serviceAccount = { name = var.service_accounts.auth_servers }
+    auth           = { annotations = { serviceAccount = local.annotations.auth_servers } }
+  })
+}
+
+output "restore_role" {
+  description = "The role for `driftless restore`."
+  value       = one(aws_iam_role.restore[*].arn)
+}
+
+output "dns_switch" {
+  description = "While this object exists, the cluster's name leads to the standby."
+  value       = one([for bucket in aws_s3_bucket.switch : "s3://${bucket.id}/promoted"])
+}
