@@ -18,7 +18,7 @@ DEMO := --locked --package driftless --no-default-features --features sqlite
 SEEDS ?= 1000
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far schema images book workflows prove-lab chaos
+.PHONY: bench-far schema images book workflows prove-lab chaos terraform
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -31,9 +31,10 @@ demo: ## a simulated cluster survives a kill -9, a deleted role, a wipe and a lo
 test: ## the gate: every backend against a real server, in minutes
 	@scripts/test.sh
 
-test-long: ## the gate's tests and the slow ones, optimised; the documents; a browser; clippy with each feature alone
+test-long: ## the gate's tests and the slow ones, optimised; the documents; moto; a browser; clippy with each feature alone
 	@scripts/test.sh long
 	@tests/pages/run.sh
+	@tests/aws/run.sh
 	@scripts/needs.sh browser && tests/browser/page.py
 	@scripts/lint.sh features
 
@@ -77,6 +78,10 @@ monitoring: ## the alert rules and the dashboard (needs promtool)
 chart: ## the Helm chart (needs helm)
 	@scripts/chart.sh
 
+terraform: ## the Terraform module on moto, and driftless on what it makes (needs micromamba)
+	@scripts/needs.sh build terraform
+	@tests/aws/run.sh Terraform
+
 workflows: ## the GitHub workflows (needs actionlint, which uses shellcheck if it is installed)
 	actionlint
 
@@ -86,7 +91,7 @@ prove-lab: servers-long ## the lab's tutorial without containers (TELEPORT=/usr/
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
 
-chaos: servers ## COUNT=300 random sequences of disasters and recoveries (SEED=n or REPLAY='…' repeats one)
+chaos: servers-long ## COUNT=300 random sequences of disasters, and ROUTINE=100 of ordinary events (SEED=n or REPLAY='…' repeats one)
 	$(CARGO) test --locked --workspace --profile long --test chaos
 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs what is missing for a build ("build"), for the gate ("servers"), for the long tier beside those ("long"), or
 # for the tests of the status page ("browser"), the alert rules ("monitoring"), the Debian package ("packages") and Azure
-# ("azure"), or for the benchmark of a move ("peers"). Changes nothing if nothing is missing.
+# ("azure"), AWS ("aws") and the Terraform module ("terraform"), or for the benchmark of a move ("peers"). Changes nothing
+# if nothing is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -25,6 +26,22 @@ need_wal2json() {
   local bin=${DRIFTLESS_TEST_PG_BIN:-$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)}
   [[ $bin =~ ^/usr/lib/postgresql/([0-9]+)/ ]] || return 0
   [ -e "$bin/../lib/wal2json.so" ] || missing+=("postgresql-${BASH_REMATCH[1]}-wal2json")
+}
+
+need_venv() { python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3 python3-venv); }
+
+fixtures=${CARGO_TARGET_DIR:-target}/fixtures
+
+# Installs the Python package $3 into the fixture $1, unless that has the program $2.
+python_fixture() {
+  [ ! -x "$fixtures/$1/bin/$2" ] || return 0
+  python3 -m venv --clear "$fixtures/$1"
+  "$fixtures/$1/bin/pip" install --quiet --disable-pip-version-check "$3"
+}
+
+# Installs the npm package $2 into the fixture $1.
+node_fixture() {
+  [ -d "$fixtures/$1/node_modules" ] || npm install --prefix "$fixtures/$1" --no-audit --no-fund --ignore-scripts "$2"
 }
 
 for part in "$@"; do
@@ -58,7 +75,7 @@ for part in "$@"; do
       if ! python3 -c 'import boto3' 2>/dev/null && ! /usr/bin/python3 -c 'import boto3' 2>/dev/null; then
         missing+=(python3 python3-boto3)
       fi
-      if scripts/firestore.sh find && ! python3 -c 'import ensurepip' 2>/dev/null; then missing+=(python3-venv); fi
+      if scripts/firestore.sh find; then need_venv; fi
       # Kafka and Amazon's emulator of DynamoDB are Java programs. kcat is an independent client of Kafka.
       need java default-jre-headless
       need mvn maven
@@ -80,7 +97,14 @@ for part in "$@"; do
       need xz xz-utils
       need faketime faketime
       need ip iproute2
+      need_venv
       ;;
+    aws)
+      need npm nodejs npm
+      need ip iproute2
+      need_venv
+      ;;
+    terraform) need jq jq ;;
     browser)
       need chromedriver chromium chromium-driver
       /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)
@@ -90,7 +114,7 @@ for part in "$@"; do
     monitoring) need promtool prometheus ;;
     azure) need npm nodejs npm ;;
     packages) need mmdebstrap mmdebstrap ;;
-    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure] [peers]" >&2; exit 2 ;;
+    *) echo "usage: needs.sh [build] [servers] [long] [browser] [monitoring] [packages] [azure] [aws] [terraform] [peers]" >&2; exit 2 ;;
   esac
 done
 
@@ -137,12 +161,26 @@ if [[ " $* " == *" long "* ]]; then
   scripts/go_server.sh etcdutl go.etcd.io/etcd/etcdutl/v3 go.etcd.io/etcd/etcdutl/v3
   # Debian 12's PostgreSQL cannot copy slots to a standby.
   scripts/jars.sh postgresql postgresql
+  python_fixture patroni patroni 'patroni[etcd3,psycopg2-binary]==4.1.6'
   # Amazon's licence allows the use of DynamoDB Local, but not its redistribution. DYNAMODB_LOCAL=off does without it.
   [ "${DYNAMODB_LOCAL:-}" = off ] || scripts/jars.sh dynamodb dynamodb-local
 fi
 
 if [[ " $* " == *" azure "* ]]; then
   # Microsoft's emulator of Azure Blob Storage.
-  azurite=${CARGO_TARGET_DIR:-target}/fixtures/azurite
-  [ -d "$azurite/node_modules" ] || npm install --prefix "$azurite" --no-audit --no-fund --ignore-scripts azurite@3.37.0
+  node_fixture azurite azurite@3.37.0
+fi
+
+if [[ " $* " == *" aws "* ]]; then
+  # An emulator of AWS, and an evaluator of IAM policies.
+  python_fixture moto moto_server 'moto[server]==5.2.7'
+  node_fixture iam-simulate @cloud-copilot/iam-simulate@0.1.173
+fi
+
+if [[ " $* " == *" terraform "* ]] && [ ! -x "$fixtures/tofu/bin/tofu" ]; then
+  if ! command -v micromamba >/dev/null 2>&1; then
+    echo "Debian has neither OpenTofu nor its provider for AWS (1.3 GB): install micromamba, then try again" >&2
+    exit 1
+  fi
+  micromamba create --quiet --yes --prefix "$(realpath -m "$fixtures/tofu")" -c conda-forge opentofu=1.11 terraform-provider-aws=6.46
 fi

@@ -80,6 +80,7 @@ prove 7.1 failover tests prove::failover::
 prove 7.2 silent-source tests gone::promote_takes_under_ten_seconds
 prove 7.3 teleport tests/teleport/run.sh
 prove 7.4 lab lab
+prove 7.5 cost tests/aws/run.sh Cost
 prove 8.1 page page
 prove 8.2 package package
 prove 8.3 chart chart

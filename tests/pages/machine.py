@@ -21,6 +21,12 @@ import aws  # It reads the regions when it is imported.
 
 CONFIG, STATE = Path("/etc/driftless/clone.yaml"), Path("/var/lib/driftless")
 NOT_ROOT = ["unshare", "--map-user=1", "--map-group=1"]
+PROGRAMS = Path(os.environ.get("DRIFTLESS_TEST_PG_BIN") or max(Path("/usr/lib/postgresql").glob("*/bin")))
+SCHEMA = """
+    create table kv (key bytea primary key, value bytea not null, expires timestamptz, revision uuid not null);
+    alter table kv replica identity full;
+    create table backend_version (version integer primary key, created timestamptz not null default now());
+    insert into backend_version values (2)"""
 VALUES = """\
 clusterName: example.com
 chartMode: aws
@@ -74,6 +80,10 @@ class Machine(sandbox.Sandbox):
             shutil.chown(folder, "root" if folder == CONFIG.parent else "driftless", "driftless")
         self.environment |= {"SSL_CERT_FILE": shutil.copy(self.ca, "/run"), "HOME": STATE}
 
+    def certify(self, host):
+        self.call(*f"""openssl req -x509 -nodes -newkey rsa:2048 -subj /CN={host} -keyout {host}.key -out {host}.crt
+            -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:false""".split())
+
     def create_cluster(self):
         name, live = "example.com", self.sides[0]
         pair = {"cert": base64.b64encode(self.ca.read_bytes()).decode(), "key": base64.b64encode(b"planted-key").decode()}
@@ -99,15 +109,13 @@ class Machine(sandbox.Sandbox):
 class Database:
     def __init__(self, machine, host):
         self.sql = lambda text, name="teleport": machine.call("psql", "-XAt", "-h", host, "-c", text, name, "teleport")
-        programs = Path(os.environ.get("DRIFTLESS_TEST_PG_BIN") or max(Path("/usr/lib/postgresql").glob("*/bin")))
-        machine.call(*f"""openssl req -x509 -nodes -newkey rsa:2048 -subj /CN={host} -keyout {host}.key -out {host}.crt
-            -CA ca.crt -CAkey ca.key -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:false""".split())
+        machine.certify(host)
         # PostgreSQL refuses to run as root.
-        machine.call(*NOT_ROOT, programs / "initdb", "--no-sync", "--encoding=UTF8", "--username=teleport", host)
+        machine.call(*NOT_ROOT, PROGRAMS / "initdb", "--no-sync", "--encoding=UTF8", "--username=teleport", host)
         # Newer servers allow only the plugins that they list.
         machine.call("sed", "-i", "s/^#output_plugin_libraries.*/output_plugin_libraries = 'pgoutput, wal2json'/",
                      f"{host}/postgresql.conf")
-        server = machine.start(*NOT_ROOT, programs / "postgres", "-D", host, "-h", host, "-k", "", "--wal_level=logical",
+        server = machine.start(*NOT_ROOT, PROGRAMS / "postgres", "-D", host, "-h", host, "-k", "", "--wal_level=logical",
                                "--ssl=on", f"--ssl_cert_file=../{host}.crt", f"--ssl_key_file=../{host}.key")
         machine.addCleanup(server.end, signal.SIGQUIT)
         until(f"{host} is ready", lambda: machine.start("pg_isready", "-h", host).succeeds(), server)
@@ -124,11 +132,7 @@ class Postgresql(Machine):
     def setUp(self):
         super().setUp()
         self.sides = [Database(self, host) for host in ("db-1", "db-2")]
-        self.sides[0].sql("""
-            create table kv (key bytea primary key, value bytea not null, expires timestamptz, revision uuid not null);
-            alter table kv replica identity full;
-            create table backend_version (version integer primary key, created timestamptz not null default now());
-            insert into backend_version values (2)""")
+        self.sides[0].sql(SCHEMA)
         self.create_cluster()
         # The tutorial has one step for those who use SQLite.
         File(self, "backend").create()

@@ -14,6 +14,7 @@ import unittest
 
 import machine
 from machine import CONFIG
+from patroni import Patroni  # noqa: F401 (unittest finds it here)
 from sandbox import ROOT, until
 
 # The commands that do not run here, each with the method that plays its part.

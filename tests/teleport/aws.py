@@ -12,6 +12,23 @@ import boto3
 from sandbox import REGIONS, TARGET, fixture, free_port, given
 
 ACCESS_KEY, SECRET = "test", "planted-aws-secret"
+FIXED_ANSWERS = {
+    "application-autoscaling": "{}",
+    # For the S3 server, the owner of a bucket is an access key.
+    "sts": f"<GetCallerIdentityResponse><GetCallerIdentityResult><Account>{ACCESS_KEY}</Account>"
+           "</GetCallerIdentityResult></GetCallerIdentityResponse>",
+}
+
+
+def irsa(name):
+    return {"eks.amazonaws.com/role-arn": f"arn:aws:iam::123456789012:role/standby-{name}"}
+
+
+# The values that packaging/terraform gives to the two charts. tests/aws/terraform.py proves that.
+MODULE_OUTPUTS = {
+    "driftless": {"serviceAccount": {"name": "driftless", "annotations": irsa("driftless")}},
+    "teleport": {"serviceAccount": {"name": "teleport"}, "auth": {"annotations": {"serviceAccount": irsa("teleport")}}},
+}
 
 
 class Region:
@@ -58,10 +75,12 @@ class Region:
                 await writer.drain()
 
     async def answer(self, service, reader, writer):
-        if service == "application-autoscaling":
+        if body := FIXED_ANSWERS.get(service):
             length = re.search(rb"(?i)content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))[1]
-            self.scaling.append(json.loads(await reader.readexactly(int(length))))
-            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}")
+            request = await reader.readexactly(int(length))
+            if service == "application-autoscaling":
+                self.scaling.append(json.loads(request))
+            writer.write(f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
         else:
             answers, requests = await asyncio.open_connection("127.0.0.1", self.ports[service])
             await asyncio.gather(self.relay(reader, requests), self.relay(answers, writer))
@@ -72,7 +91,7 @@ def start(sandbox):
     regions = {name: Region(sandbox, name) for name in REGIONS}
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(sandbox.certificate, sandbox.key)
-    known = rf"(dynamodb|s3|application-autoscaling)\.({'|'.join(REGIONS)})\.amazonaws\.com:443"
+    known = rf"(dynamodb|s3|sts|application-autoscaling)\.({'|'.join(REGIONS)})\.amazonaws\.com:443"
 
     async def connect(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):

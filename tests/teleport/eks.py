@@ -104,16 +104,16 @@ class Eks(Kubernetes):
 
         guide = (ROOT / "docs/how-to/eks.md").read_text()
         (variables, _), *blocks = re.findall(r"```console\n([^`]*)```(?:\s+```text\n([^`]*)\n```)?", guide)
-        steps = [(block, expected) for block, expected in blocks if not re.search(r"(?m)^ *aws ", block)]
+        steps = [(block, expected) for block, expected in blocks if not re.search(r"(?m)^(aws|tofu) ", block)]
         self.assertEqual(len(blocks) - len(steps), 2)
+        for name, values in aws.MODULE_OUTPUTS.items():
+            self.write(f"{name}-aws.yaml", json.dumps(values))
         for block, expected in steps:
             self.assertIn(expected, self.step(variables, block, expected), block)
 
         for name in ("driftless", "teleport"):
             role = self.get("serviceaccount", name)["metadata"]["annotations"]["eks.amazonaws.com/role-arn"]
             self.assertEqual(role, f"arn:aws:iam::123456789012:role/standby-{name}")
-            # AWS limits the inline policies of a role.
-            self.assertLess(len(json.dumps(json.loads((self.folder / f"{name}.json").read_text()))), 10240)
         config = base64.b64decode(self.get("secret/driftless")["data"]["clone.yaml"]).decode()
         self.assertTrue((self.folder / "journal.key").read_text().strip() in config, "the upgrade has lost the key")
         home.process.end()
