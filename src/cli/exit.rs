@@ -6,6 +6,7 @@
 
 use std::io::Write as _;
 use std::panic::PanicHookInfo;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use driftless_core::error::{Error, Fault, Remedy};
 use driftless_core::yaml::write::printable;
@@ -85,11 +86,16 @@ fn write_line(sentence: &str, remedies: &[Remedy], exit: Exit, json: bool) {
     }
 }
 
+/// Set from the end of a command's runtime to the start of the next one.
+pub(super) static IS_RUNTIME_GONE: AtomicBool = AtomicBool::new(false);
+
 /// Makes any panic end the process with exit code 1 and one line of output. The line contains the panic's message only
 /// if that is a constant.
 pub(crate) fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
-        write_line(&describe(info), &[], Exit::Failed, json);
+        // A lane's thread may still use a timer of the runtime. That must not replace the command's own result.
+while IS_RUNTIME_GONE.load(Ordering::SeqCst) && std::thread::current().name() != Some("main") { std::thread::park(); }
+write_line(&describe(info), &[], Exit::Failed, json);
         std::process::exit(i32::from(Exit::Failed as u8));
     }));
 }

@@ -30,6 +30,7 @@ mod work;
 
 use std::io::IsTerminal as _;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use archive::Archive;
@@ -124,7 +125,10 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
     let runtime =
         runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
     runtime.spawn(waits::log_long_waits());
-    let done = runtime.block_on(command);
+    
+exit::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
+let done = runtime.block_on(command);
+exit::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);
     runtime.shutdown_timeout(SHUTDOWN);
     done
 }

@@ -58,7 +58,8 @@ class Terraform(Standby):
             self.assertIn(f'"system:serviceaccount:teleport:{name}"', json.dumps(role["AssumeRolePolicyDocument"]))
 
         lock = self.client("s3", STANDBY, VAULT).get_object_lock_configuration(Bucket="acme-backups")
-        self.assertEqual(lock["ObjectLockConfiguration"]["Rule"]["DefaultRetention"], {"Mode": "COMPLIANCE", "Days": 30})
+        retention = lock["ObjectLockConfiguration"]["Rule"]["DefaultRetention"]
+        self.assertEqual((retention["Mode"], retention["Days"]), ("COMPLIANCE", 30))
         self.assertEqual(self.cloud.owners["acme-backups"], VAULT)
         self.client("kms", STANDBY).describe_key(KeyId=variables["kms_keys"][0].split("/")[1])
         records = self.client("route53", "us-east-1").list_resource_record_sets(HostedZoneId=variables["dns"]["zone_id"])

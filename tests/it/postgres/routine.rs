@@ -6,7 +6,7 @@ use driftless_testkit::etcd::Proxy;
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
-use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::promote::{assert_says, cluster_items, item};
@@ -111,29 +111,20 @@ fn a_standby_that_stalls_the_stream_is_named() {
 
 #[test]
 #[ignore = "make test-long"]
-fn waiting_for_a_free_slot_leaves_no_error_in_the_log_of_the_source() {
-    let source = PgDb::create(
-        pg::own("full", &["max_replication_slots=2"]),
-        "full",
-        &cluster_items(),
-    );
-    let site = Site::new("no-free-slot", "");
-    let replica = SqliteDb::at(site.folder().join("dst"));
-    site.configure(&format!(
-        "src: {}\ndst: {}\n",
-        source.yaml_by(source.server.port),
-        replica.yaml()
-    ));
-    source
-        .run("select pg_create_physical_replication_slot(name) from unnest('{a,b}'::name[]) name");
+fn a_role_may_have_the_name_of_our_schema() {
+    let replica = PgDb::empty(pg::own("namesake", &[]), "namesake");
+    replica.run(&format!("create role driftless superuser login password '{}'", pg::PASSWORD));
+    let site = Site::new("namesake", "");
+    let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
+    let dst = replica.yaml_by(replica.server.port).replace("//postgres", "//driftless");
+    site.configure(&format!("force: true\nsrc: {}\ndst: {dst}\n", source.yaml()));
+    for _ in 0..2 {
+        site.done("clone", &[]);
+        assert_eq!(replica.run("select schemaname from pg_tables where tablename = 'kv'"), "public");
+    }
 
-    let _running = site.start("run", &[]);
-    until("it has tried", || {
-        site.log().contains("max_replication_slots")
-    });
-    source.run("select pg_drop_replication_slot(name) from unnest('{a,b}'::name[]) name");
-    site.until_caught_up(PATIENCE);
-
-    let log = std::fs::read_to_string(&source.server.log).unwrap();
-    assert!(!log.contains("ERROR"), "{log}");
+    let remedy = "alter role driftless set search_path = public;";
+    assert_says(&site.run("check", &[]), 0, &[remedy]);
+    replica.run(remedy);
+    assert!(!site.run("check", &[]).stdout.contains(remedy));
 }

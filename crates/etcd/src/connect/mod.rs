@@ -389,6 +389,8 @@ impl Cluster {
                     self.translate(&live.at(attempt), &error)
                 }
                 // Users were enabled on the cluster after we connected.
+                // The channel reconnects by itself, with the files and the password that it was made with.
+                Cause::Certificate | Cause::BadPassword => self.fault(attempt, &error),
                 Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
                     Error::transient(format!(
                         "cannot {attempt}: the cluster now requires a login; reconnecting"

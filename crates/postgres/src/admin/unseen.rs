@@ -18,11 +18,11 @@ use crate::{name, sequence};
 const ATTEMPT: &str = "look for data that is not copied";
 
 /// Finds relations that hold rows and are not tables: materialized views and foreign tables. Also finds TimescaleDB's
-/// hypertables: their rows are in separate tables (chunks), which driftless does not copy.
-const RELATIONS: &str = "select n.nspname::text, c.relname::text, c.relkind::text
+/// hypertables: their rows are in separate tables (chunks), which driftless does not copy. Unlogged tables have kind `u`.
+const RELATIONS: &str = "select n.nspname::text, c.relname::text, case c.relpersistence when 'u' then 'u' else c.relkind::text end
     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
     where n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'driftless') and n.nspname !~ '^_timescaledb_'
-      and (c.relkind in ('m', 'f')
+      and (c.relkind in ('m', 'f') or c.relkind = 'r' and c.relpersistence = 'u'
         or c.relkind = 'r' and exists (select from pg_catalog.pg_inherits i join pg_catalog.pg_class k on k.oid = i.inhrelid
              join pg_catalog.pg_namespace kn on kn.oid = k.relnamespace
              where i.inhparent = c.oid and kn.nspname ~ '^_timescaledb_'))
@@ -44,11 +44,12 @@ pub(crate) async fn of_source(
         let read = || Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
         let (schema, name, kind): (String, String, String) =
             read().map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))?;
-        if !catalog::covers(patterns, &schema, &name) {
-            continue;
-        }
-        let name = TableName::new(schema, name);
-        let (what, fix) = match kind.as_str() {
+        let is_missed = if kind == "u" {
+// It was left out because `run` refuses it, and the application may still need it.
+patterns.iter().any(|pattern| pattern.leaves_out(&schema, &name))
+} else { catalog::covers(patterns, &schema, &name) };
+if !is_missed { continue; } let name = TableName::new(schema, name); let (what, fix) = match kind.as_str() {
+"u" => ("unlogged table", "copy it with `pg_dump --table` after the cutover"),
             "m" => (
                 "materialized view",
                 "`promote` refreshes it, if the destination has it",

@@ -29,6 +29,11 @@ pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
     any(false) && !any(true)
 }
 
+impl Pattern {
+/// Whether it leaves out the table `schema`.`table`.
+pub(crate) fn leaves_out(&self, schema: &str, table: &str) -> bool { self.excludes && self.matches(schema, table) }
+}
+
 impl FromStr for Pattern {
     type Err = Error;
 
