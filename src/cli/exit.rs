@@ -94,8 +94,12 @@ pub(super) static IS_RUNTIME_GONE: AtomicBool = AtomicBool::new(false);
 pub(crate) fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
         // A lane's thread may still use a timer of the runtime. That must not replace the command's own result.
-while IS_RUNTIME_GONE.load(Ordering::SeqCst) && std::thread::current().name() != Some("main") { std::thread::park(); }
-write_line(&describe(info), &[], Exit::Failed, json);
+        while IS_RUNTIME_GONE.load(Ordering::SeqCst)
+            && std::thread::current().name() != Some("main")
+        {
+            std::thread::park();
+        }
+        write_line(&describe(info), &[], Exit::Failed, json);
         std::process::exit(i32::from(Exit::Failed as u8));
     }));
 }

@@ -125,10 +125,10 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
     let runtime =
         runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
     runtime.spawn(waits::log_long_waits());
-    
-exit::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
-let done = runtime.block_on(command);
-exit::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);
+
+    exit::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
+    let done = runtime.block_on(command);
+    exit::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);
     runtime.shutdown_timeout(SHUTDOWN);
     done
 }

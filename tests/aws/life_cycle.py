@@ -63,6 +63,7 @@ class Standby(OnMoto):
 
         self.assertEqual(self.cloud.denied, [])
         allowed = self.cloud.allowed
+        self.assertLessEqual({"dynamodb:GetRecords", "dynamodb:CreateTable", "s3:PutObject"}, dict(allowed).keys())
         figure(f"{type(self).__name__} on moto: 0 of {len(allowed)} calls were denied; they use {len(dict(allowed))} actions")
 
 

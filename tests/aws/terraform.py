@@ -66,7 +66,10 @@ class Terraform(Standby):
         sides = [(one["Failover"], "HealthCheckId" in one) for one in records["ResourceRecordSets"] if CLUSTER in one["Name"]]
         self.assertCountEqual(sides, [("PRIMARY", True), ("SECONDARY", False)] * 2)
 
+        # A pod has no administrator's keys, and they would come before its role.
+        self.environment["AWS_SHARED_CREDENTIALS_FILE"] = "/dev/null"
         self.live_through()
+        del self.environment["AWS_SHARED_CREDENTIALS_FILE"]
 
         # Neither what driftless has done nor the policies of `--print-iam` are a change.
         [block] = re.findall(r"```console\n([^`]*)tofu apply\n```", (MODULE / "README.md").read_text())

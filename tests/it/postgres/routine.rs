@@ -113,14 +113,25 @@ fn a_standby_that_stalls_the_stream_is_named() {
 #[ignore = "make test-long"]
 fn a_role_may_have_the_name_of_our_schema() {
     let replica = PgDb::empty(pg::own("namesake", &[]), "namesake");
-    replica.run(&format!("create role driftless superuser login password '{}'", pg::PASSWORD));
+    replica.run(&format!(
+        "create role driftless superuser login password '{}'",
+        pg::PASSWORD
+    ));
     let site = Site::new("namesake", "");
     let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
-    let dst = replica.yaml_by(replica.server.port).replace("//postgres", "//driftless");
-    site.configure(&format!("force: true\nsrc: {}\ndst: {dst}\n", source.yaml()));
+    let dst = replica
+        .yaml_by(replica.server.port)
+        .replace("//postgres", "//driftless");
+    site.configure(&format!(
+        "force: true\nsrc: {}\ndst: {dst}\n",
+        source.yaml()
+    ));
     for _ in 0..2 {
         site.done("clone", &[]);
-        assert_eq!(replica.run("select schemaname from pg_tables where tablename = 'kv'"), "public");
+        assert_eq!(
+            replica.run("select schemaname from pg_tables where tablename = 'kv'"),
+            "public"
+        );
     }
 
     let remedy = "alter role driftless set search_path = public;";

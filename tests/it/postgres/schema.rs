@@ -329,9 +329,14 @@ fn check_finds_an_extension_in_another_schema() {
 fn promote_names_an_unlogged_table() {
     let (source, _sink, site) = route("unlogged");
     source.run(
-        "create table t (id int primary key); create unlogged table basket (id int primary key)");
-let config = std::fs::read_to_string(site.config()).unwrap();
-std::fs::write(site.config(), config.replace("*\"]", "*\", \"!public.basket\"]")).unwrap();
+        "create table t (id int primary key); create unlogged table basket (id int primary key)",
+    );
+    let config = std::fs::read_to_string(site.config()).unwrap();
+    std::fs::write(
+        site.config(),
+        config.replace("*\"]", "*\", \"!public.basket\"]"),
+    )
+    .unwrap();
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 

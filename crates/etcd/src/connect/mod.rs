@@ -385,12 +385,12 @@ impl Cluster {
         let failed = match answer {
             Ok(Ok(answer)) => return Ok(Ok(answer)),
             Ok(Err(error)) => match cause(&error) {
-                Cause::Unavailable | Cause::TokenExpired | Cause::BadPassword => {
-                    self.translate(&live.at(attempt), &error)
-                }
+                // A channel reconnects by itself, but with the certificates that it was made with.
+                Cause::Unavailable
+                | Cause::TokenExpired
+                | Cause::BadPassword
+                | Cause::Certificate => self.translate(&live.at(attempt), &error),
                 // Users were enabled on the cluster after we connected.
-                // The channel reconnects by itself, with the files and the password that it was made with.
-                Cause::Certificate | Cause::BadPassword => self.fault(attempt, &error),
                 Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
                     Error::transient(format!(
                         "cannot {attempt}: the cluster now requires a login; reconnecting"

@@ -43,11 +43,14 @@ pub(crate) async fn findings(
             try_password(endpoint, user, &storage["conn_string"])
         );
         findings.extend(rights?);
-        findings.extend(password); }
-// Without a file of their own, the auth servers get our connection string from the receipt.
-if writer.as_ref().unwrap_or(&endpoint.info().user) == "driftless" && value_in(&storage["conn_string"], "search_path").is_none() {
-findings.extend(check_namesake(&client, writer.is_some()).await?);
-}
+        findings.extend(password);
+    }
+    // Without a file of their own, the auth servers get our connection string from the receipt.
+    if writer.as_ref().unwrap_or(&endpoint.info().user) == "driftless"
+        && value_in(&storage["conn_string"], "search_path").is_none()
+    {
+        findings.extend(check_namesake(&client, writer.is_some()).await?);
+    }
     if let Some(user) = &follower {
         match may_replicate(&client, user).await? {
             None if follower != writer => findings.push(missing_role(user)),
@@ -64,17 +67,20 @@ findings.extend(check_namesake(&client, writer.is_some()).await?);
 
 /// With the default `search_path`, an auth server with the role `driftless` would create a new cluster in our schema.
 async fn check_namesake(client: &Client, is_their_role: bool) -> Result<Option<Finding>> {
-const SQL: &str = "select exists (select from pg_catalog.pg_db_role_setting, pg_catalog.unnest(setconfig) setting \
+    const SQL: &str = "select exists (select from pg_catalog.pg_db_role_setting, pg_catalog.unnest(setconfig) setting \
         where setrole = pg_catalog.to_regrole('driftless') and setting like 'search_path=%')";
-const WHAT: &str = "an auth server with the role driftless would not see the replica, because of the schema of that name";
-const ADVICE: &str = "alter role driftless set search_path = public;";
+    const WHAT: &str = "an auth server with the role driftless would not see the replica, because of the schema of that name";
+    const ADVICE: &str = "alter role driftless set search_path = public;";
 
-let has_own_path: bool = client.value(SQL, &[]).await.map_err(|error| unreadable(&error))?;
-Ok(match (has_own_path, is_their_role) {
-(true, _) => None,
-(false, true) => Some(Finding::error(WHAT, ADVICE)),
-(false, false) => Some(Finding::warning(WHAT, ADVICE)),
-})
+    let has_own_path: bool = client
+        .value(SQL, &[])
+        .await
+        .map_err(|error| unreadable(&error))?;
+    Ok(match (has_own_path, is_their_role) {
+        (true, _) => None,
+        (false, true) => Some(Finding::error(WHAT, ADVICE)),
+        (false, false) => Some(Finding::warning(WHAT, ADVICE)),
+    })
 }
 
 /// Whether `user` may use replication slots; `None` if there is no such role.

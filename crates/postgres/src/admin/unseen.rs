@@ -45,11 +45,22 @@ pub(crate) async fn of_source(
         let (schema, name, kind): (String, String, String) =
             read().map_err(|error: tokio_postgres::Error| translate(&error, ATTEMPT))?;
         let is_missed = if kind == "u" {
-// It was left out because `run` refuses it, and the application may still need it.
-patterns.iter().any(|pattern| pattern.leaves_out(&schema, &name))
-} else { catalog::covers(patterns, &schema, &name) };
-if !is_missed { continue; } let name = TableName::new(schema, name); let (what, fix) = match kind.as_str() {
-"u" => ("unlogged table", "copy it with `pg_dump --table` after the cutover"),
+            // It was left out because `run` refuses it, and the application may still need it.
+            patterns
+                .iter()
+                .any(|pattern| pattern.leaves_out(&schema, &name))
+        } else {
+            catalog::covers(patterns, &schema, &name)
+        };
+        if !is_missed {
+            continue;
+        }
+        let name = TableName::new(schema, name);
+        let (what, fix) = match kind.as_str() {
+            "u" => (
+                "unlogged table",
+                "copy it with `pg_dump --table` after the cutover",
+            ),
             "m" => (
                 "materialized view",
                 "`promote` refreshes it, if the destination has it",

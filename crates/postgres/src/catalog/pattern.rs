@@ -30,8 +30,10 @@ pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
 }
 
 impl Pattern {
-/// Whether it leaves out the table `schema`.`table`.
-pub(crate) fn leaves_out(&self, schema: &str, table: &str) -> bool { self.excludes && self.matches(schema, table) }
+    /// Whether it leaves out the table `schema`.`table`.
+    pub(crate) fn leaves_out(&self, schema: &str, table: &str) -> bool {
+        self.excludes && self.matches(schema, table)
+    }
 }
 
 impl FromStr for Pattern {

@@ -14,10 +14,10 @@ pub(super) type Assignments = Vec<(&'static str, String)>;
 /// Returns the query that makes `assignments` for the rest of the session.
 pub(super) fn assign(assignments: &Assignments) -> String {
     // For a role with the name of our schema, `kv` would mean another table as soon as that schema exists.
-const SKIP_OUR_SCHEMA: &str = "case when current_user = 'driftless' then pg_catalog.set_config('search_path', \
+    const SKIP_OUR_SCHEMA: &str = "case when current_user = 'driftless' then pg_catalog.set_config('search_path', \
         pg_catalog.replace(pg_catalog.current_setting('search_path'), '\"$user\"', '\"\"'), false) end";
 
-let calls: Vec<_> = assignments
+    let calls: Vec<_> = assignments
         .iter()
         .map(|(name, value)| format!("pg_catalog.set_config('{name}', '{value}', false)"))
         .collect();

@@ -78,15 +78,15 @@ const FEEDER: &str = "\
 /// Connection errors.
 pub(crate) async fn feeder(client: &Client, prefix: &str) -> Result<Option<String>> {
     // A query that fails would put an error into the source's log.
-const MAY_READ: &str = "select count(*) = 2 from pg_class c join pg_namespace n on n.oid = relnamespace \
+    const MAY_READ: &str = "select count(*) = 2 from pg_class c join pg_namespace n on n.oid = relnamespace \
         where nspname = 'driftless' and relname in ('position', 'lane') \
         and has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select')";
 
-let found = match client.value(MAY_READ, &[]).await {
-Ok(true) => client.first_row(FEEDER, &[&prefix]).await,
-other => other.map(|_| None),
-};
-match found {
+    let found = match client.value(MAY_READ, &[]).await {
+        Ok(true) => client.first_row(FEEDER, &[&prefix]).await,
+        other => other.map(|_| None),
+    };
+    match found {
         Ok(row) => row.map(|row| get(&row, 0)).transpose(),
         Err(error) if error.code().is_some() => Ok(None),
         Err(error) => Err(translate(
