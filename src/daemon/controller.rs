@@ -206,7 +206,8 @@ impl Controller {
         let (ended, _, (next, has_failure)) =
             tokio::join!(Box::pin(replicating), protecting, watching);
         drop(locks);
-        if self.has_moved() {
+        let has_moved = self.has_moved();
+        if has_moved {
             self.reconnect()?;
         }
         self.failed_terms = if has_failure {
@@ -217,6 +218,11 @@ impl Controller {
 
         match (next, ended) {
             (_, ended) if stop.is_cancelled() => ended.map(|()| None),
+            // The other server may have other records.
+            _ if has_moved => Ok(Some(Plan {
+                is_confirmed: false,
+                ..plan.clone()
+            })),
             (Some(next), _) => next.map(Some),
             (None, Ok(())) => Ok(None),
             (None, Err(error)) => match stop
@@ -347,8 +353,7 @@ impl Controller {
             }
         };
         tokio::select! {
-            // The other server may have other records.
-            () = moved => Ok(Plan { is_confirmed: false, ..plan.clone() }),
+            () = moved => Ok(plan.clone()),
             () = command => self.plan(Inquiry::Brief, Some(plan)).await,
             next = self.watch_topology(plan, running) => next,
         }

@@ -75,6 +75,15 @@ impl WatchedSide {
         }
     }
 
+    /// Logs in once, out of turn.
+    pub(super) async fn notice_move(&self, status: &StatusHandle, timing: Timing) {
+        if let Ok(Ok(login)) = timeout(timing.limits.answer, self.inspector.log_in()).await
+            && login.has_moved
+        {
+            self.show(status, LoginStatus::Moved);
+        }
+    }
+
     fn show(&self, status: &StatusHandle, login: LoginStatus) {
         status.update(|status| {
             let shown = match self.side {

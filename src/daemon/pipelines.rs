@@ -142,6 +142,15 @@ impl OpenJob {
                 ended = work => ended,
                 _ = join_all(logins), if !self.logins.is_empty() => unreachable!("a watch never ends"),
             };
+            // Between two servers of one name, a process loses its claim to itself.
+            if ended
+                .as_ref()
+                .is_err_and(|error| error.fault() == Fault::Fenced)
+                && let Some(sink) = self.logins.iter().find(|login| login.side == Side::Sink)
+            {
+                term.run_until_cancelled(sink.notice_move(&self.status, config.timing))
+                    .await;
+            }
             report_end(&local, &self.status, &ended);
             self.ended.cancel();
 
@@ -463,7 +472,7 @@ impl Pipelines {
                 .as_ref()
                 .filter(|name| rows.values().all(|other| other != *name));
             if let Some(reader) = unused.and_then(|name| self.readers.get(name)) {
-                result = result.and(reader.stop().await);
+                result = result.and(reader.close().await);
             }
             if name.is_some() && rows.is_empty() {
                 stop_objects.cancel();

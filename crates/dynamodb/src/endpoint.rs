@@ -109,15 +109,17 @@ impl TableInspector {
 impl Inspect for TableInspector {
     fn log_in(&self) -> Fut<'_, FreshLogin> {
         Box::pin(async {
-            let found = describe::by_role(&self.access.reconnected().await?).await?;
-            let has_moved = match found {
-                Some(table) => *self.first_id.get_or_init(|| table.id.clone()) != table.id,
-                // If the open connections lack it too, it was deleted. That is for the pipeline to report.
-                None => {
-                    self.first_id.get().is_some()
-                        && describe::by_role(&self.access).await?.is_some()
+            let open = describe::by_role(&self.access).await?.map(|table| table.id);
+            let fresh = describe::by_role(&self.access.reconnected().await?).await?;
+            let has_moved = match fresh {
+                Some(table) => {
+                    let open = open.unwrap_or_else(|| table.id.clone());
+                    open != table.id || *self.first_id.get_or_init(|| open) != table.id
                 }
+                // If the open connections lack it too, it was deleted. That is for the pipeline to report.
+                None => open.is_some() && self.first_id.get().is_some(),
             };
+
             Ok(FreshLogin {
                 has_moved,
                 problem: None,

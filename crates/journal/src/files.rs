@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, OFlags, fadvise, statvfs};
 
 /// LIMIT: a large write goes to the kernel in pieces of this many bytes. The disk can start on a piece while the next
@@ -36,6 +37,8 @@ pub trait Disk: Send + Sync {
     fn free(&self) -> Option<u64> {
         None
     }
+    /// Lets another writer in. From then on, this value only reads.
+    fn release(&self) {}
 }
 
 /// An open file of a [`Disk`].
@@ -57,7 +60,8 @@ pub trait DiskFile: Send {
 #[derive(Clone, Debug)]
 pub struct Folder {
     path: PathBuf,
-    lock: Option<Arc<File>>,
+    /// Empty once it was released.
+    lock: Option<Arc<Mutex<Option<File>>>>,
     is_durable: bool,
 }
 
@@ -68,6 +72,15 @@ impl Folder {
             path: path.to_owned(),
             lock: None,
             is_durable: true,
+        }
+    }
+
+    fn refuse_if_released(&self) -> io::Result<()> {
+        match &self.lock {
+            Some(lock) if lock.lock().is_none() => {
+                Err(io::Error::other("the folder was left to another writer"))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -105,7 +118,7 @@ impl Folder {
         }
         let folder = Self {
             path: path.to_owned(),
-            lock: Some(Arc::new(lock)),
+            lock: Some(Arc::new(Mutex::new(Some(lock)))),
             is_durable: true,
         };
         for name in folder.names().map_err(refused)? {
@@ -207,18 +220,24 @@ impl Disk for Folder {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.refuse_if_released()?;
         self.file(no_follow().write(true).create(true).truncate(true), name)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        self.file(no_follow().write(self.lock.is_some()), name)
+        self.file(
+            no_follow().write(self.lock.is_some() && self.refuse_if_released().is_ok()),
+            name,
+        )
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.refuse_if_released()?;
         std::fs::rename(self.path.join(from), self.path.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        self.refuse_if_released()?;
         std::fs::remove_file(self.path.join(name))
     }
 
@@ -228,6 +247,12 @@ impl Disk for Folder {
 
     fn free(&self) -> Option<u64> {
         free(&self.path)
+    }
+
+    fn release(&self) {
+        if let Some(lock) = &self.lock {
+            lock.lock().take();
+        }
     }
 }
 

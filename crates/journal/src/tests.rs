@@ -722,6 +722,21 @@ fn closing_makes_the_mark_durable() {
 }
 
 #[test]
+fn a_released_folder_has_room_for_another_writer_and_only_reads() {
+    let place = tempfile::tempdir().unwrap();
+    let path = place.path().join("journal");
+    let first = Folder::own(&path).unwrap();
+    first.create("a").unwrap();
+    first.release();
+
+    let _second = Folder::own(&path).unwrap();
+    assert!(first.open("a").unwrap().write(0, b"x").is_err());
+    assert!(
+        first.create("b").is_err() && first.rename("a", "b").is_err() && first.remove("a").is_err()
+    );
+}
+
+#[test]
 fn folder_is_private_and_has_one_writer() {
     use std::os::unix::fs::PermissionsExt;
     let place = tempfile::tempdir().unwrap();

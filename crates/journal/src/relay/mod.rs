@@ -292,6 +292,19 @@ impl Relay {
         }
     }
 
+    /// Stops for good, and leaves the folder to the next writer. A thread that hangs at a server may keep the relay alive
+    /// for minutes.
+    ///
+    /// # Errors
+    /// As [`Self::stop`].
+    pub async fn close(&self) -> Result<()> {
+        let stopped = self.stop().await;
+        if let Some(disk) = self.disk.get() {
+            disk.release();
+        }
+        stopped
+    }
+
     /// Cleans up after a capture that has ended. Returns the shared state of the running capture, if there is one.
     async fn reap_capture(&self, running: &mut Option<Running>) -> Result<Option<Arc<Hub>>> {
         if let Some(ended) = running.take_if(|running| running.hub.has_ended()) {
@@ -304,8 +317,8 @@ impl Relay {
         self.hub.lock()
     }
 
-    /// Returns the journal's folder, and opens it at the first call. The relay keeps the folder and its lock for as
-    /// long as the relay lives.
+    /// Returns the journal's folder, and opens it at the first call. The relay keeps the folder and its lock until
+    /// it is closed or dropped.
     fn disk(&self) -> Result<Arc<dyn Disk>> {
         if let Some(disk) = self.disk.get() {
             return Ok(Arc::clone(disk));
