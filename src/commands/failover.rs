@@ -300,6 +300,7 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
     {
         let is_twin = |other: &&Pipeline| {
             Slice::pipeline(&other.name) != Slice::pipeline(&one.name)
+                && !other.is_audit()
                 && (one.shares.contains(&other.name)
                     || [&other.src, &other.dst]
                         .iter()

@@ -30,6 +30,7 @@ use driftless_teleport::rewind::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
+use self::moves::MoveGuard;
 use self::rewind::EarlierState;
 use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::seal::{drop_slot, seal};
@@ -54,6 +55,7 @@ pub use self::steps::Step;
 
 pub(crate) mod catch_up;
 mod held;
+mod moves;
 mod objections;
 pub(crate) mod objects;
 mod planned;
@@ -390,6 +392,14 @@ impl Replica {
                 slices[0].src.traits().lacks_commit_times,
             ),
             _ if self.receipt.source_used => (Some(wall_clock()), false),
+            // The name leads to a copy, and `run` may have read the old server since its last fresh login.
+            _ if self.receipt.source == Source::RolledBack => {
+                let unnoticed = config.timing.periods.fresh_login.as_micros() as u64;
+                (
+                    applied.0.map(|at| at.saturating_sub_unsigned(unnoticed)),
+                    applied.1,
+                )
+            }
             _ => applied,
         };
         let mut until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
@@ -874,13 +884,14 @@ pub(crate) async fn promote(
                 .await?;
         }
 
-        let has_run = Box::pin(bring_up_to_date(
+        let moves = Box::pin(MoveGuard::begin(&config, &open)).await?;
+        let work = Box::pin(bring_up_to_date(
             &config,
             &mut open,
             confirmed,
             stop_servers,
-        ))
-        .await?;
+        ));
+        let has_run = moves.during(work).await?;
         Box::pin(seal(
             &config,
             open,

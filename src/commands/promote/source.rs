@@ -104,6 +104,10 @@ pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
     match state {
         Source::Healthy => None,
         Source::Written => Some(Fact::SourceWritten(detail.unwrap_or_default().to_owned())),
+        Source::RolledBack => Some(Fact::SourceUnusable(format!(
+            "{} (if it has lost nothing, `run` follows it within a minute)",
+            state.describe(detail)
+        ))),
         _ => Some(Fact::SourceUnusable(state.describe(detail))),
     }
 }

@@ -1,15 +1,132 @@
 //! What happens to a server in an ordinary month. `make chaos` has these events for every backend, and in any order.
 
+use std::process::Command;
 use std::time::Duration;
 
-use driftless_testkit::etcd::Proxy;
+use driftless_testkit::audit::{Kind, Log, events};
+use driftless_testkit::etcd::{self, Proxy};
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use crate::promote::{assert_says, cluster_items, item};
+use crate::planned::Planned;
+use crate::promote::{assert_says, cluster_items, item, receipt};
+
+fn copy_into(from: &PgDb, to: &PgDb) {
+    let mut pg_dump = Command::new(pg::bin_dir().join("pg_dump"));
+    pg_dump.arg(from.url());
+    etcd::run(to.psql(), etcd::run(pg_dump, &[]).unwrap().as_bytes()).unwrap();
+}
+
+/// Loads a dump of `blue` into a new server, and gives that the `name`.
+fn move_to_copy(blue: &PgDb, name: &Proxy) -> PgDb {
+    let green = PgDb {
+        server: pg::own("green", &[]),
+        name: blue.name.clone(),
+    };
+    green
+        .server
+        .psql("postgres", &format!("create database {}", green.name));
+    copy_into(blue, &green);
+    name.redirect(green.server.port);
+    green
+}
+
+/// Returns a source and a replica, each with its name.
+fn behind_names(name: &str) -> (Site, [(PgDb, Proxy); 2]) {
+    let sides = [
+        PgDb::create(pg::primary(), name, &cluster_items()),
+        PgDb::empty(pg::secondary(), name),
+    ]
+    .map(|db| {
+        let name = Proxy::to(db.server.port);
+        (db, name)
+    });
+    let [src, dst] = sides.each_ref().map(|(db, name)| db.yaml_by(name.port));
+    let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
+    site.timing("fresh_login=1h,guard=1h");
+    (site, sides)
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn nothing_is_promoted_if_a_name_moves_at_the_prompt() {
+    for side in 0..2 {
+        let (site, sides) = behind_names(&format!("prompt_move_{side}"));
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        running.stop(PATIENCE);
+
+        let mut planned = Planned::start(&site);
+        let (db, name) = &sides[side];
+        move_to_copy(db, name);
+        assert!(planned.answer("yes").is_null());
+        assert_eq!(planned.exit_code(), Some(1));
+        assert_eq!(site.run("gate", &[]).code, Some(1));
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_receipt_does_not_count_the_time_on_a_server_that_had_lost_its_name() {
+    let (site, [(blue, name), _replica]) = behind_names("receipt_move");
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    move_to_copy(&blue, &name).put(&item("/locks/mallory", &json!({"kind": "lock"})));
+    let written = jiff::Timestamp::now();
+    site.wait(
+        "two seconds have passed on the old server",
+        PATIENCE,
+        || written.duration_until(jiff::Timestamp::now()).as_secs() >= 2,
+    );
+    running.kill();
+
+    let promoted = receipt(&site.run("promote", &["--source-lost", "--json"]));
+    let complete: jiff::Timestamp = promoted["last_change"].as_str().unwrap().parse().unwrap();
+    assert!(complete < written, "{promoted}");
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn state_and_audit_in_one_database_follow_it_to_a_copy_and_fail_over() {
+    let (site, [(blue, name), (replica, _)]) = behind_names("audit_move");
+    let log = Log::create(Kind::Postgresql);
+    log.emit(&events(0..10));
+    let Log::Postgresql(log) = log else {
+        unreachable!()
+    };
+    copy_into(&log, &blue);
+
+    let sides = format!(
+        "src: {}, dst: {}",
+        blue.yaml_by(name.port),
+        replica.yaml_by(replica.server.port)
+    );
+    let logs = sides.replace("type:", "layout: audit, type:");
+    site.configure(&format!(
+        "pipelines:\n- {{ name: state, {sides} }}\n- {{ name: audit, {logs} }}\n"
+    ));
+    site.timing("fresh_login=1s");
+    let _running = site.start("run", &[]);
+    let arrive = |count: &str| {
+        site.wait("the events arrive", PATIENCE, || {
+            replica
+                .server
+                .try_psql(&replica.name, "select count(*) from events")
+                .as_deref()
+                == Ok(count)
+        });
+        site.until_caught_up(PATIENCE);
+    };
+    arrive("10");
+
+    Log::Postgresql(move_to_copy(&blue, &name)).emit(&events(10..15));
+    arrive("15");
+    assert_says(&site.run("promote", &[]), 0, &["state: PROMOTED"]);
+}
 
 #[test]
 #[ignore = "make test-long"]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position, Table};
+use driftless_core::pages::Pages;
 use driftless_core::store::Store;
 
 use super::UPDATE;
@@ -53,7 +54,40 @@ pub async fn distrust(
     let (None, Some(record)) = (&found, record) else {
         return Ok(found);
     };
-    Ok(rollback(pipeline, record).await?.map(Fact::RolledBack))
+    match rollback(pipeline, record).await? {
+        Some(sign) if !is_same_log(pipeline).await? => Ok(Some(Fact::RolledBack(sign))),
+        _ => Ok(None),
+    }
+}
+
+/// Whether the replica is an append-only log that has some of the source's first events. Their ids are unique, so the
+/// source is a copy of the one that it has followed. A resync from there removes nothing.
+async fn is_same_log(pipeline: &Pipeline) -> Result<bool> {
+    /// LIMIT: bytes of events that are looked up.
+    const SAMPLE: usize = 64 << 10;
+
+    if pipeline.append_only.is_none() {
+        return Ok(false);
+    }
+    let source = &*pipeline.source_store;
+    let Some(range) =
+        super::first_range_with_rows(source, |range| !range.table.is_pseudo()).await?
+    else {
+        return Ok(false);
+    };
+
+    let mut pages = Pages::new(source, &range, SAMPLE);
+    while let Some(page) = pages.next().await? {
+        let keys: Vec<_> = page.rows().map(|row| row.key).collect();
+        if !keys.is_empty() {
+            let known = pipeline
+                .sink_store
+                .get(page.row(0).table, &keys, Batch::unpooled())
+                .await?;
+            return Ok(!known.is_empty());
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the sign that the source is older than the replica with this `record`, if there is one. Reads no rows.
@@ -136,7 +170,7 @@ pub(super) async fn kinship(
         let is_other = known.is_some_and(|(record, identity)| {
             !plan::may_come_from(&record.checkpoints(), &identity)
         });
-        return Ok(if is_other {
+        return Ok(if is_other && !is_same_log(pipeline).await? {
             Kinship::Other(Fact::OtherSource)
         } else {
             Kinship::Unknown

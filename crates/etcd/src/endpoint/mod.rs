@@ -117,10 +117,7 @@ impl Inspect for Prefix {
                 // The pipeline's own login is still fresh.
                 let (id, _) = KeyReader::new(&self.cluster).newest().await?;
                 self.first_id.get_or_init(|| id);
-                return Ok(FreshLogin {
-                    has_moved: false,
-                    problem: None,
-                });
+                return Ok(FreshLogin::default());
             };
 
             let fresh = KeyReader::new(&Cluster::new(self.cluster.options())?);

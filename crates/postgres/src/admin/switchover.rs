@@ -2,6 +2,7 @@
 //! for the standbys.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use driftless_core::endpoint::FreshLogin;
@@ -24,7 +25,7 @@ const ROUNDS_BEFORE_DROP: u32 = 3;
 #[derive(Default)]
 pub(crate) struct ServerWatch {
     /// When the first one's server was started. Unlike its system identifier, no copy of it shares that.
-    started: Mutex<Option<SystemTime>>,
+    started: OnceLock<SystemTime>,
     /// For how many logins each server's slot has been at this position.
     abandoned: Mutex<BTreeMap<(String, Lsn), u32>>,
 }
@@ -36,10 +37,18 @@ impl ServerWatch {
         endpoint: &Endpoint,
         source: Option<&Options>,
     ) -> Result<FreshLogin> {
+        let Some(&started) = self.started.get() else {
+            // What counts is the server of the connections that are open already.
+            let client = endpoint.borrow().await?;
+            let started = start_time(&client).await?;
+            client.give_back();
+            self.started.get_or_init(|| started);
+            return Ok(FreshLogin::default());
+        };
+
         let client = endpoint.session(&Session::ADMIN).await?;
-        let started = start_time(&client).await?;
         let mut login = FreshLogin {
-            has_moved: *self.started.lock().get_or_insert(started) != started,
+            has_moved: start_time(&client).await? != started,
             problem: None,
         };
 
