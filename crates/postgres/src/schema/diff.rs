@@ -32,6 +32,16 @@ pub(super) fn is_alike(source: &Entry, sink: &Entry, is_same_version: bool) -> b
         "TABLE" | "VIEW" | "MATERIALIZED VIEW" | "RULE" if !is_same_version => {
             source.owner == sink.owner
         }
+        // driftless makes such a table a logged one.
+        "TABLE" if source.sql.contains("CREATE UNLOGGED TABLE ") => {
+            let logged = |entry: &Entry| Entry {
+                sql: entry
+                    .sql
+                    .replacen("CREATE UNLOGGED TABLE ", "CREATE TABLE ", 1),
+                ..entry.clone()
+            };
+            lines(&logged(source)) == lines(&logged(sink))
+        }
         "FUNCTION" | "PROCEDURE" | "COMMENT" => source.sql == sink.sql,
         "ACL" => only_in(source, sink)
             .chain(only_in(sink, source))

@@ -23,7 +23,7 @@ use crate::admin::check_settings::{Facts, require_decoding};
 use crate::admin::head::{self, HeadTracker, Identity};
 use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
 use crate::catalog::{self, Need, Scope};
-use crate::conn::{Borrowed, Endpoint, ReplicationConn, Session};
+use crate::conn::{Borrowed, Endpoint, Query as _, ReplicationConn, Session, translate};
 use crate::options::Options;
 use crate::schema::script::Scripts;
 use crate::wire::Lsn;
@@ -156,8 +156,13 @@ impl PostgresSource {
             require_decoding(&facts)?;
             Result::Ok((client, found))
         };
+        let mut was_standby = false;
         let server = async {
             let mut conn = self.feed.replication().await?;
+            was_standby = conn
+                .parameters
+                .get("in_hot_standby")
+                .is_some_and(|value| value == "on");
             let identity = self.identify(&mut conn).await?;
             let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
             let (standbys, timeout) = (
@@ -177,6 +182,9 @@ impl PostgresSource {
         let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
         if let Some(state) = &state {
             snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
+        }
+        if was_standby {
+            refuse_promoted(&client).await?;
         }
         let flushed = head::flushed(&client).await?;
         let server = prove::Server {
@@ -265,6 +273,21 @@ impl PostgresSource {
             *until = flushed;
         }
         start >= *until
+    }
+}
+
+/// A walsender from before a promotion ends just after the fork, and takes no confirmation. Our position would then look
+/// like one on the lost branch.
+async fn refuse_promoted(client: &Client) -> Result<()> {
+    match client
+        .value("select pg_catalog.pg_is_in_recovery()", &[])
+        .await
+    {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Error::transient(
+            "cannot follow PostgreSQL: the server was promoted just now",
+        )),
+        Err(error) => Err(translate(&error, "ask whether the server is a standby")),
     }
 }
 
