@@ -426,8 +426,8 @@ mod tests {
         let fresh = ReloadingProvider {
             keys: None,
             profile: Some("p".into()),
-            region: None,
-            config: ProviderConfig::without_region(),
+            found: SdkConfig::builder().build(),
+            http: http_client(None).unwrap(),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
