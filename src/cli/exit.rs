@@ -94,6 +94,7 @@ pub(super) static IS_RUNTIME_GONE: AtomicBool = AtomicBool::new(false);
 pub(crate) fn install_panic_hook(json: bool) {
     std::panic::set_hook(Box::new(move |info| {
         // A lane's thread may still use a timer of the runtime. That must not replace the command's own result.
+        // ORDERING: SeqCst, so that a thread which sees the runtime gone sees this too.
         while IS_RUNTIME_GONE.load(Ordering::SeqCst)
             && std::thread::current().name() != Some("main")
         {

@@ -126,6 +126,7 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
         runtime.map_err(|error| Error::transient("cannot start the runtime").because(error))?;
     runtime.spawn(waits::log_long_waits());
 
+    // ORDERING: SeqCst for both, see the panic hook.
     exit::IS_RUNTIME_GONE.store(false, Ordering::SeqCst);
     let done = runtime.block_on(command);
     exit::IS_RUNTIME_GONE.store(true, Ordering::SeqCst);

@@ -23,6 +23,10 @@ fn doorman() -> (u16, Receiver<String>) {
                     _ => break,
                 }
             }
+            // The program has ended between a connection and its request.
+            if head.is_empty() {
+                continue;
+            }
             let head = String::from_utf8_lossy(&head).to_lowercase();
             let signed = head
                 .lines()
