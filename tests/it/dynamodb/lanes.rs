@@ -224,12 +224,14 @@ fn lanes_share_the_write_units_of_a_partition() {
         source.yaml(),
         sink.yaml()
     ));
-    let cost = site.run("check", &[]).stdout;
     site.done("clone", &[]);
     source.assert_in(&sink);
     let calls = &server.service.simulate("world", &json!({}))["calls"]["TransactWriteItems"];
     figure("12.6", "dynamodb-budget", format!("{calls}"));
     assert!(calls["refused"].as_u64().unwrap() <= 16, "{calls}");
+
+    // Only now, because `check` tries its rights with transactions that must be refused.
+    let cost = site.run("check", &[]).stdout;
     assert!(cost.contains("the replica costs about $"), "{cost}");
 }
 
