@@ -2,6 +2,7 @@
 
 use driftless_core::error::Error;
 use driftless_core::source::Fut;
+use tokio_util::sync::CancellationToken;
 
 use crate::lane::runner::{Runner, run_on_thread};
 
@@ -26,11 +27,15 @@ impl Host for ThreadHost {
     fn start(&self, name: String, runner: Runner) -> Fut<'static, ()> {
         let runtime = self.0.clone();
         let (sender, ended) = tokio::sync::oneshot::channel();
+        let abandoned = CancellationToken::new();
+        let guard = abandoned.clone().drop_guard();
         let started = std::thread::Builder::new().name(name).spawn(move || {
             // The receiver is gone only if the session was dropped.
-            drop(sender.send(run_on_thread(runner, &runtime)));
+            drop(sender.send(run_on_thread(runner, &runtime, &abandoned)));
         });
         Box::pin(async move {
+            // A lane that hangs at its sink must not outlive a session that was dropped.
+            let _guard = guard;
             started
                 .map_err(|error| Error::transient("cannot start a lane's thread").because(error))?;
             ended

@@ -475,7 +475,11 @@ async fn unless_stop_times_out<T>(
 }
 
 /// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
-pub(crate) fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle) -> Result<()> {
+pub(crate) fn run_on_thread(
+    mut runner: Runner,
+    runtime: &tokio::runtime::Handle,
+    abandoned: &CancellationToken,
+) -> Result<()> {
     let pipeline: Arc<str> = runner.report.pipeline.as_str().into();
     loop {
         let fed = runner.receive();
@@ -483,10 +487,15 @@ pub(crate) fn run_on_thread(mut runner: Runner, runtime: &tokio::runtime::Handle
             return Err(Error::stopped());
         }
         if !fed {
-            return runtime.block_on(of_pipeline(pipeline, runner.drain()));
+            return runtime.block_on(of_pipeline(
+                pipeline,
+                unless_stopped(abandoned, runner.drain()),
+            ));
         }
-        let Turn::Idle(until) =
-            runtime.block_on(of_pipeline(Arc::clone(&pipeline), runner.turn()))?
+        let Turn::Idle(until) = runtime.block_on(of_pipeline(
+            Arc::clone(&pipeline),
+            unless_stopped(abandoned, runner.turn()),
+        ))?
         else {
             continue;
         };
