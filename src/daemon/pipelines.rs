@@ -142,14 +142,11 @@ impl OpenJob {
                 ended = work => ended,
                 _ = join_all(logins), if !self.logins.is_empty() => unreachable!("a watch never ends"),
             };
-            // Between two servers of one name, a process loses its claim to itself.
-            if ended
-                .as_ref()
-                .is_err_and(|error| error.fault() == Fault::Fenced)
-                && let Some(sink) = self.logins.iter().find(|login| login.side == Side::Sink)
-            {
-                term.run_until_cancelled(sink.notice_move(&self.status, config.timing))
-                    .await;
+            // Between two servers of one name, a process loses its claim to itself, or misses its own commits.
+            if ended.is_err() {
+                let sinks = self.logins.iter().filter(|login| login.side == Side::Sink);
+                let logins = sinks.map(|sink| sink.notice_move(&self.status, config.timing));
+                term.run_until_cancelled(join_all(logins)).await;
             }
             report_end(&local, &self.status, &ended);
             self.ended.cancel();
