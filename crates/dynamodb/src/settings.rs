@@ -181,6 +181,7 @@ impl Settings for Options {
             hides_deletes: false,
             forgets: true,
             is_billed: true,
+            has_fixed_address: true,
             lacks_commit_times: self.changes == Changes::Compare,
             one_lane: None,
             extent: vec![format!("table {:?}", self.table)],

@@ -89,6 +89,7 @@ impl Settings for Options {
         SourceTraits {
             forgets: !self.is_audit,
             is_billed: true,
+            has_fixed_address: true,
             hides_deletes: self.is_audit,
             ..SourceTraits::default()
         }

@@ -27,11 +27,11 @@ impl MoveGuard {
             let pipeline = &replica.slices[0];
             let Route { source, sink, .. } = Route::open(config, pipeline)?;
 
-            // Nobody moves the name of a cloud's API, and each login is downtime.
-            if replica.receipt.source_used && !pipeline.src.traits().is_billed {
+            // Each login is downtime.
+            if replica.receipt.source_used && !pipeline.src.traits().has_fixed_address {
                 servers.push((source.place, source.inspector));
             }
-            if !pipeline.dst.traits().is_billed {
+            if !pipeline.dst.traits().has_fixed_address {
                 servers.push((sink.place, sink.inspector));
             }
         }
@@ -62,7 +62,7 @@ impl MoveGuard {
         self.check().await.and(done)
     }
 
-    /// A server that does not answer is left to the promotion itself.
+    /// A server that does not answer is left to the promotion itself. One that refuses the login may be another one.
     async fn check(&self) -> Result<()> {
         let mut logins = Vec::new();
         for (place, server) in &self.servers {
@@ -71,6 +71,9 @@ impl MoveGuard {
                     Ok(Ok(login)) if login.has_moved => Err(Error::transient(format!(
                         "{place} has restarted, or its name has moved; nothing was promoted"
                     ))),
+                    Ok(Err(error)) if !error.fault().is_transient() => {
+                        Err(error.during(format!("confirm that the name of {place} has not moved")))
+                    }
                     _ => Ok(()),
                 }
             });

@@ -74,6 +74,8 @@ pub struct SourceTraits {
     pub forgets: bool,
     /// Whether each read of the whole source costs money.
     pub is_billed: bool,
+    /// Whether it is a cloud's API, whose name nobody moves to another server.
+    pub has_fixed_address: bool,
     /// Whether the time of a change is when driftless read it, because the source tells none.
     pub lacks_commit_times: bool,
     /// Whether only a comparison shows that an audit event was deleted.
