@@ -92,16 +92,24 @@ async fn capture(
     longest: Duration,
     is_member: bool,
 ) -> Result<Infallible> {
-    let (mut failures, mut has_worked, pipeline) = (0, false, status.get().name);
+    let pipeline = status.get().name;
+    let mut failures = 0;
     loop {
         tracing::info!(pipeline, "capturing into the journal");
         status.update(|status| status.reason = None);
-        let begun = Instant::now();
-        let Err(error) = reader.capture().await;
-        let was_steady = begun.elapsed() > STEADY;
-        has_worked |= was_steady;
-        failures = if was_steady { 1 } else { failures + 1 };
-        let pause = match retry::of_attempt(error.fault(), failures, has_worked, longest) {
+        let steady = async {
+            tokio::time::sleep(STEADY).await;
+            status.note_working();
+            failures = 0;
+            std::future::pending().await
+        };
+        let Err(error) = tokio::select! {
+            failed = reader.capture() => failed,
+            never = steady => never,
+        };
+
+        failures += 1;
+        let pause = match retry::of_attempt(error.fault(), failures, status.has_worked(), longest) {
             // Teleport may not have created its audit log yet, and no exit would restart this.
             Reaction::Stop if is_member => longest,
             Reaction::Stop => return Err(error.during(format!("capture {pipeline}"))),

@@ -259,9 +259,6 @@ struct RoutineWorld {
     serial: u64,
     /// When the oldest change was written that the replica was not yet seen to have.
     missing_since: Option<Instant>,
-    /// Until driftless has compared such a copy, the cluster writes only locks. Any other lasting change looks as if the
-    /// copy had lost one, which the brake must hold.
-    is_source_a_new_copy: bool,
 }
 
 type Verdict = Result<(), (Oracle, String)>;
@@ -283,7 +280,6 @@ pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Sequen
         items: Items::new(),
         serial: 0,
         missing_since: None,
-        is_source_a_new_copy: false,
     };
 
     let mut report = SequenceReport::default();
@@ -327,8 +323,10 @@ impl RoutineWorld {
 
     fn befall(&mut self, role: Role, event: RoutineEvent) -> Verdict {
         if (role, event) == (Role::Primary, RoutineEvent::MoveName) {
+            // Nobody makes a copy live seconds after another one: the stream has brought a change in between.
             self.await_replica()?;
-            self.is_source_a_new_copy = true;
+            self.write()?;
+            self.await_replica()?;
         }
         // The event meets a change on its way.
         self.write()?;
@@ -354,7 +352,8 @@ impl RoutineWorld {
     fn write(&mut self) -> Verdict {
         self.serial += 1;
         let mut changes = ordinary_changes(&self.items, self.serial);
-        changes.retain(|(key, _)| !self.is_source_a_new_copy || key.starts_with("/locks/"));
+        // The new lock stands in for the heartbeats that follow each change of a real cluster.
+        changes.sort_by_key(|(key, _)| key.starts_with("/locks/"));
         self.commit(changes)
     }
 
@@ -418,7 +417,6 @@ impl RoutineWorld {
             verdict.is_ok() || is_overdue
         });
         self.missing_since = None;
-        self.is_source_a_new_copy = false;
 
         match difference(&self.sites[SRC].backend.read(), &[&self.items]) {
             Some(wrong) => Err((Oracle::PrimaryWritten, wrong)),

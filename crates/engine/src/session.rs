@@ -144,7 +144,7 @@ pub(crate) async fn run(
 /// day must not raise the epoch every few seconds. Otherwise returns `error`.
 async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
     let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
-    let has_worked = !claimed.dispatcher.routed().tail().is_empty();
+    let has_worked = pipeline.status.has_worked() || !claimed.dispatcher.routed().tail().is_empty();
     let Reaction::Restart(pause) =
         retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry)
     else {
@@ -386,7 +386,7 @@ async fn check_resync(
     if let Some(Damage::RolledBack(sign)) = hold.as_mut().map(|hold| &mut hold.damage)
         && let Some(policy) = pipeline.damage_policy.rollback_policy()
     {
-        match Box::pin(RollbackLoss::find(pipeline, policy)).await {
+        match Box::pin(RollbackLoss::find(pipeline, policy, lanes)).await {
             Ok(Some(loss)) => *sign = format!("{sign}, and it differs from the replica in {loss}"),
             Ok(None) => {
                 report::harmless_rollback(pipeline.settings.id.as_str(), sign);

@@ -9,6 +9,7 @@ use driftless_core::model::{Checkpoint, Hold, Micros};
 use driftless_core::source::{Evidence, Feed, Way};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::diff::recent_changes::RecentChanges;
 use crate::reason::Reason;
 
 /// What a pipeline is doing.
@@ -303,6 +304,9 @@ struct Inner {
     lag: Mutex<Lag>,
     /// For each [`Access`]: since when a request to the sink waits, if the sink has confirmed none since.
     unconfirmed: Mutex<[Option<Duration>; 2]>,
+    /// These two outlive a [reset](StatusHandle::reset): they matter most when a name has moved.
+    recent_changes: Mutex<RecentChanges>,
+    has_worked: Mutex<bool>,
 }
 
 /// What a request does. A sink that is locked or full still answers reads.
@@ -384,6 +388,20 @@ impl StatusHandle {
             .map(|since| now.saturating_sub(since))
             .filter(|stall| *stall > limit)
             .unwrap_or_default()
+    }
+
+    /// Notes that the pipeline follows its source. From now on, a refused login is no mistake in its settings.
+    pub fn note_working(&self) {
+        *self.0.has_worked.lock() = true;
+    }
+
+    /// Whether the pipeline has ever followed its source in this process.
+    pub fn has_worked(&self) -> bool {
+        *self.0.has_worked.lock()
+    }
+
+    pub(crate) fn recent_changes(&self) -> MutexGuard<'_, RecentChanges> {
+        self.0.recent_changes.lock()
     }
 
     /// Returns the data to compute the lag.

@@ -175,7 +175,8 @@ impl Pipeline {
             }
             failures = if made_progress { 0 } else { failures + 1 };
             // A pipeline whose frontier has no position of the source has never followed the source.
-            let has_worked = !self.status.get().frontier.tail().is_empty();
+            let has_worked =
+                self.status.has_worked() || !self.status.get().frontier.tail().is_empty();
             let reaction = retry::of_attempt(
                 error.fault(),
                 failures,

@@ -30,7 +30,7 @@ const SMALL_BODY: usize = 64 << 10;
 const FAR_FUTURE: i128 = 7_000_000_000_000_000_000;
 
 /// The nil UUID as text, which Teleport shows for a blank revision.
-const NIL: &[u8] = b"00000000-0000-0000-0000-000000000000";
+pub(crate) const NIL: &[u8] = b"00000000-0000-0000-0000-000000000000";
 
 /// Converts Teleport's items between the encodings of two backends.
 pub struct Items {

@@ -22,6 +22,12 @@ fn copy_into(from: &PgDb, to: &PgDb) {
 
 /// Loads a dump of `blue` into a new server, and gives that the `name`.
 fn move_to_copy(blue: &PgDb, name: &Proxy) -> PgDb {
+    let green = copy_of(blue);
+    name.redirect(green.server.port);
+    green
+}
+
+fn copy_of(blue: &PgDb) -> PgDb {
     let green = PgDb {
         server: pg::own("green", &[]),
         name: blue.name.clone(),
@@ -30,7 +36,6 @@ fn move_to_copy(blue: &PgDb, name: &Proxy) -> PgDb {
         .server
         .psql("postgres", &format!("create database {}", green.name));
     copy_into(blue, &green);
-    name.redirect(green.server.port);
     green
 }
 
@@ -53,17 +58,24 @@ fn behind_names(name: &str) -> (Site, [(PgDb, Proxy); 2]) {
 #[test]
 #[ignore = "make test-long"]
 fn nothing_is_promoted_if_a_name_moves_at_the_prompt() {
-    for side in 0..2 {
-        let (site, sides) = behind_names(&format!("prompt_move_{side}"));
+    for (side, is_refused) in [(0, false), (1, false), (0, true), (1, true)] {
+        let (site, sides) = behind_names(&format!("prompt_move_{side}_{is_refused}"));
         let running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         running.stop(PATIENCE);
 
         let mut planned = Planned::start(&site);
         let (db, name) = &sides[side];
-        move_to_copy(db, name);
+        let green = move_to_copy(db, name);
+        if is_refused {
+            green.run("alter role postgres password 'planted-other'");
+        }
         assert!(planned.answer("yes").is_null());
-        assert_eq!(planned.exit_code(), Some(1));
+        assert_eq!(planned.exit_code(), Some(if is_refused { 2 } else { 1 }));
+
+        if is_refused {
+            name.redirect(db.server.port);
+        }
         assert_eq!(site.run("gate", &[]).code, Some(1));
     }
 }
@@ -255,4 +267,42 @@ fn a_role_may_have_the_name_of_our_schema() {
     assert_says(&site.run("check", &[]), 0, &[remedy]);
     replica.run(remedy);
     assert!(!site.run("check", &[]).stdout.contains(remedy));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_role_that_is_edited_on_a_copy_is_told_from_one_that_the_copy_has_lost() {
+    for has_lost in [false, true] {
+        let (site, [(blue, name), (replica, _)]) = behind_names(&format!("fork_{has_lost}"));
+        site.timing("fresh_login=1s");
+        let _running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+
+        let role = |name: &str| item(&format!("/roles/{name}/params"), &json!({"kind": "role"}));
+        let arrives = |name: &str| {
+            let count = format!("select count(*) from kv where key = '/roles/{name}/params'");
+            site.wait("the role arrives", PATIENCE, || replica.run(&count) == "1");
+        };
+        blue.put(&role("before"));
+        arrives("before");
+
+        let green = copy_of(&blue);
+        green.put(&role("after"));
+        if has_lost {
+            blue.put(&role("lost"));
+            arrives("lost");
+        }
+        name.redirect(green.server.port);
+
+        if has_lost {
+            site.until("the hold names only the loss", PATIENCE, |status| {
+                let status = status.to_string();
+                status.contains("role/lost") && !status.contains("role/after")
+            });
+            arrives("lost");
+        } else {
+            arrives("after");
+            site.until_caught_up(PATIENCE);
+        }
+    }
 }

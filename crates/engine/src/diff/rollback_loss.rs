@@ -1,15 +1,17 @@
 //! Finds out what a source has lost by going back in time. A failover or an upgrade of its database usually loses
 //! nothing, or only what is written again anyway.
 //!
-//! No value says when it was written, so a change after the rollback looks like a lost one, and counts.
+//! No value says when it was written. So a change after the rollback looks like a lost one, and counts, unless the
+//! [recent changes](super::recent_changes) tell the two apart.
 
 use std::collections::{BTreeSet, HashMap};
 
 use driftless_core::damage::RollbackPolicy;
 use driftless_core::error::Result;
-use driftless_core::model::Batch;
-use driftless_core::pages::Pages;
+use driftless_core::model::{Batch, Checkpoint};
+use driftless_core::pages::{Pages, each_row};
 
+use super::recent_changes::ChangedSinceFork;
 use crate::pipeline::Pipeline;
 
 /// LIMIT: bytes of one side that are compared at a time.
@@ -23,6 +25,8 @@ pub(crate) struct RollbackLoss {
     count: usize,
     /// Those that the source lacks come first.
     names: BTreeSet<(bool, String)>,
+    /// If known, only these keys count.
+    at_risk: Option<ChangedSinceFork>,
 }
 
 impl RollbackLoss {
@@ -30,8 +34,12 @@ impl RollbackLoss {
     pub(crate) async fn find(
         pipeline: &Pipeline,
         policy: &dyn RollbackPolicy,
+        lanes: &[Checkpoint],
     ) -> Result<Option<Self>> {
-        let mut loss = Self::default();
+        let mut loss = Self {
+            at_risk: changed_since_fork(pipeline, policy, lanes).await?,
+            ..Self::default()
+        };
         for (store, from_sink) in [
             (&pipeline.sink_store, true),
             (&pipeline.source_store, false),
@@ -56,7 +64,11 @@ impl RollbackLoss {
         let now = pipeline.clock.wall();
         let mut lasting = Vec::new();
         for row in page.rows() {
-            if policy.is_lasting(row, from_sink)
+            if self
+                .at_risk
+                .as_ref()
+                .is_none_or(|keys| keys.contains(row.key))
+                && policy.is_lasting(row, from_sink)
                 && !pipeline.converter.expired(row, from_sink, now)?
             {
                 lasting.push(row);
@@ -96,6 +108,21 @@ impl RollbackLoss {
         }
         Ok(())
     }
+}
+
+async fn changed_since_fork(
+    pipeline: &Pipeline,
+    policy: &dyn RollbackPolicy,
+    lanes: &[Checkpoint],
+) -> Result<Option<ChangedSinceFork>> {
+    let recent = pipeline.status.recent_changes().clone();
+    let identity_key = pipeline.damage_policy.identity_key();
+    let Some(mut search) = identity_key.and_then(|key| recent.into_search(lanes, key)) else {
+        return Ok(None);
+    };
+
+    each_row(&*pipeline.source_store, |row| search.note(row, policy)).await?;
+    Ok(search.finish())
 }
 
 impl std::fmt::Display for RollbackLoss {

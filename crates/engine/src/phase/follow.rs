@@ -9,11 +9,12 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{
     Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId,
 };
-use driftless_core::source::{Fut, Tail};
+use driftless_core::source::{Fut, Tail, Way};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::brake::Brake;
 use crate::claimed_lanes::{ClaimedLanes, Event};
+use crate::diff::recent_changes::RecentChanges;
 use crate::diff::tally::Tally;
 use crate::flow::resync_handoff::Handoff;
 use crate::lane::take::new_rows;
@@ -106,6 +107,10 @@ pub(crate) async fn run(
     } else {
         plan
     };
+    let status = &claimed.pipeline.status;
+    status.note_working();
+    status.recent_changes().resume(claimed.dispatcher.routed());
+
     let handoff = Handoff::default();
     let mut tasks = SideTasks::new(claimed, &handoff, &plan, refitted, requester);
     loop {
@@ -328,6 +333,7 @@ impl<'p> SideTasks<'p> {
                     status.last_write = writes.then_some(now).or(status.last_write);
                     status.is_compared &= batch.is_empty();
                 });
+                note_recent(claimed, &batch);
                 return claimed.dispatcher.changes(claimed.pool.compact(batch), now);
             }
             Wakeup::Noted => {}
@@ -393,6 +399,25 @@ impl<'p> SideTasks<'p> {
             Wakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
         }
         Ok(None)
+    }
+}
+
+fn note_recent(claimed: &ClaimedLanes<'_>, batch: &Batch) {
+    let pipeline = claimed.pipeline;
+    if pipeline.damage_policy.rollback_policy().is_none() {
+        return;
+    }
+
+    // A pass finds changes in the order of their keys, which dates nothing.
+    let is_polled = pipeline
+        .source
+        .feed()
+        .is_some_and(|feed| feed.way == Way::Compare);
+    let mut recent = pipeline.status.recent_changes();
+    if is_polled {
+        *recent = RecentChanges::default();
+    } else {
+        recent.note(batch, claimed.dispatcher.routed());
     }
 }
 
