@@ -58,6 +58,7 @@ struct Inner {
     /// Set once a request has succeeded. If the service refuses the credentials after that, driftless assumes that they
     /// are being rotated, and retries.
     has_succeeded: OnceLock<()>,
+    first_id: OnceLock<String>,
     /// When the service's current outage was first noticed; `None` while the service answers.
     unavailable_since: Mutex<Option<Instant>>,
 }
@@ -79,6 +80,7 @@ impl Access {
             writes: Mutex::default(),
             write_units: Mutex::default(),
             has_succeeded: OnceLock::new(),
+            first_id: OnceLock::new(),
             unavailable_since: Mutex::default(),
         }))
     }
@@ -91,6 +93,11 @@ impl Access {
     /// Returns the table's name.
     pub fn table(&self) -> &str {
         &self.0.options.table
+    }
+
+    /// Returns the id that the table had when it was first described.
+    pub(crate) fn first_id(&self) -> &OnceLock<String> {
+        &self.0.first_id
     }
 
     /// Returns the rate limit for reading items.

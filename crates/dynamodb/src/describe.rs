@@ -49,6 +49,7 @@ pub(crate) async fn describe(access: &Access, name: &str) -> Result<Option<Descr
                 .ok_or_else(|| Error::corrupt(format!("cannot {attempt}: the answer is empty")))?;
             let found = read(&table).map_err(|error| error.during(&attempt))?;
             if name == access.table() {
+                access.first_id().get_or_init(|| found.id.clone());
                 // The table's units may have changed since it was last described.
                 access.set_capacity(
                     found.shape.units.map(|(read, _)| read),

@@ -1,6 +1,6 @@
 //! Opens a side of a pipeline that is a DynamoDB table.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use driftless_core::convert::Largest;
 use driftless_core::endpoint::{
@@ -28,7 +28,7 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Sour
     let store = passes::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
         policy: Some(iam::policy(&options_in_region(&access))),
-        inspector: Arc::new(TableInspector::new(access)),
+        inspector: Arc::new(TableInspector { access }),
         ..SourceEndpoint::new(settings.place(), source, store)
     }
 }
@@ -55,7 +55,7 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
         policy: Some(iam::policy(&options)),
         server_policy: Some(iam::server_policy(&options)),
         capacity: Some(capacity),
-        inspector: Arc::new(TableInspector::new(access)),
+        inspector: Arc::new(TableInspector { access }),
         ..SinkEndpoint::new(settings.place(), sink, store)
     }
 }
@@ -93,17 +93,6 @@ fn options_in_region(access: &Access) -> Options {
 /// Implements [`Inspect`] for one table.
 struct TableInspector {
     access: Access,
-    /// The id of the table that the first fresh login has found.
-    first_id: OnceLock<String>,
-}
-
-impl TableInspector {
-    fn new(access: Access) -> Self {
-        Self {
-            access,
-            first_id: OnceLock::new(),
-        }
-    }
 }
 
 impl Inspect for TableInspector {
@@ -112,12 +101,12 @@ impl Inspect for TableInspector {
             let open = describe::by_role(&self.access).await?.map(|table| table.id);
             let fresh = describe::by_role(&self.access.reconnected().await?).await?;
             let has_moved = match fresh {
-                Some(table) => {
-                    let open = open.unwrap_or_else(|| table.id.clone());
-                    open != table.id || *self.first_id.get_or_init(|| open) != table.id
-                }
+                Some(table) => open
+                    .iter()
+                    .chain(self.access.first_id().get())
+                    .any(|id| *id != table.id),
                 // If the open connections lack it too, it was deleted. That is for the pipeline to report.
-                None => open.is_some() && self.first_id.get().is_some(),
+                None => open.is_some(),
             };
 
             Ok(FreshLogin {
