@@ -13,7 +13,7 @@ use crate::conn::{Query as _, translate};
 
 /// LIMIT: how often two sessions must each find their own server process again. An idle pool that shares its processes
 /// shows that in the first round. A busy one may pass a round by chance.
-const ROUNDS: usize = 6;
+const ROUNDS: usize = 8;
 
 const DETECT: &str = "look for a connection pooler";
 
@@ -57,10 +57,15 @@ pub(super) async fn refuse_shared_processes(one: &Client, other: &Client) -> Res
         return Err(refusal());
     }
 
+    // Each round reverses the order, so that a session asks twice in a row. With a steady order, a pool that lends its
+    // processes in turn passes whenever other clients, such as our own logins, keep in step.
+    let mut sessions = [(one, one_pid), (other, other_pid)];
     for _ in 0..ROUNDS {
-        // The order is reversed, or a pool that lends two processes in turn would pass.
-        if server_pid(other).await? != other_pid || server_pid(one).await? != one_pid {
-            return Err(refusal());
+        sessions.reverse();
+        for (session, pid) in sessions {
+            if server_pid(session).await? != pid {
+                return Err(refusal());
+            }
         }
     }
     Ok(())
