@@ -1,8 +1,10 @@
 //! Ports for servers that are killed and started again at the same address.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use socket2::{Domain, Socket, Type};
 
 /// The range of ports. It is below the range that Linux uses for outgoing connections. Such a connection could take the
 /// port of a server that is down for a moment, and the server could not start again.
@@ -18,12 +20,22 @@ pub fn free() -> u16 {
     };
     (0..PORTS.len())
         .map(|_| u16::try_from(candidate()).unwrap())
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .find(|port| is_free(*port))
         .expect("a port is free")
 }
 
+/// Binds without listening. A child that another thread forks keeps the socket for a moment, and a listener would then
+/// pass for the server that is about to start.
+fn is_free(port: u16) -> bool {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.set_reuse_address(true).unwrap();
+    socket
+        .bind(&SocketAddr::from(([127, 0, 0, 1], port)).into())
+        .is_ok()
+}
+
 /// A free port of this machine, as an address to listen on.
-pub fn address() -> std::net::SocketAddr {
+pub fn address() -> SocketAddr {
     ([127, 0, 0, 1], free()).into()
 }
 
