@@ -148,14 +148,10 @@ impl DamagePolicy for ClusterPolicy {
     }
 }
 
-fn is_revocation(key: &[u8]) -> bool {
-    resource_at(key).is_some_and(|found| found.kind.access == Some(Access::Revokes))
-}
-
 impl RollbackPolicy for ClusterPolicy {
     fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool {
         // A lock that only the source has is most likely a new one, and must arrive.
-        if is_revocation(row.key) {
+        if resource_at(row.key).is_some_and(|found| found.kind.access == Some(Access::Revokes)) {
             return from_sink;
         }
 
@@ -167,12 +163,11 @@ impl RollbackPolicy for ClusterPolicy {
             && Author::of(&vital::resource(&item.value)) != Some(Author::Discovery)
     }
 
-    /// Each write gets a new revision. Without one, as from etcd, a new item must name a time: a lock has that of its creation.
+    /// Each write gets a new revision.
     fn is_unrepeatable(&self, row: Row<'_>) -> bool {
-        self.source.item(row).is_ok_and(|item| {
-            let has_revision = !item.revision.is_empty() && item.revision != crate::items::NIL;
-            has_revision || (row.fresh && (item.expires.is_some() || is_revocation(row.key)))
-        })
+        self.source
+            .item(row)
+            .is_ok_and(|item| !item.revision.is_empty() && item.revision != crate::items::NIL)
     }
 
     fn is_equivalent(&self, source: Row<'_>, sink: Row<'_>) -> bool {

@@ -122,10 +122,7 @@ pub(crate) struct ForkSearch {
 impl ForkSearch {
     pub(crate) fn note(&mut self, row: Row<'_>, policy: &dyn RollbackPolicy) {
         if let Some(&index) = self.first_writes.get(&hash_write(row))
-            && policy.is_unrepeatable(Row {
-                fresh: self.changes[index].is_insert,
-                ..row
-            })
+            && policy.is_unrepeatable(row)
         {
             self.witness = self.witness.max(Some(index));
         }
