@@ -790,6 +790,46 @@ fn two_operators_promote_at_once() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn a_rewind_of_an_outdated_replica_keeps_the_history_that_it_came_from() {
+    let site = Site::new("outdated-rewind", "");
+    let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
+    let replica = SqliteDb::at(site.folder().join("dst"));
+    site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
+    let follow = || {
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        running
+    };
+
+    follow().stop(PATIENCE);
+    let dump = site.folder().join("dump");
+    replica.run(&format!(".backup {}", dump.display()));
+    for command in ["promote", "failback", "promote", "failback"] {
+        site.done(command, &[]);
+    }
+
+    let running = follow();
+    site.wait("the history has begun", PATIENCE, || {
+        site.run("show", &["/cluster_configuration/name"]).code == Some(0)
+    });
+    let [first, second, _] = ["one", "two", "three"].map(|name| {
+        source.set(&format!("/roles/{name}/params"), r#"{"kind":"role"}"#);
+        site.until_caught_up(PATIENCE);
+        jiff::Timestamp::now().to_string()
+    });
+    running.stop(PATIENCE);
+
+    replica.run(&format!(".restore {}", dump.display()));
+    site.done("promote", &["--to", "dst", "--at", &second]);
+    assert_says(
+        &site.run("show", &["role/one", "--at", &first]),
+        0,
+        &["role"],
+    );
+}
+
+#[test]
 fn the_slower_of_two_operators_keeps_the_first_receipt() {
     let (_folder, site) = lost_source("promote-slower");
     let slower = site.spawn_until(

@@ -317,11 +317,21 @@ impl Decision<'_> {
             (None, Some(_)) => {}
         }
 
+        // A chosen time comes from the history of the current timeline, however old the site's own items are.
+        let is_before_own_damage = self
+            .hold()
+            .is_some_and(|hold| hold.damage != Damage::Rewind && hold.before == rewound_to);
+        let parent = if rewound_to.is_some() && !is_before_own_damage {
+            self.topology.timeline().id()
+        } else {
+            self.timeline_in(to)
+        };
+
         actions.push(Action::Fence(to));
         actions.extend(self.make_primary(&self.begin_timeline(
             to,
             ForkCause::Promotion,
-            self.timeline_in(to),
+            parent,
             rewound_to,
         )));
         actions.push(Action::Release(to));
