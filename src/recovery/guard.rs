@@ -216,6 +216,10 @@ impl Source for PrimarySource {
         self.source.problem()
     }
 
+    fn connect_ahead(&self) {
+        self.source.connect_ahead();
+    }
+
     fn unfollowed(&self) -> Vec<String> {
         self.source.unfollowed()
     }

@@ -62,6 +62,10 @@ pub trait Source: Send + Sync {
     /// must never fail because of [`Checkpoint::stale_tables`]. It may leave them out.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
 
+    /// Says that a snapshot position or a tail will probably be asked for within seconds, so that the source can log in
+    /// meanwhile. Must not wait, and must change nothing at the source.
+    fn connect_ahead(&self) {}
+
     /// Returns a problem of the source that an operator must solve, in one sentence, or `None` if there is no problem.
     /// While there is one, the pipeline continues but reports that it is not ready. Called once a second, so it must
     /// not ask a server.

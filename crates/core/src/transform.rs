@@ -140,6 +140,10 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.keep(from)
     }
 
+    fn connect_ahead(&self) {
+        self.inner.connect_ahead();
+    }
+
     fn unfollowed(&self) -> Vec<String> {
         self.inner.unfollowed()
     }

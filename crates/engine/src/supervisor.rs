@@ -146,6 +146,10 @@ impl Pipeline {
                             self.clock.now().saturating_sub(since),
                         );
                     }
+                    // Not at each retry: a refused login may count against a limit.
+                    if failures == 0 {
+                        self.source.connect_ahead();
+                    }
                     session::run(
                         self,
                         record,

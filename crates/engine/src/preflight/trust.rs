@@ -241,17 +241,12 @@ async fn missing(
 
 /// Reads `keys` from the source and from the sink of a key-value layout.
 async fn get_both(pipeline: &Pipeline, table: &Arc<Table>, keys: &[&[u8]]) -> Result<[Batch; 2]> {
-    let source = pipeline
-        .source_store
-        .get(table, keys, Batch::unpooled())
-        .await?;
-    Ok([
-        source,
-        pipeline
-            .sink_store
-            .get(table, keys, Batch::unpooled())
-            .await?,
-    ])
+    let (source, sink) = futures_util::future::try_join(
+        pipeline.source_store.get(table, keys, Batch::unpooled()),
+        pipeline.sink_store.get(table, keys, Batch::unpooled()),
+    )
+    .await?;
+    Ok([source, sink])
 }
 
 /// Returns the checkpoint entries that record the source's identity and lineage.

@@ -623,6 +623,12 @@ impl Source for Journaled {
         Box::pin(self.relay.tail(&self.name, from, pool))
     }
 
+    fn connect_ahead(&self) {
+        if !self.relay.is_capturing() {
+            self.relay.source.connect_ahead();
+        }
+    }
+
     fn unfollowed(&self) -> Vec<String> {
         self.relay.source.unfollowed()
     }

@@ -42,18 +42,21 @@ impl Facts {
     /// Reads the facts from the server. The stream's own `slot` does not count as used.
     pub(crate) async fn read(client: &Client, slot: &str) -> Result<Self> {
         let read = async {
-            let sql = "select name, setting from pg_catalog.pg_settings where name in ('server_version_num', 'wal_level', \
+            let of_server = "select name, setting from pg_catalog.pg_settings where name in ('server_version_num', 'wal_level', \
                  'max_replication_slots', 'max_wal_senders', 'max_slot_wal_keep_size', 'wal_sender_timeout', \
                  'output_plugin_libraries', 'idle_replication_slot_timeout', 'synchronous_standby_names') \
                  or name like 'rds.%' or name like 'azure.%' or name like 'cloudsql.%' or name like 'alloydb.%'";
-            let mut settings = BTreeMap::new();
-            for row in client.rows(sql, &[]).await? {
-                settings.insert(row.try_get(0)?, row.try_get(1)?);
-            }
-            let sql = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
+            let of_slots = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
                  (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery(), \
                  (select count(*) from pg_catalog.pg_replication_slots where pg_catalog.starts_with(slot_name, 'teleport_'))";
-            let row = client.row(sql, &[&slot]).await?;
+            let own_slot: crate::conn::Parameters<'_> = &[&slot];
+            let (rows, row) =
+                tokio::try_join!(client.rows(of_server, &[]), client.row(of_slots, own_slot))?;
+
+            let mut settings = BTreeMap::new();
+            for row in rows {
+                settings.insert(row.try_get(0)?, row.try_get(1)?);
+            }
             let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
             Ok(Self {
                 settings,

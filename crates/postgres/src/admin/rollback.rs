@@ -110,10 +110,8 @@ pub(crate) async fn sign(
         return Ok(None);
     };
     let client = endpoint.borrow().await?;
-    let (flushed, slot) = (
-        head::flushed(&client).await?,
-        slot::inspect(&client, &options.slot()).await?,
-    );
+    let name = options.slot();
+    let (flushed, slot) = tokio::try_join!(head::flushed(&client), slot::inspect(&client, &name))?;
     let failed = |error| translate(&error, "ask whether the server is a standby");
     let is_lagging_standby = flushed < reached
         && client

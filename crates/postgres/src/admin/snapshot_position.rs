@@ -19,6 +19,7 @@ use crate::admin::check_settings::{Facts, last_slot, require_decoding};
 use crate::admin::head::{self, Identity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
+use crate::conn::feed::FeedConnections;
 use crate::conn::{Endpoint, Query as _, translate};
 use crate::options::Options;
 use crate::wire::lsn::Lsn;
@@ -52,19 +53,22 @@ impl SnapshotPosition {
 /// `tables` must have a usable key. Set `followed` if this process is already reading the slot. The function then does
 /// not wait for the slot to become free.
 pub async fn snapshot_position(
-    endpoint: &Endpoint,
+    connections: &mut FeedConnections,
     options: &Options,
     tables: &[TableName],
     followed: bool,
 ) -> Result<SnapshotPosition> {
-    let (client, conn) = tokio::join!(endpoint.borrow(), endpoint.replication());
-    let (client, mut conn, publication) = (client?, conn?, options.publication());
+    let FeedConnections {
+        endpoint,
+        client,
+        replication: conn,
+    } = connections;
+    let publication = options.publication();
     let name = options.slot();
-    let (identity, facts) =
-        tokio::try_join!(head::identify(&mut conn), Facts::read(&client, &name))?;
+    let (identity, facts) = tokio::try_join!(head::identify(conn), Facts::read(client, &name))?;
     require_decoding(&facts)?;
     let state = if followed {
-        let mut state = slot::inspect(&client, &name).await?;
+        let mut state = slot::inspect(client, &name).await?;
         if let Some(state) = &mut state {
             state
                 .reader
@@ -72,11 +76,11 @@ pub async fn snapshot_position(
         }
         state
     } else {
-        slot::wait_until_free(&client, &name, endpoint.application_name()).await?
+        slot::wait_until_free(client, &name, endpoint.application_name()).await?
     };
     // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
-    let fork = head::ancestors(&mut conn, identity.timeline).await?.pop();
+    let fork = head::ancestors(conn, identity.timeline).await?.pop();
     let confirmed = state
         .as_ref()
         .and_then(|state| state.confirmed)
@@ -95,7 +99,7 @@ pub async fn snapshot_position(
     }
     // Change the publication only after `usable`, which fails if another process reads the slot. That process still
     // needs the publication as it is.
-    publication::ensure(&client, &publication, tables, options.manage_publication).await?;
+    publication::ensure(client, &publication, tables, options.manage_publication).await?;
     if !keep {
         if !options.manage_slot {
             // Not a Config error: a promoted server may lack the slot until an operator has created it.
@@ -119,23 +123,22 @@ pub async fn snapshot_position(
                 why,
                 "dropping a replication slot that can no longer be used"
             );
-            slot::drop(&client, &name).await?;
+            slot::drop(client, &name).await?;
         }
-        slot::create(&mut conn, &client, &name, LOG_INTERVAL).await?;
+        slot::create(conn, client, &name, LOG_INTERVAL).await?;
     }
     loop {
         // The server decodes each change with the publication as it was at that time. So the pin must come after all
         // changes that predate the last ALTER PUBLICATION, even if another program ran it.
-        if has_transaction_older_than_publication(&client, &publication).await? {
-            wait_until_visible(&client).await?;
+        if has_transaction_older_than_publication(client, &publication).await? {
+            wait_until_visible(client).await?;
         }
         let (published, at, ()) = tokio::try_join!(
-            publication::inspect(&client, &publication),
-            head::flushed(&client),
-            wait_until_visible(&client)
+            publication::inspect(client, &publication),
+            head::flushed(client),
+            wait_until_visible(client)
         )?;
-        if publication::inspect(&client, &publication).await? == published {
-            client.give_back();
+        if publication::inspect(client, &publication).await? == published {
             return Ok(SnapshotPosition {
                 identity,
                 at,

@@ -269,13 +269,28 @@ impl Endpoint {
     pub(crate) async fn borrow_as(&self, settings: Session) -> Result<Borrowed> {
         let Inner { pool, login, .. } = &*self.0;
         let Some(mut session) = pool.take(login) else {
-            let PreparedSession { client, pid, .. } = self.log_in(&settings).await?;
-            return Ok(pool.adopt(login, settings, (client, pid)));
+            return self.log_in_for_pool(settings).await;
         };
         if std::mem::replace(&mut session.settings, settings) != settings {
             session.send(&assign(&settings.assignments()));
         }
         Ok(session)
+    }
+
+    /// Opens `count` more sessions for the pool, in the background. Whoever needs one reports a failed login.
+    pub(crate) fn open_ahead(&self, count: usize) {
+        for endpoint in std::iter::repeat_n(self.clone(), count) {
+            tokio::spawn(async move {
+                if let Ok(session) = endpoint.log_in_for_pool(Session::ADMIN).await {
+                    session.give_back();
+                }
+            });
+        }
+    }
+
+    async fn log_in_for_pool(&self, settings: Session) -> Result<Borrowed> {
+        let PreparedSession { client, pid, .. } = self.log_in(&settings).await?;
+        Ok(self.0.pool.adopt(&self.0.login, settings, (client, pid)))
     }
 
     /// Closes the idle sessions. Call it if a session was lost: the others may only seem to be open.

@@ -10,6 +10,7 @@ mod connect;
 pub(crate) mod conninfo;
 mod dial;
 pub(crate) mod errors;
+pub mod feed;
 mod keys;
 mod libpq;
 mod login;

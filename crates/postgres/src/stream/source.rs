@@ -23,7 +23,8 @@ use crate::admin::check_settings::{Facts, require_decoding};
 use crate::admin::head::{self, HeadTracker, Identity};
 use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
 use crate::catalog::{self, Need, Scope};
-use crate::conn::{Borrowed, Endpoint, Query as _, ReplicationConn, Session, translate};
+use crate::conn::feed::{FeedConnections, SpareConnections};
+use crate::conn::{Borrowed, Endpoint, Query as _, ReplicationConn, translate};
 use crate::options::Options;
 use crate::schema::script::Scripts;
 use crate::wire::Lsn;
@@ -36,6 +37,9 @@ const CHANGE_SHARE: usize = 4;
 /// LIMIT: the maximum size of one change depends on `memory`, but always lies between these two values. Rows up to 1
 /// MiB are common, and PostgreSQL accepts no row above 1 GiB.
 const FRAME: (usize, usize) = (1 << 20, 1 << 30);
+
+/// LIMIT: sessions that log in for an initial snapshot before its size is known.
+const EARLY_READERS: usize = 4;
 
 /// A PostgreSQL source. It has one tail at a time, because a slot has one reader.
 pub struct PostgresSource {
@@ -50,6 +54,7 @@ pub struct PostgresSource {
     /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
     watch: Watch,
+    spare: SpareConnections,
     pub(crate) scripts: Option<Arc<Scripts>>,
 }
 
@@ -71,6 +76,7 @@ impl PostgresSource {
             head: tokio::sync::Mutex::default(),
             identity: Mutex::default(),
             whole_until: Mutex::default(),
+            spare: SpareConnections::default(),
         })
     }
 
@@ -127,9 +133,19 @@ impl PostgresSource {
         let names: Vec<TableName> = tables.keys().cloned().collect();
         client.give_back();
         let followed = self.watch.link().is_some_and(|link| link.is_followed());
+        let mut connections = self.spare.take(&self.feed).await?;
         let snapshot_position =
-            snapshot_position::snapshot_position(&self.feed, &self.options, &names, followed)
+            snapshot_position::snapshot_position(&mut connections, &self.options, &names, followed)
                 .await?;
+        // A journal opens the stream next, and the initial snapshot waits for that.
+        if self.options.is_journaled && !followed {
+            self.spare.provide(async { Ok(connections) });
+            if !again {
+                self.endpoint
+                    .open_ahead(self.options.parallel.min(EARLY_READERS));
+            }
+        }
+
         tables.iter_mut().for_each(|(name, table)| {
             table.published = snapshot_position.published.fingerprint(name)
         });
@@ -146,33 +162,33 @@ impl PostgresSource {
         }
         let name = self.options.slot();
         let scope = Scope::of(&self.options)?;
+        let FeedConnections {
+            client,
+            replication: mut conn,
+            ..
+        } = self.spare.take(&self.feed).await?;
         let catalog = async {
-            let client = self.feed.session(&Session::ADMIN).await?;
             self.withdraw_keyless(&client).await?;
             let (found, facts) = tokio::try_join!(
                 catalog::find(&client, &scope, Need::Tail),
                 Facts::read(&client, &name)
             )?;
             require_decoding(&facts)?;
-            Result::Ok((client, found))
+            Result::Ok((found, facts))
         };
-        let mut was_standby = false;
+        let was_standby = conn
+            .parameters
+            .get("in_hot_standby")
+            .is_some_and(|value| value == "on");
         let server = async {
-            let mut conn = self.feed.replication().await?;
-            was_standby = conn
-                .parameters
-                .get("in_hot_standby")
-                .is_some_and(|value| value == "on");
             let identity = self.identify(&mut conn).await?;
             let ancestors = head::ancestors(&mut conn, identity.timeline).await?;
-            let (standbys, timeout) = (
-                setting(&mut conn, "synchronous_standby_names").await?,
-                sender_timeout(&mut conn).await?,
-            );
-            Result::Ok((conn, identity, ancestors, standbys, timeout))
+            Result::Ok((identity, ancestors))
         };
         let (server, catalog) = tokio::join!(Box::pin(server), Box::pin(catalog));
-        let ((conn, identity, ancestors, standbys, timeout), (client, found)) = (server?, catalog?);
+        let (identity, ancestors) = server?;
+        let (found, facts) = catalog?;
+
         self.watch.admit(&client, &found, from).await?;
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
@@ -194,7 +210,10 @@ impl PostgresSource {
         };
         let start = prove::prove(&server, &name, state.as_ref(), from)?;
 
-        if waits_for(&standbys, self.feed.application_name()) {
+        if waits_for(
+            facts.text("synchronous_standby_names"),
+            self.feed.application_name(),
+        ) {
             tracing::warn!(
                 pipeline = self.options.pipeline,
                 "synchronous_standby_names counts driftless as a standby, so commits at the source may wait for the \
@@ -211,7 +230,7 @@ impl PostgresSource {
             version: conn.server_version,
             binary,
             streaming: self.may_stream(start, flushed),
-            timeout,
+            timeout: Duration::from_millis(facts.number("wal_sender_timeout").unsigned_abs()),
             max_frame: (self.options.memory / CHANGE_SHARE).clamp(FRAME.0, FRAME.1),
         };
         let ReplicationConn { stream, buf, .. } = conn;
@@ -315,6 +334,12 @@ impl Source for PostgresSource {
         Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
     }
 
+    fn connect_ahead(&self) {
+        let feed = self.feed.clone();
+        self.spare
+            .provide(async move { FeedConnections::open(&feed).await });
+    }
+
     fn unfollowed(&self) -> Vec<String> {
         self.watch.unfollowed()
     }
@@ -326,29 +351,4 @@ impl Source for PostgresSource {
     fn is_near_limit(&self) -> bool {
         self.watch.is_half_full()
     }
-}
-
-/// Returns the server's `wal_sender_timeout`; zero if it has none.
-async fn sender_timeout(conn: &mut ReplicationConn) -> Result<Duration> {
-    let millis = setting(conn, "wal_sender_timeout")
-        .await?
-        .parse()
-        .map(Duration::from_millis);
-    millis.map_err(|_| {
-        Error::corrupt("cannot ask PostgreSQL for wal_sender_timeout: the answer is not a number")
-    })
-}
-
-/// Returns a setting's value as `pg_settings` shows it, without a unit; empty if the server has no such setting.
-async fn setting(conn: &mut ReplicationConn, name: &str) -> Result<String> {
-    let sql = format!("select setting from pg_catalog.pg_settings where name = '{name}'");
-    let rows = conn
-        .simple_query(&sql)
-        .await
-        .map_err(|error| error.during(format!("ask PostgreSQL for {name}")))?;
-    Ok(rows
-        .into_iter()
-        .next()
-        .and_then(|row| row.into_iter().next()?)
-        .unwrap_or_default())
 }

@@ -47,8 +47,7 @@ impl Fixture {
     }
 
     async fn snapshot_position(&self) -> Result<snapshot_position::SnapshotPosition, Error> {
-        snapshot_position::snapshot_position(&self.endpoint, &self.options, &names(&["a"]), false)
-            .await
+        take_position(&self.endpoint, &self.options, &names(&["a"]), false).await
     }
 
     async fn client(&self) -> Client {
@@ -327,7 +326,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
     let options = pg_options("small", server.url("postgres"));
     let endpoint = Endpoint::new(&options).unwrap();
     server.psql("postgres", "create table a (id int primary key, v text)");
-    let first = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false)
+    let first = take_position(&endpoint, &options, &names(&["a"]), false)
         .await
         .unwrap();
     let client = endpoint.session(&Session::ADMIN).await.unwrap();
@@ -349,7 +348,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         assert!(Instant::now() < deadline, "{state:?}");
     };
     assert_eq!(state.wal_status.as_deref(), Some("lost"));
-    let second = snapshot_position::snapshot_position(&endpoint, &options, &names(&["a"]), false)
+    let second = take_position(&endpoint, &options, &names(&["a"]), false)
         .await
         .unwrap();
     assert!(second.made_slot && second.at > first.at);
@@ -437,7 +436,7 @@ async fn printed_statements_create_what_driftless_may_not() {
         ..f.options.clone()
     };
     assert!(
-        snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false)
+        take_position(&f.endpoint, &unmanaged, &tables, false)
             .await
             .is_err()
     );
@@ -457,7 +456,7 @@ async fn printed_statements_create_what_driftless_may_not() {
     );
     let weak = pg_options(f.options.pipeline.clone(), conn_string);
     let endpoint = Endpoint::new(&weak).unwrap();
-    let error = snapshot_position::snapshot_position(&endpoint, &weak, &tables, false)
+    let error = take_position(&endpoint, &weak, &tables, false)
         .await
         .unwrap_err()
         .to_string();
@@ -466,14 +465,14 @@ async fn printed_statements_create_what_driftless_may_not() {
         .nth(1)
         .expect(&error);
     f.psql(statement);
-    snapshot_position::snapshot_position(&endpoint, &weak, &tables, false)
+    take_position(&endpoint, &weak, &tables, false)
         .await
         .unwrap();
     let slot_statement = slot::statement(&f.options.slot());
     slot::drop(&client, &f.options.slot()).await.unwrap();
     f.psql(&slot_statement);
     assert!(
-        !snapshot_position::snapshot_position(&f.endpoint, &unmanaged, &tables, false)
+        !take_position(&f.endpoint, &unmanaged, &tables, false)
             .await
             .unwrap()
             .made_slot
@@ -556,4 +555,14 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
         after.at
     );
     assert!(after.at > fork && after.made_slot && !f.snapshot_position().await.unwrap().made_slot);
+}
+
+async fn take_position(
+    endpoint: &Endpoint,
+    options: &Options,
+    tables: &[TableName],
+    followed: bool,
+) -> driftless_core::error::Result<snapshot_position::SnapshotPosition> {
+    let mut connections = driftless_postgres::conn::feed::FeedConnections::open(endpoint).await?;
+    snapshot_position::snapshot_position(&mut connections, options, tables, followed).await
 }
