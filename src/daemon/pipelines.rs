@@ -797,9 +797,40 @@ fn router(
                 .map(|tally| json!({ "repaired": tally.repaired() })),
         )
     };
+    let quiet = {
+        let status = status.clone();
+        let period = route.timing.periods.quiet;
+        move || async move { axum::Json(is_quiet(&status, period).await) }
+    };
     control::router(status.clone())
+        .route(Request::Quiet.path(), get(quiet))
         .route(Request::Head.path(), get(head))
         .route(Request::Repair.path(), post(repair))
+}
+
+/// Waits until the stream has shown a `period` without a change that ends now or later. Returns false as soon as it brings
+/// one, or proves nothing.
+async fn is_quiet(status: &StatusHandle, period: Duration) -> bool {
+    let Some(since) = status.get().quiet_since else {
+        return false;
+    };
+    let until = wall_clock().max(since.saturating_add_unsigned(period.as_micros() as u64));
+
+    loop {
+        let status = status.get();
+        // The head of a polled source is an estimate.
+        let is_evidence = status.consistent
+            && status.feed.is_none()
+            && status.problem.is_none()
+            && !status.has_doubtful_login();
+        if !is_evidence || status.quiet_since != Some(since) {
+            return false;
+        }
+        if status.complete_in_all() >= Some(until) {
+            return true;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 async fn repair(requests: &mpsc::Sender<RepairRequest>) -> Result<Tally> {

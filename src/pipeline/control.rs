@@ -40,6 +40,8 @@ pub(crate) enum Request {
     Repair,
     /// Return the source's head: the newest position of each partition that the running process knows.
     Head,
+    /// Return whether the stream shows that nothing writes to the source. The answer may take some seconds.
+    Quiet,
 }
 
 /// The answer to a request that can fail.
@@ -53,6 +55,7 @@ impl Request {
             Self::Repair => "/repair",
 
             Self::Head => "/head",
+            Self::Quiet => "/quiet",
         }
     }
 }
@@ -187,7 +190,7 @@ async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
     let (mut client, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|_| closed())?;
-    let method = if matches!(request, Request::Status | Request::Head) {
+    let method = if matches!(request, Request::Status | Request::Head | Request::Quiet) {
         Method::GET
     } else {
         Method::POST

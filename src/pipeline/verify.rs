@@ -8,6 +8,7 @@ use driftless_core::model::{self, Unseen, time};
 use driftless_core::pages::any_row;
 use driftless_core::source::{Evidence, Feed};
 use driftless_core::telemetry::waits::waiting;
+use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, admit};
 use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::Difference;
@@ -51,8 +52,26 @@ pub(crate) async fn verify(
     };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
     let route = Route::open(config, pipeline)?;
+    let comparison = Box::pin(compare(&route, show)).await?;
+    comparison.save(&route);
+    Ok(Verified {
+        repaired,
+        seconds: begun.elapsed().as_secs_f64(),
+        ..comparison.verified
+    })
+}
 
-    let frontier = probe::inspect(&route)
+/// The result of a comparison that `status` does not know yet.
+pub(crate) struct Comparison {
+    pub verified: Verified,
+    is_unconfirmed: bool,
+}
+
+/// Compares both sides, and records nothing.
+pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
+    let begun = Instant::now();
+    let pipeline = &route.pipeline;
+    let frontier = probe::inspect(route)
         .await?
         .map(|record| record.frontier())
         .unwrap_or_default();
@@ -81,7 +100,7 @@ pub(crate) async fn verify(
         converter: Arc::clone(&route.converter),
         clock: Arc::new(RealClock::default()),
         patience: pipeline.lag_budget + feed.map(Feed::delay).unwrap_or_default(),
-        live: probe::is_running(&route).await?,
+        live: probe::is_running(route).await?,
     };
 
     let verdict = verify::verify(&sides, show).await?;
@@ -114,29 +133,42 @@ pub(crate) async fn verify(
         kept_removed: verdict.kept_removed,
         kept_changed: verdict.kept_changed,
         unsettled: verdict.unsettled,
-        repaired,
+        repaired: 0,
         left_out: verdict.left_out,
         unseen: unseen.into_iter().map(|unseen| unseen.what).collect(),
         samples: verdict.samples.iter().map(shown).collect(),
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
-    // If the source is lost later, `status` and `promote` can learn of the differences only from this file.
-    let at = time(sides.clock.wall());
-    let found = format!(
-        "a comparison at {at} found that the replica differs from the source (rows: {count})"
-    );
-    if count == 0 || !is_unconfirmed {
-        route
-            .local
-            .save_differences(&route.sides(), (count > 0).then_some(&found));
+    Ok(Comparison {
+        verified,
+        is_unconfirmed,
+    })
+}
+
+impl Comparison {
+    /// If the source is lost later, `status` and `promote` can learn of the differences only from this record.
+    pub(crate) fn save(&self, route: &Route) {
+        let Self {
+            verified,
+            is_unconfirmed,
+        } = self;
+        let count = verified.missing + verified.extra + verified.different;
+        let at = time(wall_clock());
+        let found = format!(
+            "a comparison at {at} found that the replica differs from the source (rows: {count})"
+        );
+        if count == 0 || !is_unconfirmed {
+            route
+                .local
+                .save_differences(&route.sides(), (count > 0).then_some(&found));
+        }
+        if verified.equal && route.refuse_other_sides().is_ok() {
+            route
+                .local
+                .note(|state| state.verified = Some(wall_clock()));
+        }
     }
-    if verified.equal && route.refuse_other_sides().is_ok() {
-        route
-            .local
-            .note(|state| state.verified = Some(sides.clock.wall()));
-    }
-    Ok(verified)
 }
 
 /// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.

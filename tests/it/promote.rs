@@ -7,14 +7,16 @@ use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcd::{self, Proxy, Weather};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::pg;
-use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::program::{Finished, Running, Site};
 use driftless_testkit::teleport::{
     Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time,
 };
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
+use crate::brake::side;
 use crate::lifecycle::outlives_promotion;
+use crate::prove::sides::{Side, Writer};
 
 const CLUSTER: &str = "example.com";
 
@@ -793,7 +795,7 @@ fn two_operators_promote_at_once() {
 #[ignore = "make test-long"]
 fn a_rewind_of_an_outdated_replica_keeps_the_history_that_it_came_from() {
     let site = Site::new("outdated-rewind", "");
-    let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
+    let source = side(&site, "sqlite", "src", Some(&cluster_items()));
     let replica = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
     let follow = || {
@@ -870,4 +872,52 @@ fn a_source_is_quiet_although_the_journal_repeats_its_last_large_transaction() {
         true
     );
     assert_eq!(sink.query("select count(*) from kv"), "40003");
+}
+
+/// Returns a site whose `run` has caught up. Only writes move the head of an etcd.
+fn beside_run(name: &str) -> (Site, Running, [Side; 2]) {
+    let site = Site::new(name, "");
+    let source = side(&site, "etcd", name, Some(&cluster_items()));
+    let replica = side(&site, "sqlite", "dst", None);
+    site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
+
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    (site, running, [source, replica])
+}
+
+#[test]
+fn a_write_after_the_comparison_beside_a_running_process_is_not_lost() {
+    let (site, _running, [source, replica]) = beside_run("promote-late-write");
+    let promotion = site.spawn_until(site.command("promote", &[]), "promote-compared", 1);
+    source.set("/locks/late", "{}");
+    promotion.thaw();
+
+    assert_eq!(promotion.ended(PATIENCE).code(), Some(0), "{}", site.log());
+    source.assert_in(&replica);
+}
+
+#[test]
+fn a_replica_at_the_head_of_its_source_is_still_compared() {
+    let (site, _running, [_source, replica]) = beside_run("promote-at-head");
+    replica.set("/roles/intruder/params", "{}");
+    assert_says(&site.run("promote", &[]), 2, &["the replica differs"]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_writer_that_begins_at_the_prompt_is_noticed_beside_a_running_process() {
+    let (site, running, [source, _replica]) = beside_run("promote-late-writer");
+    running.stop(PATIENCE);
+    site.timing("tick=2s,quiet=3s");
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let promotion = site.spawn_until(site.command("promote", &[]), "promote-confirmed", 1);
+    let writer = Writer::start(&source, std::time::Duration::from_millis(200));
+    site.wait("the writer writes", PATIENCE, || !source.hot().is_empty());
+    promotion.thaw();
+
+    assert_eq!(promotion.ended(PATIENCE).code(), Some(2), "{}", site.log());
+    writer.finish();
 }

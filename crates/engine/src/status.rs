@@ -85,6 +85,8 @@ pub struct Status {
     pub is_compared: bool,
     /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
     pub last_write: Option<Micros>,
+    /// Since when the source's stream has been open, and has brought no change at all.
+    pub quiet_since: Option<Micros>,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
     pub complete: Option<Micros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the

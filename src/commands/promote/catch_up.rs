@@ -15,6 +15,7 @@ use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
 use futures_util::future::try_join_all;
 
+use super::up_to_date::is_up_to_date;
 use super::{Replica, StopServers, planned};
 use crate::commands::promote::Receipt;
 use crate::config::{Config, Lanes, Pipeline};
@@ -51,7 +52,7 @@ impl Goal {
 }
 
 /// Runs the pipelines until each replica has all changes that are available and can be trusted. Compares each source
-/// that is used with its replica. Returns whether any pipeline had to run.
+/// that is used with its replica. Returns whether any pipeline has run since the preview.
 ///
 /// # Errors
 /// Transient, if a replica makes no progress. Config, if it differs from its source, or if that is written.
@@ -62,6 +63,7 @@ pub(super) async fn catch_up(
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
     let is_planned = stop_servers.is_some();
+    let mut has_run = false;
     let (mut running, mut goals, mut lost) = (
         Config {
             pipelines: Vec::new(),
@@ -85,6 +87,21 @@ pub(super) async fn catch_up(
             .is_promoted(to)
         {
             continue;
+        }
+
+        if replica.was_quiet && replica.receipt.source_used {
+            let route = Route::open(config, &replica.slices[0])?;
+            if is_up_to_date(&route).await {
+                if route.pipeline.is_audit() {
+                    warn_of_missing_events(&route, false, &mut replica.receipt).await;
+                    replica
+                        .receipt
+                        .warnings
+                        .extend(compare(config, &route.pipeline).await?);
+                }
+                has_run = true;
+                continue;
+            }
         }
 
         let Replica {
@@ -115,7 +132,7 @@ pub(super) async fn catch_up(
         running.timing.periods.tick /= 4;
         running.timing.periods.idle_commit /= 2;
     }
-    let has_run = !running.pipelines.is_empty();
+    has_run |= !running.pipelines.is_empty();
     let mut work = Pipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),

@@ -66,6 +66,7 @@ mod sample;
 pub(crate) mod seal;
 mod source;
 pub(crate) mod steps;
+mod up_to_date;
 
 /// The warning for a copy that is complete, but may be out of date.
 const STALE: &str =
@@ -110,6 +111,8 @@ pub(crate) struct Replica {
     pub receipt: Receipt,
     /// Whether it has followed the source up to now, so that both can be compared as they are.
     is_current: bool,
+    /// Whether the running process found the source quiet, just before it made way.
+    was_quiet: bool,
     /// Whether its source is a sound topic. Like a journal, that holds the last changes of a lost cluster.
     has_topic: bool,
     /// The state to which it is still to be set back.
@@ -157,6 +160,7 @@ impl Replica {
             slices: slices.to_vec(),
             receipt: Receipt::new(&slices[0]),
             is_current: false,
+            was_quiet: false,
             has_topic: false,
             earlier: None,
             held_locks: BTreeMap::new(),
@@ -482,6 +486,20 @@ impl Replica {
                 warning => self.receipt.warnings.extend(warning?),
             }
         }
+        Ok(())
+    }
+
+    /// Fails if the source can no longer be trusted, and sets `was_quiet`.
+    async fn check_source_again(&mut self, config: &Config, is_planned: bool) -> Result<()> {
+        let mut trusted = Vec::new();
+        for pipeline in self.slices.iter().filter(|_| !self.is_follower()) {
+            trusted.push(Box::pin(source::refuse_changed(config, pipeline)));
+        }
+
+        let route = Route::open(config, &self.slices[0])?;
+        let quiet =
+            async { Ok(self.is_current && !is_planned && sample::is_stream_quiet(&route).await) };
+        (_, self.was_quiet) = tokio::try_join!(try_join_all(trusted), quiet)?;
         Ok(())
     }
 
@@ -862,16 +880,17 @@ pub(crate) async fn promote(
     };
     failpoint::reach("promote-confirmed");
     // The operator may have taken minutes to answer.
-    let used: Vec<_> = open
-        .iter()
-        .filter(|replica| replica.receipt.source_used && !replica.is_follower())
-        .flat_map(|replica| &replica.slices)
-        .collect();
-    try_join_all(
-        used.into_iter()
-            .map(|pipeline| Box::pin(source::refuse_changed(&config, pipeline))),
-    )
-    .await?;
+    let mut checks = Vec::new();
+    for replica in open
+        .iter_mut()
+        .filter(|replica| replica.receipt.source_used)
+    {
+        checks.push(Box::pin(
+            replica.check_source_again(&config, stop_servers.is_some()),
+        ));
+    }
+    try_join_all(checks).await?;
+
     let all = async {
         let lock = CommandLock::take(&config).await?;
         for replica in open.iter().filter(|replica| !replica.is_follower()) {

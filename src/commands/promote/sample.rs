@@ -1,4 +1,4 @@
-//! Finds out whether something still writes to a source, by reading it twice.
+//! Finds out whether something still writes to a source, by asking the running process or by reading it twice.
 //!
 //! Its head cannot tell: a server moves that for other databases too, and for rows that expire. And a dry run must not
 //! open its stream. Of a large source, this reads a sample; the promotion itself also watches the stream.
@@ -8,12 +8,15 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use driftless_core::error::Result;
-use driftless_core::model::Position;
+use driftless_core::model::{Dataset, Position};
 use driftless_core::pages::Pages;
 use driftless_core::store::Range;
 use driftless_teleport::filter::classes::{self, Class};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 
+use crate::pipeline::control::{self, Request};
 use crate::pipeline::route::Route;
 
 /// LIMIT: rows in a sample. Each takes about 40 bytes.
@@ -48,6 +51,31 @@ struct RowDigest {
 
 /// Watches the source of `route` for [`driftless_core::timing::Periods::quiet`].
 pub(super) async fn watch(route: &Route) -> Result<Activity> {
+    // The sample ends between two pages: a read that is dropped costs its connection.
+    let needless = CancellationToken::new();
+    let mut sampling = Box::pin(read_twice(route, &needless));
+    tokio::select! {
+        activity = &mut sampling => return activity,
+        true = is_stream_quiet(route) => needless.cancel(),
+    }
+    sampling.await
+}
+
+/// Asks the running process. A raw source has changes that its stream does not show at once.
+pub(super) async fn is_stream_quiet(route: &Route) -> bool {
+    if route.pipeline.src.dataset() == Dataset::Raw
+        || route.source.topic.is_some()
+        || route.local.sides() != route.sides()
+    {
+        return false;
+    }
+    let patience = route.timing.periods.quiet + route.timing.limits.status;
+    let answer = control::ask(&route.local, Request::Quiet, patience).await;
+    matches!(answer, Ok(Some(Value::Bool(true))))
+}
+
+/// `needless` is cancelled once the source is known to be quiet.
+async fn read_twice(route: &Route, needless: &CancellationToken) -> Result<Activity> {
     let (quiet, ranges) = (
         route.timing.periods.quiet,
         route.source.followed.ranges(1).await?,
@@ -57,12 +85,17 @@ pub(super) async fn watch(route: &Route) -> Result<Activity> {
         .iter()
         .map(|range| {
             read(route, range, move |sample| {
-                sample.rows.len() >= share || Instant::now() > deadline
+                sample.rows.len() >= share || Instant::now() > deadline || needless.is_cancelled()
             })
         })
         .collect();
     let before: Vec<Sample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
-    tokio::time::sleep(quiet).await;
+    if tokio::time::timeout(quiet, needless.cancelled())
+        .await
+        .is_ok()
+    {
+        return Ok(Activity::Quiet);
+    }
     let second: Vec<_> = ranges
         .iter()
         .zip(&before)

@@ -109,6 +109,7 @@ pub(crate) async fn run(
     };
     let status = &claimed.pipeline.status;
     status.note_working();
+    status.update(|status| status.quiet_since = Some(claimed.pipeline.clock.wall()));
     status.recent_changes().resume(claimed.dispatcher.routed());
 
     let handoff = Handoff::default();
@@ -331,7 +332,10 @@ impl<'p> SideTasks<'p> {
                     .any(|row| row.op != Op::Delete && !row.table.is_pseudo());
                 claimed.pipeline.status.update(|status| {
                     status.last_write = writes.then_some(now).or(status.last_write);
-                    status.is_compared &= batch.is_empty();
+                    if !batch.is_empty() {
+                        status.is_compared = false;
+                        status.quiet_since = Some(now);
+                    }
                 });
                 note_recent(claimed, &batch);
                 return claimed.dispatcher.changes(claimed.pool.compact(batch), now);
