@@ -18,7 +18,7 @@ DEMO := --locked --package driftless --no-default-features --features sqlite
 SEEDS ?= 1000
 
 .PHONY: help demo test test-long servers servers-long lint fmt tidy drill dist monitoring chart sim mutants bench bench-peers prove prove-teleport
-.PHONY: bench-far schema images book workflows prove-lab chaos terraform
+.PHONY: bench-far bench-scaling soak schema images book workflows prove-lab chaos terraform
 
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -103,8 +103,14 @@ bench: ## engine throughput and delay from commit to visible
 bench-peers: servers-long ## driftless beside native replication and pg_recvlogical (PostgreSQL), make-mirror (etcd), bare loops (DynamoDB)
 	@scripts/bench.sh peers
 
-bench-far: servers-long ## each command with one side 0 to 200 ms away, beside the peers
-	@scripts/prove.sh 12.1
+bench-far: servers-long ## each command with one side 100 ms away, beside the peers
+	@scripts/bench.sh far
+
+bench-scaling: servers ## time and memory for each item, from 10 000 to 10 million
+	@scripts/bench.sh scaling
+
+soak: servers ## an hour of a cluster's load; fails if memory, descriptors, threads, disk or slots grow
+	@scripts/prove.sh 12.3
 
 prove: servers-long ## every claim at full size (PROVE="3.4 3.5" runs only these)
 	@scripts/prove.sh $(PROVE)

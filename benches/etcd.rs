@@ -26,6 +26,7 @@ use etcd_client::{Client, EventType, GetOptions, Txn, TxnOp, WatchOptions};
 
 mod parts;
 
+use driftless_testkit::bench::Measurement;
 use driftless_testkit::etcd::{Etcd, Release, Setup};
 use driftless_testkit::program::{Running, Site};
 use parts::{at, fsync_ms};
@@ -319,6 +320,19 @@ fn delay(servers: &Servers, peer: usize, seconds: u64) {
 fn table(work: &str, count: u64, times: &[Vec<f64>; 2]) {
     let ours = median(&times[1]);
     for (peer, times) in PEERS.iter().zip(times) {
+        for &seconds in times {
+            Measurement {
+                bench: "peers",
+                setup: "etcd",
+                work,
+                items: count,
+                program: peer,
+                seconds,
+                peak_bytes: None,
+            }
+            .record();
+        }
+
         let time = median(times);
         println!(
             "PROVE 5.1 {work}: {peer}: {:.2} k keys/s (median {time:.2} s of {times:.2?}); driftless is {:.1} x as fast",

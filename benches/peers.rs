@@ -2,10 +2,10 @@
 //!
 //! In each case, several programs drain the same backlog, each from its own slot: native logical replication (default,
 //! and `binary = true`), `pg_recvlogical` into /dev/null (the server's decoding alone), and driftless. A first copy is
-//! made by `pg_dump | psql`, by native table synchronisation, and by driftless. There are three repetitions, and the
+//! made by `pg_dump | psql`, by native table synchronisation, and by driftless. There are five repetitions, and the
 //! bench prints medians.
 //!
-//! `DRIFTLESS_BENCH_ROWS` (default 1 000 000) and `DRIFTLESS_BENCH_REPEAT` (default 3) make it smaller.
+//! `DRIFTLESS_BENCH_ROWS` (default 1 000 000) and `DRIFTLESS_BENCH_REPEAT` (default 5) make it smaller.
 //! `DRIFTLESS_BENCH_ONLY` selects cases by a part of their name.
 //!
 //! `DRIFTLESS_BENCH_BASELINE` is the absolute path of another build of driftless, which then is one more peer. Judge a
@@ -15,17 +15,12 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use driftless_testkit::bench::{Measurement, setting};
 use driftless_testkit::pg::{PASSWORD, Pg};
 use driftless_testkit::program::Site;
+use driftless_testkit::teleport::PG_SCHEMA;
 
 const PATIENCE: Duration = Duration::from_secs(900);
-
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(default)
-}
 
 /// The builds of driftless that are measured: a name, and [`Site::program`].
 fn builds() -> impl Iterator<Item = (&'static str, Option<String>)> {
@@ -67,6 +62,8 @@ struct Table {
     key: &'static str,
     /// What the last change of a case sets. The bench waits for it.
     last: &'static str,
+    /// Whether driftless follows it as a cluster's state: with the journal, the brake and a backup.
+    is_cluster: bool,
 }
 
 /// Keys that grow, as those of most applications do.
@@ -76,6 +73,7 @@ const GROWING: Table = Table {
     row: "i, gen_random_uuid(), now(), decode(repeat(md5(i::text), 32), 'hex')",
     key: "id",
     last: "b = 'epoch'",
+    is_cluster: false,
 };
 
 /// Teleport's own table, whose keys end in random identifiers.
@@ -86,7 +84,31 @@ const RANDOM: Table = Table {
           gen_random_uuid()",
     key: "key",
     last: "revision = '00000000-0000-0000-0000-000000000000'",
+    is_cluster: false,
 };
+
+const CLUSTER: Table = Table {
+    is_cluster: true,
+    ..RANDOM
+};
+
+impl Table {
+    /// Returns the statements that create it. A peer gets the same indexes as a replica of driftless.
+    fn schema(&self) -> String {
+        if self.is_cluster {
+            PG_SCHEMA.to_owned()
+        } else {
+            format!("create table {} ({})", self.name, self.columns)
+        }
+    }
+}
+
+/// A backup takes only a cluster that has a name.
+const CLUSTER_NAME: &str = r#"insert into kv values ('/cluster_configuration/name',
+    '{"kind":"cluster_name","spec":{"cluster_name":"example.com","cluster_id":"bench"}}', null, gen_random_uuid())"#;
+
+const RANDOM_INSERTS: &str = "do $$ begin for n in 0..{rows}/100-1 loop
+    insert into kv select {row} from generate_series(n*100+1, n*100+100) i; commit; end loop; end $$";
 
 /// A backlog that is written while no program reads.
 struct Work {
@@ -101,9 +123,9 @@ struct Work {
 }
 
 fn main() {
-    let rows = number("DRIFTLESS_BENCH_ROWS", 1_000_000);
-    let repeat = number("DRIFTLESS_BENCH_REPEAT", 3);
-    let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
+    let rows = setting("ROWS", 1_000_000);
+    let repeat = setting("REPEAT", 5);
+    let only = setting("ONLY", String::new());
     let settings = [
         "fsync=on",
         "shared_buffers=1GB",
@@ -116,7 +138,7 @@ fn main() {
         source: Pg::start("bench-source", &settings),
         sink: Pg::start("bench-sink", &sink),
     };
-    let works = [
+    let works = [ Work { name: "a cluster's backlog of nodes with random keys", table: &CLUSTER, rows, sql: RANDOM_INSERTS, seed: 0, full: false },
         Work {
             name: "inserts, 100 rows a transaction",
             table: &GROWING,
@@ -139,8 +161,7 @@ fn main() {
             name: "inserts with random keys, 100 rows a transaction",
             table: &RANDOM,
             rows,
-            sql: "do $$ begin for n in 0..{rows}/100-1 loop
-                  insert into kv select {row} from generate_series(n*100+1, n*100+100) i; commit; end loop; end $$",
+            sql: RANDOM_INSERTS,
             seed: 0,
             full: false,
         },
@@ -184,6 +205,19 @@ fn table(name: &str, rows: u64, results: &[(&str, Vec<f64>)]) {
         .map(|(_, times)| median(times))
         .unwrap();
     for (peer, times) in results {
+        for &seconds in times {
+            Measurement {
+                bench: "peers",
+                setup: "postgresql",
+                work: name,
+                items: rows,
+                program: peer,
+                seconds,
+                peak_bytes: None,
+            }
+            .record();
+        }
+
         let time = median(times);
         println!(
             "PROVE 3.6 {name}: {peer}: {:.1} k rows/s (median {time:.2} s of {times:.2?}); driftless is {:.2} x as fast",
@@ -201,12 +235,16 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
         let run = |sql: &str| servers.source.psql(&source, sql);
         let Table {
             name,
-            columns,
             row,
             key,
             last,
+            is_cluster,
+            ..
         } = *work.table;
-        run(&format!("create table {name} ({columns})"));
+        run(&work.table.schema());
+        if is_cluster {
+            run(CLUSTER_NAME);
+        }
         run(&format!(
             "insert into {name} select {row} from generate_series(1, {}) i",
             work.seed
@@ -221,7 +259,7 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
             .collect();
         run("select pg_create_logical_replication_slot('raw', 'pgoutput')");
         let replicas: Vec<_> = builds()
-            .map(|(_, program)| replica(servers, &source, program))
+            .map(|(_, program)| replica(servers, &source, work.table, program))
             .collect();
         for (_, site) in &replicas {
             let program = site.start("run", &[]);
@@ -324,17 +362,28 @@ fn written_rows(server: &Pg, database: &str, table: &str) -> f64 {
 }
 
 /// Returns a new database, and the site from which a `program` fills it.
-fn replica(servers: &Servers, source: &str, program: Option<String>) -> (String, Site) {
+fn replica(
+    servers: &Servers,
+    source: &str,
+    table: &Table,
+    program: Option<String>,
+) -> (String, Site) {
     let sink = servers.sink.database("ours");
-    let mut site = Site::new(
-        "peers",
-        &format!(
-            "name: {sink}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
-             dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\nforce: true",
-            servers.source.url(source),
-            servers.sink.url(&sink)
-        ),
+    let mut site = Site::new("peers", "");
+    let src = format!(
+        "type: postgresql, conn_string: {:?}",
+        servers.source.url(source)
     );
+    let dst = format!(
+        "type: postgresql, conn_string: {:?}",
+        servers.sink.url(&sink)
+    );
+    site.configure(&if table.is_cluster {
+format!("name: {sink}\nsrc: {{ {src} }}\ndst: {{ {dst} }}\nbackup: {}", site.backup())
+} else {
+format!("name: {sink}\nsrc: {{ {src}, layout: raw, tables: [\"public.*\"] }}\ndst: {{ {dst}, layout: raw }}\nforce: true")
+});
+
     site.program = program;
     (sink, site)
 }
@@ -342,10 +391,7 @@ fn replica(servers: &Servers, source: &str, program: Option<String>) -> (String,
 /// A database with the existing rows and a disabled subscription.
 fn subscriber(servers: &Servers, source: &str, table: &Table, hint: &str) -> String {
     let database = servers.sink.database(&format!("sub_{hint}"));
-    servers.sink.psql(
-        &database,
-        &format!("create table {} ({})", table.name, table.columns),
-    );
+    servers.sink.psql(&database, &table.schema());
     let count = format!("select count(*) from {}", table.name);
     let copied = servers.source.psql(source, &count);
     let connection = format!(
@@ -495,7 +541,7 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
             .psql("postgres", &format!("drop database {database}"));
 
         for ((_, program), (_, times)) in builds().zip(&mut results[2..]) {
-            let (database, site) = replica(servers, &source, program);
+            let (database, site) = replica(servers, &source, &GROWING, program);
             servers.settle();
             let begun = Instant::now();
             site.done("clone", &[]);

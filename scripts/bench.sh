@@ -4,19 +4,38 @@
 #   journal                     the journal alone
 #   peers                       driftless beside other programs, with each backend
 #   postgresql, etcd, dynamodb  the same with one backend
+#   far                         each command with one side far away
+#   scaling                     time and memory by the number of items
+# Several arguments make one run. Its comparisons go to target/bench/results.jsonl, and their medians to results.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # With this feature, servers run with their usual settings, not with those for short tests.
 bench() { for name; do cargo bench --locked --features prove --bench "$name"; done; }
 
-echo "machine: $(nproc) cores, $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1), load $(cut -d' ' -f1 /proc/loadavg)"
-case "${1:-}" in
-  own) bench pipeline delay journal ;;
-  journal) bench journal ;;
-  peers) bench peers etcd dynamodb ;;
-  postgresql) bench peers ;;
-  etcd) bench etcd ;;
-  dynamodb) bench dynamodb ;;
-  *) echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb" >&2; exit 2 ;;
-esac
+usage() { echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb|far|scaling..." >&2; exit 2; }
+[ "$#" -gt 0 ] || usage
+
+machine="$(nproc) cores, $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1), load $(cut -d' ' -f1 /proc/loadavg)"
+echo "machine: $machine"
+folder=$(realpath -m "${CARGO_TARGET_DIR:-target}/bench")
+export DRIFTLESS_BENCH_RESULTS=$folder/results.jsonl
+mkdir -p "$folder"
+printf '{"machine":"%s"}\n' "$machine" >"$DRIFTLESS_BENCH_RESULTS"
+
+for wanted; do
+  case "$wanted" in
+    own) bench pipeline delay journal ;;
+    journal) bench journal ;;
+    peers) bench peers etcd dynamodb ;;
+    postgresql) bench peers ;;
+    etcd) bench etcd ;;
+    dynamodb) bench dynamodb ;;
+    far) scripts/prove.sh 12.1 ;;
+    scaling) scripts/prove.sh 12.2 ;;
+    *) usage ;;
+  esac
+done
+
+scripts/figures.py "$DRIFTLESS_BENCH_RESULTS"
+grep '^|' "$folder/results.md" || true

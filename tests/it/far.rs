@@ -1,8 +1,9 @@
 //! What each command costs if one side is far away, with TLS and passwords.
 //!
 //! The gate holds a budget of connections and round trips. `make bench-far` measures seconds, beside the peers.
-//! `DRIFTLESS_BENCH_ROWS` (default 20 000) and `DRIFTLESS_BENCH_DELAYS` (milliseconds, default `0,20,100,200`) change
+//! `DRIFTLESS_BENCH_ROWS` (default 20 000) and `DRIFTLESS_BENCH_DELAYS` (milliseconds, default `100,0`) change
 //! its size, and `DRIFTLESS_BENCH_ONLY` selects a backend. From a million items on, it ends after the backlog.
+//! `DRIFTLESS_BENCH_REPEAT` (default 5) sets the number of rounds.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_core::timing::Timing;
+use driftless_testkit::bench::{self, Measurement};
 use driftless_testkit::etcd::{self, Certificates, Etcd, Release, Setup};
 use driftless_testkit::link::{Link, Spent};
 use driftless_testkit::program::{Site, has_passed};
@@ -188,18 +190,19 @@ fn source(kind: &str, rows: u64) -> Remote {
     source
 }
 
-/// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
-/// Calls `done` with each cost as soon as it is known.
-fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(Cost)) {
-    let (source, sink) = (source(kind, rows), Remote::new(kind, None));
-    let site = Site::new(
-        "far",
-        &format!(
-            "name: far-{far}\nsrc: {}\ndst: {}\n",
-            source.yaml(),
-            sink.yaml()
-        ),
+/// Returns a site with the defaults of a cluster. A benchmark also has a backup.
+fn site(name: &str, source: &Remote, sink: &Remote) -> Site {
+    let site = Site::new("far", "");
+    let mut yaml = format!(
+        "name: {name}\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
     );
+    if scale::full() {
+        yaml += &format!("backup: {}\n", site.backup());
+    }
+    site.configure(&yaml);
+
     // With the short periods of other tests, polls would be most of the round trips.
     let mut usual = Timing {
         limits: timing::timing().limits,
@@ -212,6 +215,33 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
             .map(|(name, time)| format!("{name}={}ms", time.as_millis()))
             .join(","),
     );
+    site
+}
+
+/// Measures `promote` with these `options`, beside a running process whose source is far, and has just been written.
+fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> Cost {
+    let source = source(kind, rows);
+    let sink = Remote::new(kind, None);
+    let site = site("far-promote", &source, &sink);
+    source.link.set(round_trip);
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    source.side.set("/last", "1");
+    site.until_caught_up(PATIENCE);
+
+    let cost = measure(&source.link, || drop(site.done("promote", options)));
+    source.side.assert_in(&sink.side);
+    if let Side::Pg(db) = &source.side {
+        db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
+    }
+    cost
+}
+
+/// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
+/// Calls `done` with each cost as soon as it is known.
+fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(Cost)) {
+    let (source, sink) = (source(kind, rows), Remote::new(kind, None));
+    let site = site(&format!("far-{far}"), &source, &sink);
     let link = if far == "src" {
         &source.link
     } else {
@@ -499,50 +529,68 @@ fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
 #[test]
 #[ignore = "make test-long"]
 fn seconds_beside_the_peers() {
-    let setting = |name: &str, usual: &str| {
-        std::env::var(format!("DRIFTLESS_BENCH_{name}")).unwrap_or(usual.into())
+    let rows = bench::setting("ROWS", scale::pick(100, 20_000));
+    let only = bench::setting("ONLY", String::new());
+
+    for millis in bench::numbers("DELAYS", scale::pick("0", "100,0")) {
+        for kind in ["postgresql", "etcd", "dynamodb"] {
+            if only.is_empty() || only.contains(kind) {
+                for _ in 0..bench::setting("REPEAT", scale::pick(1, 5)) {
+                    round(kind, millis, rows);
+                }
+            }
+        }
+    }
+}
+
+/// Measures each step and each peer once.
+fn round(kind: &str, millis: u64, rows: u64) {
+    let round_trip = Duration::from_millis(millis);
+    let report = |far: &str, work: &str, program: &str, (seconds, spent): Cost| {
+        let setup = &format!("{kind}, {far} {millis} ms away");
+        let counts = format!(
+            "{} connections, {} round trips",
+            spent.connections, spent.round_trips
+        );
+        println!("PROVE 12.1 {setup}, {rows} items, {work} by {program}: {seconds:.1} s, {counts}");
+        Measurement {
+            bench: "far",
+            setup,
+            work,
+            items: rows,
+            program,
+            seconds,
+            peak_bytes: None,
+        }
+        .record();
     };
-    let rows: u64 = setting("ROWS", scale::pick("100", "20000"))
-        .parse()
-        .unwrap();
-    for kind in ["postgresql", "etcd", "dynamodb"]
-        .into_iter()
-        .filter(|kind| kind.contains(&setting("ONLY", "")))
-    {
-        for millis in setting("DELAYS", scale::pick("0", "0,20,100,200")).split(',') {
-            let round_trip = Duration::from_millis(millis.parse().unwrap());
-            let print = |what: &str,
-                         (
-                seconds,
-                Spent {
-                    connections,
-                    round_trips,
-                    ..
-                },
-            ): Cost,
-                         more: &str| {
-                let counts = format!("{connections} connections, {round_trips} round trips");
-                println!(
-                    "PROVE 12.1 {kind}, {rows} items, {millis} ms, {what}: {seconds:.1} s, {counts}{more}"
-                );
-            };
-            let side = |far| {
-                let mut costs = Vec::new();
-                story(kind, far, round_trip, rows, |cost| {
-                    print(&format!("far {far}, {}", STEPS[costs.len()]), cost, "");
-                    costs.push(cost);
-                });
-                costs
-            };
-            // The servers of a thread end with it.
-            let ours = on_own_thread(|| side("src"));
-            if !round_trip.is_zero() {
-                on_own_thread(|| side("dst"));
-            }
-            for (peer, step, cost) in on_own_thread(|| peers(kind, round_trip, rows)) {
-                let ratio = format!("; driftless takes {:.2} x as long", ours[step].0 / cost.0);
-                print(&format!("far src, {} by {peer}", STEPS[step]), cost, &ratio);
-            }
+
+    let sides = if millis == 0 {
+        &["src"][..]
+    } else {
+        &["src", "dst"]
+    };
+    for far in sides {
+        let mut steps = STEPS.into_iter();
+        // The servers of a thread end with it.
+        on_own_thread(|| {
+            story(kind, far, round_trip, rows, |cost| {
+                report(far, steps.next().unwrap(), "driftless", cost)
+            })
+        });
+    }
+
+    // Each peer runs beside its destination. So it crosses the link once, whichever side is far from driftless.
+    for (peer, step, cost) in on_own_thread(|| peers(kind, round_trip, rows)) {
+        for far in sides {
+            report(far, STEPS[step], peer, cost);
+        }
+    }
+
+    if rows < 1_000_000 {
+        for command in [&["promote"][..], &["promote", "--source-lost"]] {
+            let cost = on_own_thread(|| promotion(kind, round_trip, rows, &command[1..]));
+            report("src", &command.join(" "), "driftless", cost);
         }
     }
 }

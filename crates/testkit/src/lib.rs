@@ -13,6 +13,7 @@
 pub mod attributes;
 #[cfg(feature = "aws")]
 pub mod audit;
+pub mod bench;
 #[cfg(feature = "aws")]
 pub mod boto;
 pub mod conformance;

@@ -189,6 +189,20 @@ impl Site {
         Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
     }
 
+    /// Returns the URI of the folder that [`Site::backup`] names.
+    pub fn bucket(&self) -> String {
+        format!("file://{}/bucket", self.folder().display())
+    }
+
+    /// Returns a value for the key `backup`.
+    pub fn backup(&self) -> String {
+        format!(
+            "{{ uri: '{}', recipients: [{}] }}",
+            self.bucket(),
+            self.recipient()
+        )
+    }
+
     /// Returns the age recipient of the site's file `identity`, and creates that if it is missing.
     pub fn recipient(&self) -> String {
         let script = "[ -e identity ] || age-keygen -o identity; age-keygen -y identity";
@@ -407,10 +421,19 @@ impl Running {
 
     /// The peak resident set size in bytes (`VmHWM`).
     pub fn peak_memory(&self) -> u64 {
+        self.bytes("VmHWM:")
+    }
+
+    /// The resident set size in bytes.
+    pub fn memory(&self) -> u64 {
+        self.bytes("VmRSS:")
+    }
+
+    fn bytes(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         let line = status
             .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .find_map(|line| line.strip_prefix(field))
             .unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
     }

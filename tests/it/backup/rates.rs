@@ -1,18 +1,13 @@
 //! A backup and a restore of a million items, beside `pg_dump -Fc` and `pg_restore`.
 
-use std::time::Instant;
-
 use driftless_testkit::scale::figure;
 
 use super::*;
 
 /// Runs a command. Returns its seconds, and its peak memory in MiB.
 fn measure(site: &Site, command: &str) -> (f64, u64) {
-    let peak = "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr); \
-                print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10)";
-    let begun = Instant::now();
-    let peak = sh(site, &format!("python3 -c '{peak}' {command}"));
-    (begun.elapsed().as_secs_f64(), peak.parse().unwrap())
+    let usage = crate::scaling::measure(site, &["sh", "-c", command]);
+    (usage.seconds, usage.peak_bytes >> 20)
 }
 
 #[test]
@@ -21,12 +16,7 @@ fn a_million_items_take_no_longer_than_with_pg_dump_and_pg_restore() {
     let (Side::Pg(source), site) = (&case.source, &case.site) else {
         unreachable!()
     };
-    source.run(
-        "insert into kv (key, value, revision) select convert_to('/apps/' || md5(n::text), 'UTF8'), convert_to(json_build_object(
-           'kind', 'app', 'name', md5(n::text), 'key', encode(sha512(n::text::bytea), 'hex'), 'labels', repeat('env=prod,', 32)
-         )::text, 'UTF8'), gen_random_uuid() from generate_series(1, 1000000) n",
-    );
-    source.run("vacuum analyze kv");
+    crate::scaling::fill(source, 1_000_000);
     let (ours, theirs) = (
         driftless_testkit::paths::program(),
         pg::bin_dir().display().to_string(),

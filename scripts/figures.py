@@ -1,0 +1,134 @@
+#!/usr/bin/env python3
+"""Turns a file of results into a page of medians and two charts, in the same folder.
+
+Usage: figures.py RESULTS. Its first line names the machine; crates/testkit/src/bench.rs describes the others.
+"""
+
+import html
+import json
+import math
+import sys
+from collections import defaultdict
+from pathlib import Path
+from statistics import median
+
+OURS = "driftless"
+TITLES = {"far": "With one side far away", "peers": "On one machine", "scaling": "By size"}
+# The peers of the chart. The tables have all.
+RIVALS = ("native", "native replication", "native table sync", "make-mirror", "pg_restore")
+COLOURS = ("#0d74ce", "#cc4e00", "#218358", "#8145b5")
+
+
+def read(path):
+    """Returns the machine, and the runs by (bench, setup, work, items) and by program."""
+    head, *runs = map(json.loads, path.read_text().splitlines())
+    cases = defaultdict(lambda: defaultdict(list))
+    for run in runs:
+        cases[run["bench"], run["setup"], run["work"], run["items"]][run["program"]].append(run)
+    return head["machine"], cases
+
+
+def middle(runs, field="seconds"):
+    return median(run[field] for run in runs)
+
+
+def count(items):
+    return f"{items:,}".replace(",", " ")
+
+
+def ratios(programs):
+    """Returns how many times as fast as each peer driftless is."""
+    return {peer: middle(runs) / middle(programs[OURS]) for peer, runs in programs.items() if peer != OURS}
+
+
+def table(cases):
+    lines = ["| where | what | items | runs | seconds | as fast as |", "|---|---|---|---|---|---|"]
+    for (_, setup, work, items), programs in cases.items():
+        peers = "; ".join(f"{ratio:.2f} × {peer}" for peer, ratio in ratios(programs).items()).replace("|", r"\|")
+        ours = programs[OURS]
+        lines.append(f"| {setup} | {work} | {count(items)} | {len(ours)} | {middle(ours):.1f} | {peers} |")
+    return "\n".join(lines)
+
+
+def text(x, y, words, anchor="start", colour="#1c2024"):
+    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{colour}">{html.escape(words)}</text>'
+
+
+def svg(height, parts):
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {height}" font-family="sans-serif" font-size="14">'
+    return "\n".join([head, '<rect width="100%" height="100%" rx="8" fill="#fff"/>', *parts, "</svg>\n"])
+
+
+def peers_chart(cases):
+    rows = [
+        (f"{setup}: {work}, {count(items)}", ratio)
+        for (_, setup, work, items), programs in cases.items()
+        for peer, ratio in ratios(programs).items()
+        if peer in RIVALS
+    ]
+    # Longer bars are cut, so that those near 1 can be told apart.
+    left, unit, longest = 560, 90, 3
+    height = 28 * len(rows) + 50
+    parts = []
+    for n, (what, ratio) in enumerate(rows):
+        y, width = 28 * n + 30, min(ratio, longest) * unit
+        parts += [
+            text(left - 10, y, what, "end"),
+            f'<rect x="{left}" y="{y - 14}" width="{width:.0f}" height="18" fill="{COLOURS[ratio < 1]}"/>',
+            text(left + max(width, unit) + 6, y, f"{ratio:.2f} ×"),
+        ]
+    parts += [
+        f'<path d="M{left + unit},10V{height - 32}" stroke="#1c2024" stroke-dasharray="3"/>',
+        text(left + unit, height - 14, "as fast as the backend's own tool", "middle"),
+    ]
+    return svg(height, parts)
+
+
+def panel(left, title, cases, value):
+    """Draws value(runs, items) over the logarithm of the items, with one line for each work."""
+    lines = defaultdict(dict)
+    for (*_, work, items), programs in cases.items():
+        lines[work][items] = value(programs[OURS], items)
+    sizes = sorted({items for *_, items in cases})
+    top = max(max(line.values()) for line in lines.values())
+
+    def x(items):
+        return left + 330 * math.log(items / sizes[0]) / (math.log(sizes[-1] / sizes[0]) or 1)
+
+    def y(amount):
+        return 260 - 210 * amount / top
+
+    parts = [text(left, 28, title), f'<path d="M{left},45V260h330" fill="none" stroke="#8b8d98"/>']
+    parts += [text(x(items), 282, count(items), "middle") for items in sizes]
+    parts += [text(left - 8, y(amount) + 5, f"{amount:.0f}", "end") for amount in (0, top / 2, top)]
+    for n, ((work, line), colour) in enumerate(zip(lines.items(), COLOURS)):
+        points = " ".join(f"{x(items):.0f},{y(amount):.0f}" for items, amount in sorted(line.items()))
+        parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
+        parts.append(text(left + 165 * (n % 2), 310 + 20 * (n // 2), work, colour=colour))
+    return parts
+
+
+def scaling_chart(cases):
+    time = panel(60, "microseconds for each item", cases, lambda runs, items: middle(runs) / items * 1e6)
+    memory = panel(510, "peak memory in MiB", cases, lambda runs, _: middle(runs, "peak_bytes") / 2**20)
+    return svg(345, time + memory)
+
+
+def main(path):
+    machine, cases = read(path)
+    page = ["# Results", f"Medians of one run on {machine}.", "![The ratios of the tables below](peers.svg)"]
+    path.with_name("peers.svg").write_text(peers_chart(cases))
+
+    for bench, title in TITLES.items():
+        own = {case: programs for case, programs in cases.items() if case[0] == bench}
+        if own:
+            page += [f"## {title}", table(own)]
+        if own and bench == "scaling":
+            path.with_name("scaling.svg").write_text(scaling_chart(own))
+            page.append("![Time and memory by the number of items](scaling.svg)")
+
+    path.with_suffix(".md").write_text("\n\n".join(page) + "\n")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,183 @@
+//! How time and memory grow with the size of a cluster on PostgreSQL: `make bench-scaling`.
+//!
+//! `DRIFTLESS_BENCH_SIZES` lists the numbers of items. Ten million need 30 GB of disk.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use driftless_testkit::bench::{self, Measurement};
+use driftless_testkit::program::{Site, has_passed};
+use driftless_testkit::teleport::PgDb;
+use driftless_testkit::{etcd, pg, scale};
+
+use crate::promote::cluster_items;
+
+const PATIENCE: Duration = Duration::from_secs(3_600);
+const CHECKSUM: &str = "select count(*), sum(hashtextextended(kv::text, 0)) from kv";
+
+/// The default `memory`, and what P7 allows beside it.
+const MEMORY_LIMIT: u64 = (256 + 32) << 20;
+
+pub struct Usage {
+    pub seconds: f64,
+    pub peak_bytes: u64,
+}
+
+/// Runs a command in the site's folder.
+pub fn measure(site: &Site, words: &[&str]) -> Usage {
+    const SCRIPT: &str = "import resource, subprocess, sys, time; begun = time.monotonic(); \
+        subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr); \
+        print(time.monotonic() - begun, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss << 10)";
+
+    let mut python = Command::new("python3");
+    python
+        .args(["-c", SCRIPT])
+        .args(words)
+        .current_dir(site.folder());
+    let printed = etcd::run(python, &[]).unwrap();
+
+    let (seconds, peak) = printed.trim().split_once(' ').unwrap();
+    Usage {
+        seconds: seconds.parse().unwrap(),
+        peak_bytes: peak.parse().unwrap(),
+    }
+}
+
+/// Adds `items` resources of 500 bytes, with random keys.
+pub fn fill(db: &PgDb, items: u64) {
+    db.run(&format!(
+        "insert into kv (key, value, revision) select convert_to('/apps/' || md5(n::text), 'UTF8'), convert_to(json_build_object(
+           'kind', 'app', 'name', md5(n::text), 'key', encode(sha512(n::text::bytea), 'hex'), 'labels', repeat('env=prod,', 32)
+         )::text, 'UTF8'), gen_random_uuid() from generate_series(1, {items}) n"
+    ));
+    db.run("vacuum analyze kv");
+}
+
+fn initial_snapshot(site: &Site) -> Usage {
+    let begun = Instant::now();
+    let running = site.start("run", &[]);
+    site.wait("the replica has caught up", PATIENCE, || {
+        site.ask_control_socket()
+            .is_some_and(|status| has_passed(&status, 1))
+    });
+
+    let usage = Usage {
+        seconds: begun.elapsed().as_secs_f64(),
+        peak_bytes: running.peak_memory(),
+    };
+    assert!(running.stop(PATIENCE).success());
+    usage
+}
+
+fn remove(db: &PgDb) {
+    db.server.psql(
+        "postgres",
+        &format!("drop database {} with (force)", db.name),
+    );
+}
+
+fn round(source: &PgDb, items: u64) {
+    let report = |work: &str,
+                  program: &str,
+                  Usage {
+                      seconds,
+                      peak_bytes,
+                  }| {
+        scale::figure(
+            "12.2",
+            work,
+            format!(
+                "of {items} items by {program}: {seconds:.1} s, {} MiB",
+                peak_bytes >> 20
+            ),
+        );
+        Measurement {
+            bench: "scaling",
+            setup: "postgresql",
+            work,
+            items,
+            program,
+            seconds,
+            peak_bytes: Some(peak_bytes),
+        }
+        .record();
+        assert!(!scale::full() || peak_bytes <= MEMORY_LIMIT);
+
+        // No program may start with the unwritten pages of another.
+        pg::secondary().psql("postgres", "checkpoint");
+    };
+    let expected = source.run(CHECKSUM);
+    let check_and_remove = |copy: &PgDb| {
+        assert_eq!(copy.run(CHECKSUM), expected);
+        remove(copy);
+    };
+
+    let [replica, by_us, by_peer] =
+        ["replica", "restored", "dumped"].map(|name| PgDb::empty(pg::secondary(), name));
+    let site = Site::new("scaling", "");
+    let [src, dst] = [source, &replica].map(|db| db.yaml_by(db.server.port));
+    site.configure(&format!(
+        "name: scaling\nsrc: {src}\ndst: {dst}\nbackup: {}",
+        site.backup()
+    ));
+    let ours = &driftless_testkit::paths::program();
+    let [pg_dump, pg_restore] =
+        ["pg_dump", "pg_restore"].map(|name| pg::bin_dir().join(name).display().to_string());
+
+    report("initial snapshot", "driftless", initial_snapshot(&site));
+    report(
+        "verify",
+        "driftless",
+        measure(&site, &[ours, "verify", "-c", "clone.yaml"]),
+    );
+    site.done("drop-slot", &[]);
+    check_and_remove(&replica);
+
+    report(
+        "backup",
+        "driftless",
+        measure(&site, &[ours, "backup", "-c", "clone.yaml"]),
+    );
+    report(
+        "backup",
+        "pg_dump -Fc",
+        measure(&site, &[&pg_dump, "-Fc", "-f", "dump", &source.url()]),
+    );
+
+    let restore = [
+        ours,
+        "restore",
+        "--from",
+        &site.bucket(),
+        "-i",
+        "identity",
+        "--to",
+        &by_us.url(),
+    ];
+    report("restore", "driftless", measure(&site, &restore));
+    check_and_remove(&by_us);
+    report(
+        "restore",
+        "pg_restore",
+        measure(&site, &[&pg_restore, "-d", &by_peer.url(), "dump"]),
+    );
+    check_and_remove(&by_peer);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn time_and_memory_for_each_item() {
+    for items in bench::numbers(
+        "SIZES",
+        scale::pick("1000", "10000,100000,1000000,10000000"),
+    ) {
+        let source = PgDb::create(pg::primary(), "scaling", &cluster_items());
+        fill(&source, items);
+        source.run("checkpoint");
+
+        for _ in 0..bench::setting("REPEAT", scale::pick(1, 5)) {
+            round(&source, items);
+        }
+        remove(&source);
+    }
+}
