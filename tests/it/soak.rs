@@ -127,7 +127,7 @@ fn nothing_grows_under_a_steady_load() {
 
     site.configure(&format!(
         "verify_every: 30s\njournal: {{ retain: 2m, snapshot_every: 1m, max_bytes: 256MiB }}\npipelines:\n\
-         - {{ name: soak, src: {src}, dst: {}, backup: {} }}\n- {{ name: second, src: {src}, dst: {} }}",
+         - {{ name: soak, reader: soak, src: {src}, dst: {}, backup: {} }}\n- {{ name: second, reader: soak, src: {src}, dst: {} }}",
         replicas[0].yaml(), site.backup(), replicas[1].yaml(), src = source.yaml(),
     ));
     site.timing("first_verify=10s,backup=1s,fresh_login=3s,tables=3s,guard=1s,slot=2s");
