@@ -224,14 +224,20 @@ fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> C
     let sink = Remote::new(kind, None);
     let site = site("far-promote", &source, &sink);
     source.link.set(round_trip);
-    let _running = site.start("run", &[]);
+    let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.side.set("/last", "1");
     site.until_caught_up(PATIENCE);
 
     let cost = measure(&source.link, || drop(site.done("promote", options)));
     source.side.assert_in(&sink.side);
+
+    // It now captures the new primary, with a slot on the same server.
+    running.kill();
     if let Side::Pg(db) = &source.side {
+        site.wait("the slots are free", PATIENCE, || {
+            db.run("select 1 from pg_stat_replication").is_empty()
+        });
         db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
     }
     cost
