@@ -34,6 +34,7 @@ use aws_sdk_dynamodb::types::{
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
 use driftless_core::model::Batch;
 use driftless_journal::{Disk, Fetched, Folder, Keys, Reader};
+use driftless_testkit::bench::setting;
 use serde_json::json;
 
 mod parts;
@@ -48,16 +49,9 @@ const PATIENCE: Duration = Duration::from_secs(900);
 /// The largest number of actions in a transaction.
 const ACTIONS: usize = 100;
 
-fn number(name: &str, default: usize) -> usize {
-    std::env::var(name)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(default)
-}
-
 fn main() {
-    let items = number("DRIFTLESS_BENCH_ITEMS", 30_000);
-    let repeat = number("DRIFTLESS_BENCH_REPEAT", 5);
+    let items = setting("ITEMS", 30_000);
+    let repeat = setting("REPEAT", 5);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
     if "write".contains(&only) {
         write(items, repeat);

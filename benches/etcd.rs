@@ -9,9 +9,9 @@
 //! during the puts.
 //!
 //! The delay is measured for each of a thousand puts a second, from the writer's response to the event in a watch of
-//! the destination. There are three repetitions, and the bench prints medians. It compares everything that arrived.
+//! the destination. There are five repetitions, and the bench prints medians. It compares everything that arrived.
 //!
-//! `DRIFTLESS_BENCH_KEYS` (default 50 000; the burst has two fifths of them), `DRIFTLESS_BENCH_REPEAT` (default 3) and
+//! `DRIFTLESS_BENCH_KEYS` (default 50 000; the burst has two fifths of them), `DRIFTLESS_BENCH_REPEAT` (default 5) and
 //! `DRIFTLESS_BENCH_SECONDS` (default 20) make it smaller. `DRIFTLESS_BENCH_WRITERS` (default 128) is the number of
 //! concurrent puts in a burst. With fewer, the source waits for its writers. `DRIFTLESS_BENCH_ONLY` selects cases by a
 //! part of their name.
@@ -22,6 +22,7 @@ use std::process::{Child, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use driftless_testkit::bench::setting;
 use etcd_client::{Client, EventType, GetOptions, Txn, TxnOp, WatchOptions};
 
 mod parts;
@@ -34,17 +35,10 @@ use parts::{at, fsync_ms};
 const PATIENCE: Duration = Duration::from_secs(900);
 const PEERS: [&str; 2] = ["make-mirror", "driftless"];
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(default)
-}
-
 fn main() {
-    let keys = number("DRIFTLESS_BENCH_KEYS", 50_000);
-    let repeat = number("DRIFTLESS_BENCH_REPEAT", 3);
-    let seconds = number("DRIFTLESS_BENCH_SECONDS", 20);
+    let keys = setting("KEYS", 50_000);
+    let repeat = setting("REPEAT", 5);
+    let seconds = setting("SECONDS", 20);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
     println!(
         "PROVE 5.1 etcd: fsync of this disk takes {:.2} ms (median)",
@@ -387,7 +381,7 @@ async fn fill(server: &Etcd, prefix: &str, count: u64) {
 
 /// Puts each key once, many at the same time. Returns how long the cluster needed to accept them.
 async fn puts(server: &Etcd, prefix: &str, count: u64) -> Duration {
-    let (begun, at_once) = (Instant::now(), number("DRIFTLESS_BENCH_WRITERS", 128));
+    let (begun, at_once) = (Instant::now(), setting("WRITERS", 128));
     let client = client(server).await;
     let writers = (0..at_once).map(|writer| {
         let (mut kv, prefix) = (client.kv_client(), prefix.to_owned());

@@ -86,7 +86,7 @@ fn identity() -> Items {
 }
 
 /// `serial` rises with each write of a sequence, so no value is written twice.
-fn resource(kind: &str, name: &str, serial: u64) -> String {
+pub fn resource(kind: &str, name: &str, serial: u64) -> String {
     format!(
         r#"{{"kind":"{kind}","version":"v2","metadata":{{"name":"{name}"}},"spec":{{"serial":{serial}}}}}"#
     )

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::OPTIONS;
 use crate::backend::{Backend, BackendKind};
-use crate::cluster::{Changes, Class, Items, difference, ordinary_changes};
+use crate::cluster::{Changes, Class, Items, difference, ordinary_changes, resource};
 use crate::machine::{Machine, Transcript};
 use crate::oracles::{Oracle, SequenceReport};
 use crate::site::{DST, SITE_NAMES, SRC};
@@ -24,6 +24,7 @@ use crate::steps::{Role, RoutineEvent, Sequence, Step};
 const SPELL: Duration = Duration::from_secs(3);
 /// How long a change may be missing under a green status.
 const LONGEST_UNNOTICED: Duration = Duration::from_secs(60);
+const NODES: u64 = 100;
 const LOGOUT: &str =
     "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'driftless'";
 
@@ -323,9 +324,9 @@ impl RoutineWorld {
 
     fn befall(&mut self, role: Role, event: RoutineEvent) -> Verdict {
         if (role, event) == (Role::Primary, RoutineEvent::MoveName) {
-            // Nobody makes a copy live seconds after another one: the stream has brought a change in between.
+            // Nobody makes a copy live seconds after another one: the stream has brought a heartbeat in between.
             self.await_replica()?;
-            self.write()?;
+            self.heartbeat()?;
             self.await_replica()?;
         }
         // The event meets a change on its way.
@@ -351,10 +352,16 @@ impl RoutineWorld {
 
     fn write(&mut self) -> Verdict {
         self.serial += 1;
-        let mut changes = ordinary_changes(&self.items, self.serial);
-        // The new lock stands in for the heartbeats that follow each change of a real cluster.
-        changes.sort_by_key(|(key, _)| key.starts_with("/locks/"));
-        self.commit(changes)
+        self.commit(ordinary_changes(&self.items, self.serial))?;
+        self.heartbeat()
+    }
+
+    /// The next of the cluster's nodes announces itself.
+    fn heartbeat(&mut self) -> Verdict {
+        self.serial += 1;
+        let name = format!("node-{}", self.serial % NODES);
+        let node = resource("node", &name, self.serial);
+        self.commit(vec![(format!("/nodes/default/{name}"), Some(node))])
     }
 
     fn commit(&mut self, changes: Changes) -> Verdict {

@@ -94,6 +94,9 @@ pub trait RollbackPolicy: Send + Sync {
     /// Whether it is a loss if the other side lacks `row`, or differs in it.
     fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool;
 
+    /// Whether the item under `key` takes access away. A copy that lacks it is never taken at its word.
+    fn is_revocation(&self, key: &[u8]) -> bool;
+
     /// Whether the source's put `row` cannot equal an earlier one.
     fn is_unrepeatable(&self, row: Row<'_>) -> bool;
 

@@ -151,7 +151,7 @@ impl DamagePolicy for ClusterPolicy {
 impl RollbackPolicy for ClusterPolicy {
     fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool {
         // A lock that only the source has is most likely a new one, and must arrive.
-        if resource_at(row.key).is_some_and(|found| found.kind.access == Some(Access::Revokes)) {
+        if self.is_revocation(row.key) {
             return from_sink;
         }
 
@@ -161,6 +161,10 @@ impl RollbackPolicy for ClusterPolicy {
         item.expires.is_none()
             && !is_derived(row.key)
             && Author::of(&vital::resource(&item.value)) != Some(Author::Discovery)
+    }
+
+    fn is_revocation(&self, key: &[u8]) -> bool {
+        resource_at(key).is_some_and(|found| found.kind.access == Some(Access::Revokes))
     }
 
     /// Each write gets a new revision.

@@ -306,3 +306,27 @@ fn a_role_that_is_edited_on_a_copy_is_told_from_one_that_the_copy_has_lost() {
         }
     }
 }
+
+#[test]
+#[ignore = "make test-long"]
+fn a_copy_that_lacks_an_old_lock_is_held_although_it_has_the_latest_write() {
+    let (site, [(blue, name), (replica, _)]) = behind_names("fork_lock");
+    site.timing("fresh_login=1s");
+    blue.put(&item("/locks/mallory", &json!({"kind": "lock"})));
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let has =
+        |key: &str| replica.run(&format!("select count(*) from kv where key = '{key}'")) == "1";
+    blue.put(&item("/roles/latest/params", &json!({"kind": "role"})));
+    site.wait("the role arrives", PATIENCE, || has("/roles/latest/params"));
+
+    let green = copy_of(&blue);
+    green.run("delete from kv where key = '/locks/mallory'");
+    name.redirect(green.server.port);
+
+    site.until("the hold names the lock", PATIENCE, |status| {
+        assert!(has("/locks/mallory"));
+        status.to_string().contains("lock/mallory")
+    });
+}

@@ -59,11 +59,12 @@ impl RecentChanges {
             {
                 self.forgotten_until = self.forgotten_until.max(oldest.at);
             }
+            let key = hash_key(row.key);
             self.changes.push_back(ChangeDigest {
                 partition: batch.partition.clone(),
                 at: row.at,
-                key: hash_key(row.key),
-                write: (row.op == Op::Put).then(|| hash_write(row)),
+                key,
+                write: (row.op == Op::Put).then(|| hash_write(key, row.body)),
                 is_insert: row.op == Op::Put && row.fresh,
             });
         }
@@ -104,7 +105,7 @@ impl RecentChanges {
                 first_writes.entry(write).or_insert(index);
             }
         }
-        Some(ForkSearch {
+        (!first_writes.is_empty()).then_some(ForkSearch {
             changes: self.changes,
             first_writes,
             witness: None,
@@ -121,7 +122,9 @@ pub(crate) struct ForkSearch {
 
 impl ForkSearch {
     pub(crate) fn note(&mut self, row: Row<'_>, policy: &dyn RollbackPolicy) {
-        if let Some(&index) = self.first_writes.get(&hash_write(row))
+        if let Some(&index) = self
+            .first_writes
+            .get(&hash_write(hash_key(row.key), row.body))
             && policy.is_unrepeatable(row)
         {
             self.witness = self.witness.max(Some(index));
@@ -161,6 +164,6 @@ fn hash_key(key: &[u8]) -> u64 {
     XxHash64::oneshot(0, key)
 }
 
-fn hash_write(row: Row<'_>) -> u64 {
-    XxHash64::oneshot(hash_key(row.key), row.body)
+fn hash_write(hashed_key: u64, body: &[u8]) -> u64 {
+    XxHash64::oneshot(hashed_key, body)
 }

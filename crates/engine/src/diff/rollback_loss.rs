@@ -25,7 +25,7 @@ pub(crate) struct RollbackLoss {
     count: usize,
     /// Those that the source lacks come first.
     names: BTreeSet<(bool, String)>,
-    /// If known, only these keys count.
+    /// If known, only these keys count, and revocations.
     at_risk: Option<ChangedSinceFork>,
 }
 
@@ -64,10 +64,11 @@ impl RollbackLoss {
         let now = pipeline.clock.wall();
         let mut lasting = Vec::new();
         for row in page.rows() {
-            if self
+            let is_at_risk = self
                 .at_risk
                 .as_ref()
-                .is_none_or(|keys| keys.contains(row.key))
+                .is_none_or(|keys| keys.contains(row.key));
+            if (is_at_risk || policy.is_revocation(row.key))
                 && policy.is_lasting(row, from_sink)
                 && !pipeline.converter.expired(row, from_sink, now)?
             {
