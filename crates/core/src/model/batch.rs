@@ -214,6 +214,26 @@ impl Batch {
         }
     }
 
+    /// Empties this batch, which keeps its buffers.
+    pub fn clear(&mut self) {
+        *self = Self::with_buffers(std::mem::take(&mut self.buffers), self.recycler.take());
+    }
+
+    /// Appends the changes and resume points of `next`, which must begin where this batch ends.
+    pub fn append(&mut self, next: &Self) {
+        let mut copied = 0;
+        for (index, point) in next.resume_points().iter().enumerate() {
+            (copied..point.changes).for_each(|at| self.push_row(next.row(at)));
+            copied = point.changes;
+
+            self.resume_at(next.end_before(index).clone());
+            if *self.upto() != point.upto {
+                self.resume_at(point.upto.clone());
+            }
+        }
+        (copied..next.len()).for_each(|at| self.push_row(next.row(at)));
+    }
+
     /// Copies `other` into this empty batch, which keeps its own buffers.
     pub fn copy_from(&mut self, other: &Self) {
         assert!(

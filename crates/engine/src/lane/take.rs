@@ -120,12 +120,11 @@ impl Lane {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
         let mixes = self.coalescer.len() > 0 || (self.limits.stage && !self.upto.is_empty());
-        if !self.mid_transaction && mixes {
-            match self.queue.get(1) {
-                None => return Ok(Some(Cut::BeforeOpen)),
-                Some(Work::Share(next)) if self.fits_with_its_end(share, next) => {}
-                Some(_) => return Ok(Some(Cut::Commit)),
-            }
+        if !self.mid_transaction
+            && mixes
+            && let Some(cut) = self.cut_before_open(share)
+        {
+            return Ok(Some(cut));
         }
         let cut = self.take_changes(share, share.len(), None)?;
         if cut.is_none() && !self.limits.stage {
@@ -140,22 +139,40 @@ impl Lane {
         Ok(cut)
     }
 
-    /// Returns whether the open transaction of `share` ends in `next`, and the commit has room for all of it. In a
+    /// Returns `None` if the open transaction of `share` ends in the queue, and the commit has room for all of it. In a
     /// backlog nearly every batch ends within a transaction, and a commit for each would cost a round trip for each.
-    fn fits_with_its_end(&self, share: &Share, next: &Share) -> bool {
-        let (batch, Some(point)) = (&share.batch, next.batch.resume_points().first()) else {
-            return false;
-        };
-        let (head, tail) = (self.cursor..share.len(), 0..next.index_of(point.changes));
-        let changes = head.len() + tail.len();
-        let bytes: usize = head
-            .map(|pick| share.bytes(pick))
-            .chain(tail.map(|pick| next.bytes(pick)))
-            .sum();
-        next.batch.partition == batch.partition
-            && point.upto > batch.position(batch.len() - 1)
-            && self.coalescer.len() + changes < self.limits.changes
-            && self.coalescer.bytes() + bytes < self.limits.bytes
+    fn cut_before_open(&self, share: &Share) -> Option<Cut> {
+        let begun = self.cursor..share.len();
+        let mut changes = self.coalescer.len() + begun.len();
+        let mut bytes = self.coalescer.bytes() + begun.map(|pick| share.bytes(pick)).sum::<usize>();
+        let mut reached = share.batch.position(share.batch.len() - 1);
+
+        for work in self.queue.iter().skip(1) {
+            let Work::Share(next) = work else {
+                return Some(Cut::Commit);
+            };
+            let batch = &next.batch;
+            let end = batch.resume_points().first();
+
+            let count = end.map_or(next.len(), |end| next.index_of(end.changes));
+            changes += count;
+            bytes += (0..count).map(|pick| next.bytes(pick)).sum::<usize>();
+            if batch.partition != share.batch.partition
+                || changes >= self.limits.changes
+                || bytes >= self.limits.bytes
+            {
+                return Some(Cut::Commit);
+            }
+
+            match end {
+                Some(end) if end.upto > reached => return None,
+                None if batch.is_open() && *batch.base() == reached => {
+                    reached = batch.position(batch.len() - 1)
+                }
+                _ => return Some(Cut::Commit),
+            }
+        }
+        Some(Cut::BeforeOpen)
     }
 
     /// Removes the first share from the queue, after all its changes were taken.

@@ -518,6 +518,37 @@ fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits
 }
 
 #[test]
+fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
+    for (middle_rows, changes) in [(1, 6), (8, 2)] {
+        let first = straddling(1, Position::Start, 2);
+        let mut middle = Batch::unpooled();
+        middle.begin(
+            &PartitionId::new("p"),
+            first.batch.position(2),
+            Steps::Ordinal,
+        );
+        let table = middle.table(&Arc::default());
+        (0..middle_rows).for_each(|n| middle.push(Op::Put, false, table, &[2, n], b"v", NOW));
+        let last = straddling(3, middle.position(middle.len() - 1), 2);
+        let middle = Share {
+            seq: 2,
+            batch: Arc::new(middle),
+            picks: None,
+        };
+
+        let mut lane = lane();
+        for share in [first, middle, last] {
+            lane.push(Work::Share(share));
+            lane.collect(Duration::ZERO).unwrap();
+        }
+        assert_eq!(
+            sent(&mut lane, Duration::ZERO).unwrap().changes.len(),
+            changes
+        );
+    }
+}
+
+#[test]
 fn rows_that_a_tail_repeats_are_not_new() {
     use driftless_core::model::{Batch, Steps};
 

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::hub::Hub;
+use super::joined_runs::RunJoiner;
 use super::left_out::Tables;
 use super::ring::Slot;
 use super::{Relay, blocking};
@@ -35,6 +36,8 @@ enum ReadFrom {
 /// it reads the ring, starting at the batch number `then`.
 struct CatchUp {
     reader: Reader,
+    /// `None` with aliases, which apply to the beginning of a batch.
+    joiner: Option<RunJoiner>,
     through: u64,
     then: u64,
 }
@@ -186,7 +189,16 @@ impl Follower {
         };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
-            let fetched = catch_up.reader.next(&mut batch, fill, catch_up.through);
+            let CatchUp {
+                reader,
+                joiner,
+                through,
+                ..
+            } = &mut *catch_up;
+            let fetched = match joiner {
+                Some(joiner) => joiner.next(reader, &mut batch, fill, *through),
+                None => reader.next(&mut batch, fill, *through),
+            };
             (catch_up, batch, fetched)
         }));
     }
@@ -282,10 +294,12 @@ impl Follower {
             self.delivered.clone(),
         );
         let resume_point = self.resume_point.clone();
+        let joiner = self.aliases.is_empty().then(RunJoiner::default);
         tokio::task::spawn_blocking(move || {
             let reader = Reader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
             Ok(Box::new(CatchUp {
                 reader,
+                joiner,
                 through,
                 then: last + 1,
             }))

@@ -32,6 +32,7 @@ mod forget_tests;
 mod frame_index;
 mod hub;
 mod invalidation;
+mod joined_runs;
 mod left_out;
 mod observer;
 mod releases;

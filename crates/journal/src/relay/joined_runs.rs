@@ -1,0 +1,124 @@
+//! Joins the runs of a backlog, which the journal has cut into frames, into full batches.
+//!
+//! A pipeline has a fixed number of batches. With one frame in each, its commits would be a quarter of their size.
+
+use driftless_core::error::Result;
+use driftless_core::model::{Batch, Steps};
+
+use crate::{Fetched, Reader, records};
+
+/// LIMIT: a batch with fewer bytes is no part of a backlog, and stays as it was captured.
+const BACKLOG_BYTES: usize = 64 << 10;
+
+/// What was read beyond the last batch.
+#[derive(Default)]
+pub(super) struct RunJoiner {
+    fetched: Option<Result<Fetched>>,
+    next: Batch,
+}
+
+impl RunJoiner {
+    /// Like [`Reader::next`]. `through` must stay the same until this has returned the end.
+    pub(super) fn next(
+        &mut self,
+        reader: &mut Reader,
+        batch: &mut Batch,
+        fill: usize,
+        through: u64,
+    ) -> Result<Fetched> {
+        let fetched = match self.fetched.take() {
+            Some(fetched) => fetched.inspect(|_| batch.copy_from(&self.next))?,
+            None => reader.next(batch, fill, through)?,
+        };
+
+        while fetched == Fetched::Run && (BACKLOG_BYTES..fill).contains(&batch.bytes()) {
+            self.next.clear();
+            match reader.next(&mut self.next, fill - batch.bytes(), through) {
+                Ok(Fetched::Run) if self.continues(batch) => batch.append(&self.next),
+                other => {
+                    self.fetched = Some(other);
+                    break;
+                }
+            }
+        }
+        Ok(fetched)
+    }
+
+    fn continues(&self, batch: &Batch) -> bool {
+        self.next.partition == batch.partition
+            && [batch.steps, self.next.steps] == [Steps::Ordinal; 2]
+            && *self.next.base() == records::reached(batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use driftless_core::model::{Op, PartitionId, Position};
+
+    use super::*;
+    use crate::{Disk, Folder, Keys, Options, Writer};
+
+    /// Returns what a lane sees of `batches`: each change with its position, and the end of each transaction.
+    fn changes(batches: &[Batch]) -> Vec<(PartitionId, Position, Vec<u8>)> {
+        let mut all = Vec::new();
+        for batch in batches {
+            let rows = (0..batch.len()).map(|at| (batch.position(at), batch.key(at).to_vec()));
+            let ends = batch
+                .resume_points()
+                .iter()
+                .map(|end| (end.upto.clone(), Vec::new()));
+            all.extend(
+                rows.chain(ends)
+                    .map(|(at, key)| (batch.partition.clone(), at, key)),
+            );
+        }
+        all.sort();
+        all
+    }
+
+    #[test]
+    fn a_backlog_comes_in_full_batches_with_the_positions_that_it_had() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(Folder::own(&folder.path().join("journal")).unwrap());
+        let (writer, _) = Writer::open(Arc::clone(&disk), Options::new("test")).unwrap();
+
+        let written = ["a", "b"].map(|partition| {
+            let mut batch = Batch::unpooled();
+            batch.begin(
+                &PartitionId::new(partition),
+                Position::Start,
+                Steps::Ordinal,
+            );
+            let table = batch.table(&Arc::default());
+            for n in 1..=1_500_u32 {
+                batch.push(Op::Put, false, table, &n.to_be_bytes(), &[0; 1_000], 1);
+                if n % 100 == 0 {
+                    batch.resume_at(Position::at(n.to_be_bytes()));
+                }
+            }
+            writer.append(&batch, 1).unwrap();
+            batch
+        });
+        writer.close().unwrap();
+
+        let mut reader = Reader::at_beginning(disk, Keys::default()).unwrap();
+        let mut joiner = RunJoiner::default();
+        let mut read = Vec::new();
+        loop {
+            let mut batch = Batch::unpooled();
+            match joiner
+                .next(&mut reader, &mut batch, 1 << 20, u64::MAX)
+                .unwrap()
+            {
+                Fetched::Run => read.push(batch),
+                Fetched::End => break,
+                _ => {}
+            }
+        }
+
+        assert_eq!(changes(&read), changes(&written));
+        assert!(read.len() <= 5, "{} batches for 12 frames", read.len());
+    }
+}
