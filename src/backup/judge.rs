@@ -333,6 +333,7 @@ impl Judge {
     }
 
     fn read_undamaged(&mut self, through: u64) -> Result<()> {
+        let mut batch = Batch::unpooled();
         loop {
             if let Some(skipped) = self
                 .reader
@@ -341,7 +342,7 @@ impl Judge {
                 self.judged_until = self.judged_until.max(skipped.latest);
             }
 
-            let mut batch = Batch::unpooled();
+            batch.clear();
             match (
                 self.reader.next(&mut batch, 1 << 20, through)?,
                 &mut self.resync,

@@ -10,7 +10,7 @@ use driftless_core::damage::{DamagePolicy, ItemWeight, RollbackPolicy, VitalItem
 use driftless_core::error::Result;
 use driftless_core::model::Row;
 
-use crate::catalog::{Access, KINDS, is_derived, resource_at};
+use crate::catalog::{Access, KINDS, is_derived, resource_at, resource_if};
 use crate::filter::classes::{self, Class};
 use crate::resource::{self, Author};
 use crate::{authority, vital};
@@ -46,7 +46,9 @@ impl ClusterPolicy {
 }
 
 fn guarded_class(key: &[u8]) -> Option<&'static str> {
-    resource_at(key)?.kind.guarded
+    resource_if(key, |kind| kind.guarded.is_some())?
+        .kind
+        .guarded
 }
 
 impl DamagePolicy for ClusterPolicy {
@@ -71,8 +73,9 @@ impl DamagePolicy for ClusterPolicy {
         };
 
         let is_configured = self.configured_kind(row.key).is_some();
-        let is_counted = match resource_at(row.key) {
-            Some(found) if is_configured || found.kind.guarded.is_some() => {
+        let is_counted = match resource_if(row.key, |kind| is_configured || kind.guarded.is_some())
+        {
+            Some(_) => {
                 let value = codec.value(row).transpose()?;
                 match value
                     .ok()
@@ -84,7 +87,7 @@ impl DamagePolicy for ClusterPolicy {
                     Some(Author::Bot | Author::System) => false,
                 }
             }
-            _ => is_configured,
+            None => is_configured,
         };
         expires.and(Some(if is_counted {
             ItemWeight::Counted

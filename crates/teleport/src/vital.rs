@@ -9,7 +9,7 @@ use driftless_core::model::{Op, Row};
 use serde_json::Value;
 
 use crate::authority::{self, Authority};
-use crate::catalog::resource_at;
+use crate::catalog::resource_if;
 
 /// The key of the cluster's name and identity, which Teleport writes at its first start.
 pub(crate) const NAME: &[u8] = b"/cluster_configuration/name";
@@ -33,7 +33,7 @@ pub(crate) fn is_watched(key: &[u8]) -> bool {
 
 /// Whether the catalog calls the item under `key` vital.
 pub(crate) fn is_vital(key: &[u8]) -> bool {
-    resource_at(key).is_some_and(|found| found.kind.is_vital)
+    resource_if(key, |kind| kind.is_vital).is_some()
 }
 
 /// Decodes a resource. Anything that is none becomes null.

@@ -4,6 +4,7 @@
 //! to know no backend.
 
 use std::borrow::Cow;
+use std::io;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
@@ -12,9 +13,10 @@ use driftless_core::model::{
 };
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
-use super::format::SavedFile;
+use super::format::{OBJECT_BYTES, SavedFile};
 use crate::items::Items;
 use crate::records::reached;
 
@@ -71,7 +73,24 @@ struct Base64(Vec<u8>);
 
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&base64_simd::STANDARD.encode_to_string(&self.0))
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+/// Writes bytes in base64, which needs no search for characters to escape.
+struct Base64Formatter;
+
+impl Formatter for Base64Formatter {
+    fn write_byte_array<W: ?Sized + io::Write>(
+        &mut self,
+        writer: &mut W,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        write!(
+            writer,
+            "\"{}\"",
+            base64_simd::STANDARD.encode_to_string(bytes)
+        )
     }
 }
 
@@ -149,6 +168,8 @@ impl Encoder {
     pub(super) fn new(items: Option<Items>) -> Self {
         Self {
             items,
+            // Growing would copy them, and leave twice their size.
+            lines: Vec::with_capacity(OBJECT_BYTES * 3 / 2),
             ..Self::default()
         }
     }
@@ -275,7 +296,9 @@ impl Encoder {
             line.partition = Some(partition.as_str().to_owned());
             self.partition = Some(partition.clone());
         }
-        serde_json::to_writer(&mut self.lines, &line)
+        let mut serializer =
+            serde_json::Serializer::with_formatter(&mut self.lines, Base64Formatter);
+        line.serialize(&mut serializer)
             .expect("a line must have only texts and numbers");
         self.lines.push(b'\n');
     }

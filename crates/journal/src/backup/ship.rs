@@ -405,10 +405,11 @@ impl ShipSession {
             },
             mut snapshot,
         ) = (self, None);
+        let mut batch = Batch::unpooled();
         while snapshot.is_none() && !resume.is_at_gap && encoder.lines.len() < OBJECT_BYTES {
             let frame = reader.needs();
             loop {
-                let mut batch = Batch::unpooled();
+                batch.clear();
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
                     Fetched::Run => encoder.changes(&batch, &mut resume.is_in_transaction),
                     Fetched::Note(Note::Began { .. }) => {

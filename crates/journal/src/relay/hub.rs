@@ -393,6 +393,11 @@ impl Hub {
         })
     }
 
+    /// Returns how many changes this capture has read since the newest snapshot began.
+    pub(super) fn changes(&self) -> u64 {
+        self.lock().changes
+    }
+
     /// Notes that a snapshot begins.
     pub(super) fn reset_changes(&self) {
         self.lock().changes = 0;

@@ -14,8 +14,6 @@ use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot};
 
 /// LIMIT: bytes of a page. It leaves room in its frame, which is therefore compressed.
 const PAGE_BYTES: usize = 128 << 10;
-/// LIMIT: bytes for the changed keys and the patched bodies. For more, the source is scanned.
-const ROOM: usize = 32 << 20;
 /// LIMIT: about what a key costs beside its own bytes.
 const OVERHEAD: usize = 128;
 
@@ -23,6 +21,8 @@ pub(super) struct RollUp {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) keys: Keys,
     pub(super) codec: Arc<dyn Codec>,
+    /// Bytes for the changed keys and the patched bodies. For more, the source is scanned.
+    pub(super) room: usize,
     pub(super) base: Snapshot,
     /// The number of the new snapshot, which has begun.
     pub(super) id: u64,
@@ -82,7 +82,7 @@ impl RollUp {
                 let older = last.body.take();
                 used -= older.as_ref().map_or(0, Vec::len);
                 last.body = self.apply(older, row)?;
-                spend(&mut used, last.body.as_ref().map_or(0, Vec::len))?;
+                self.spend(&mut used, last.body.as_ref().map_or(0, Vec::len))?;
             }
             match &last.body {
                 Some(body) if is_last => keep(Row { body, ..row }),
@@ -108,11 +108,19 @@ impl RollUp {
                 body: None,
             };
             match changed.insert(row.key.to_vec(), last) {
-                None => spend(used, row.key.len() + OVERHEAD),
+                None => self.spend(used, row.key.len() + OVERHEAD),
                 Some(_) => Ok(()),
             }
         })?;
         Ok(changed)
+    }
+
+    fn spend(&self, used: &mut usize, bytes: usize) -> Result<()> {
+        *used += bytes;
+        if *used > self.room {
+            return Err(needs_scan("too many items have changed"));
+        }
+        Ok(())
     }
 
     /// Returns the body that `row` makes of an `older` one.
@@ -173,14 +181,6 @@ pub(super) fn scanned_at(disk: Arc<dyn Disk>, keys: Keys, snapshot: Snapshot) ->
         false
     })?;
     Ok(found)
-}
-
-fn spend(used: &mut usize, bytes: usize) -> Result<()> {
-    *used += bytes;
-    if *used > ROOM {
-        return Err(needs_scan("too many items have changed"));
-    }
-    Ok(())
 }
 
 fn needs_scan(why: &str) -> Error {

@@ -50,6 +50,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// LIMIT: a roll-up is due after this many changes, and after twice as many as the last snapshot has rows.
 const ROLL_UP_CHANGES: u64 = 20_000;
+/// LIMIT: looks for which a due roll-up waits for the end of a backlog: a minute.
+const ROLL_UP_PATIENCE: u32 = 6;
+/// LIMIT: a roll-up may use a third of the relay's memory, within these bytes.
+const ROLL_UP_ROOM: (usize, usize) = (1 << 20, 32 << 20);
 /// LIMIT: roll-ups that may come sooner than their pace allows.
 const ROLL_UP_BURST: Micros = 100;
 
@@ -69,6 +73,8 @@ pub(super) struct RollUps {
     look_every: Duration,
     /// The least average time between two. At that pace, the journal remembers all that it retains.
     pace: Micros,
+    /// See [`RollUp::room`].
+    room: usize,
 }
 
 impl RollUps {
@@ -76,6 +82,7 @@ impl RollUps {
         Self {
             codec,
             look_every: settings.periods.backup,
+            room: (settings.memory / 3).clamp(ROLL_UP_ROOM.0, ROLL_UP_ROOM.1),
             pace: settings.retention.age / (SNAPSHOTS_MAX as Micros - 3 * ROLL_UP_BURST),
         }
     }
@@ -172,12 +179,12 @@ impl Snapshotter {
             let mut taken = Taken::default();
             let attempt = match &self.roll_ups {
                 _ if due.is_zero() => self.attempt(&mut taken, needs).await,
-                Some(RollUps {
-                    codec,
-                    look_every,
-                    pace,
-                }) => {
-                    tokio::time::sleep(due.min(*look_every)).await;
+                Some(
+                    settings @ RollUps {
+                        look_every, pace, ..
+                    },
+                ) => {
+                    self.wait_for_lull(due.min(*look_every)).await;
                     let now = (self.now)();
                     next_roll_up = next_roll_up.clamp(now - ROLL_UP_BURST * pace, now + pace);
                     let outgrown = self.hub.outgrown_snapshot(ROLL_UP_CHANGES.max(2 * rows));
@@ -189,7 +196,7 @@ impl Snapshotter {
 
                     next_roll_up += pace;
                     let begin = Step::BeginRollUp(needs, scanned_at);
-                    match self.roll_up(begin, base, codec, &mut taken).await {
+                    match self.roll_up(begin, base, settings, &mut taken).await {
                         Err(error) => {
                             tracing::info!(source = self.name, %error, "scanning the source instead");
                             self.attempt(&mut taken, needs).await
@@ -225,6 +232,18 @@ impl Snapshotter {
                     );
                     tokio::time::sleep(pause).await;
                 }
+            }
+        }
+    }
+
+    /// Waits for one `look`, and for more while a backlog arrives. A roll-up would slow the replica that catches up, and
+    /// be outgrown at once.
+    async fn wait_for_lull(&self, look: Duration) {
+        for _ in 0..ROLL_UP_PATIENCE {
+            let before = self.hub.changes();
+            tokio::time::sleep(look).await;
+            if self.hub.changes().saturating_sub(before) < 2 * ROLL_UP_CHANGES {
+                return;
             }
         }
     }
@@ -334,14 +353,15 @@ impl Snapshotter {
         &self,
         begin: Step,
         base: Snapshot,
-        codec: &Arc<dyn Codec>,
+        settings: &RollUps,
         taken: &mut Taken,
     ) -> Result<()> {
         let id = self.write_step(begin).await?;
         let roll_up = RollUp {
             disk: Arc::clone(&self.disk),
             keys: self.keys.clone(),
-            codec: Arc::clone(codec),
+            codec: Arc::clone(&settings.codec),
+            room: settings.room,
             base,
             id,
         };

@@ -630,6 +630,15 @@ impl<'k> ResourceKey<'k> {
     }
 }
 
+/// Returns the resource under `key`, if its kind `is_wanted`. For all other keys, that is quicker than [`resource_at`].
+pub(crate) fn resource_if(
+    key: &[u8],
+    is_wanted: impl Fn(&Kind) -> bool,
+) -> Option<ResourceKey<'_>> {
+    BY_PREFIX.of(key).find(|(_, kind)| is_wanted(kind))?;
+    resource_at(key).filter(|found| is_wanted(found.kind))
+}
+
 /// Returns the resource under `key`; `None` for any other item.
 pub(crate) fn resource_at(key: &[u8]) -> Option<ResourceKey<'_>> {
     let key = std::str::from_utf8(key).ok()?;

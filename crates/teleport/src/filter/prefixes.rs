@@ -12,10 +12,18 @@ pub(crate) struct Prefixes<T> {
 
 #[derive(Clone, Debug)]
 struct Entry<T> {
+    /// See [`head`].
+    head: u64,
     prefix: Vec<u8>,
     /// The index of the longest other entry that is a prefix of this entry.
     within: Option<usize>,
     value: T,
+}
+
+/// Returns the first bytes as a number. Two that differ are in the order of their keys, and far cheaper to compare.
+fn head(key: &[u8]) -> u64 {
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 impl<T> Prefixes<T> {
@@ -24,6 +32,7 @@ impl<T> Prefixes<T> {
         let mut entries: Vec<Entry<T>> = all
             .into_iter()
             .map(|(prefix, value)| Entry {
+                head: head(&prefix),
                 prefix,
                 within: None,
                 value,
@@ -45,9 +54,10 @@ impl<T> Prefixes<T> {
 
     /// Returns the prefixes with which `key` begins, with their lengths and values, the longest first.
     pub(crate) fn of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = (usize, &'a T)> {
+        let wanted = (head(key), key);
         let last = self
             .entries
-            .partition_point(|entry| entry.prefix.as_slice() <= key)
+            .partition_point(|entry| (entry.head, entry.prefix.as_slice()) <= wanted)
             .checked_sub(1);
         let up = move |entry: &&'a Entry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
