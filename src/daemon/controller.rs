@@ -128,6 +128,16 @@ impl Controller {
             Inquiry::SitesAndBackup
         };
 
+        if !is_restart {
+            // The pipeline and its monitors will ask the source at the same time.
+            for source in self
+                .clusters
+                .iter()
+                .flat_map(|sites| &sites.backends[Site::Src])
+            {
+                source.endpoint.inspector.open_ahead(2);
+            }
+        }
         let mut next = stop
             .run_until_cancelled(self.plan(inquiry, None))
             .await

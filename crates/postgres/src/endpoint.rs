@@ -166,14 +166,17 @@ impl Inspect for Server {
         Box::pin(self.watch.log_in(&self.endpoint, source))
     }
 
+    fn open_ahead(&self, requests: usize) {
+        self.endpoint.open_ahead(requests);
+    }
+
     fn identity(&self) -> Fut<'_, Option<String>> {
         Box::pin(self.read_identity())
     }
 
     fn lineage(&self) -> Fut<'_, Option<String>> {
         Box::pin(async {
-            let identity = self.read_identity().await?.unwrap_or_default();
-            admin::rollback::lineage(&self.endpoint, &self.options, &identity)
+            admin::rollback::lineage(&self.endpoint, &self.options)
                 .await
                 .map(Some)
         })

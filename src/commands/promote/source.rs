@@ -185,6 +185,8 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
     found.set(Source::Healthy, None);
     // The state of a cluster shows the same writers, and is far smaller than its audit log.
     if watches && !route.pipeline.is_audit() {
+        // For the comparison that follows.
+        route.source.inspector.open_ahead(2);
         found.detail = Some("it was not watched long enough to rule out writes".to_owned());
         match sample::watch(route).await? {
             Activity::Changed(what) => found.set(Source::Written, what),

@@ -25,6 +25,9 @@ pub trait Inspect: Send + Sync {
         Box::pin(async { Ok(FreshLogin::default()) })
     }
 
+    /// Begins the logins that `requests` more requests at a time would need. Whoever makes one reports a failed login.
+    fn open_ahead(&self, _requests: usize) {}
+
     /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the
     /// store has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks
     /// that no partition name in the journal begins with this text.

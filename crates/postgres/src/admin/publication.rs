@@ -201,9 +201,7 @@ pub async fn ensure(
     let run = async {
         // The stream must find the publication in the log before the slot's first position. So the commit must not be
         // asynchronous.
-        client
-            .batch_execute("begin; set local synchronous_commit = local")
-            .await?;
+        client.send("begin; set local synchronous_commit = local");
         client.batch_execute(&by_hand).await
     };
     let changed = match run.await {

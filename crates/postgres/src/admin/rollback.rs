@@ -4,6 +4,7 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout};
+use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{head, slot};
@@ -12,12 +13,13 @@ use crate::wire::Lsn;
 use crate::{Endpoint, Options};
 
 /// Returns the lineage of the database, as far as the role may read it. A standby does not say its timeline.
-pub(crate) async fn lineage(
-    endpoint: &Endpoint,
-    options: &Options,
-    identity: &str,
-) -> Result<String> {
-    let (table, timeline) = table_and_timeline(endpoint).await?;
+pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options) -> Result<String> {
+    let client = endpoint.borrow().await?;
+    let (identity, (table, timeline)) =
+        tokio::try_join!(head::database_id(&client), table_and_timeline(&client))?;
+    client.give_back();
+
+    let identity = identity.unwrap_or_default();
     // Raw tables come and go.
     let table = if options.layout == Layout::Cluster {
         table
@@ -28,11 +30,10 @@ pub(crate) async fn lineage(
 }
 
 /// Returns the object id of Teleport's table, and the timeline in eight hexadecimal digits.
-async fn table_and_timeline(endpoint: &Endpoint) -> Result<(u32, String)> {
+async fn table_and_timeline(client: &Client) -> Result<(u32, String)> {
     const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
         case when not pg_catalog.pg_is_in_recovery() \
         then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
-    let client = endpoint.borrow().await?;
     let (table, timeline): (u32, String) = match client
         .row(SQL, &[])
         .await
@@ -48,7 +49,6 @@ async fn table_and_timeline(endpoint: &Endpoint) -> Result<(u32, String)> {
         found => found
             .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server"))?,
     };
-    client.give_back();
     Ok((table, timeline))
 }
 
@@ -62,7 +62,9 @@ pub(crate) async fn next_lineage(
     let Some((objects, known_timeline)) = known.split_once('@') else {
         return Ok(None);
     };
-    let (_, timeline) = table_and_timeline(endpoint).await?;
+    let client = endpoint.borrow().await?;
+    let (_, timeline) = table_and_timeline(&client).await?;
+    client.give_back();
     if timeline.is_empty() || timeline == known_timeline {
         return Ok(None);
     }
