@@ -110,7 +110,7 @@ bench-scaling: servers ## time and memory for each item, from 10 000 to 10 milli
 	@scripts/bench.sh scaling
 
 soak: servers ## an hour of a cluster's load; fails if memory, descriptors, threads, disk or slots grow
-	@scripts/prove.sh 12.3
+	@scripts/bench.sh soak
 
 prove: servers-long ## every claim at full size (PROVE="3.4 3.5" runs only these)
 	@scripts/prove.sh $(PROVE)

@@ -6,6 +6,7 @@
 #   postgresql, etcd, dynamodb  the same with one backend
 #   far                         each command with one side far away
 #   scaling                     time and memory by the number of items
+#   soak                        an hour of a cluster's load
 # Several arguments make one run. Its comparisons go to target/bench/results.jsonl, and their medians to results.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -13,7 +14,14 @@ cd "$(dirname "$0")/.."
 # With this feature, servers run with their usual settings, not with those for short tests.
 bench() { for name; do cargo bench --locked --features prove --bench "$name"; done; }
 
-usage() { echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb|far|scaling..." >&2; exit 2; }
+# Measures the program as it is shipped, or the one in DRIFTLESS_BENCH_PROGRAM. The harness only waits for it.
+shipped() {
+  [ -n "${DRIFTLESS_BENCH_PROGRAM:-}" ] || cargo build --locked --release
+  DRIFTLESS_BENCH_PROGRAM=${DRIFTLESS_BENCH_PROGRAM:-$folder/../release/driftless} cargo test --locked --workspace --profile long "$@"
+}
+scenario() { shipped --test it -- "$1" --include-ignored --nocapture --test-threads=1; }
+
+usage() { echo "usage: bench.sh own|journal|peers|postgresql|etcd|dynamodb|far|scaling|soak..." >&2; exit 2; }
 [ "$#" -gt 0 ] || usage
 
 machine="$(nproc) cores, $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1), load $(cut -d' ' -f1 /proc/loadavg)"
@@ -27,12 +35,13 @@ for wanted; do
   case "$wanted" in
     own) bench pipeline delay journal ;;
     journal) bench journal ;;
-    peers) bench peers etcd dynamodb ;;
-    postgresql) bench peers ;;
+    peers) shipped --bench peers; bench etcd dynamodb ;;
+    postgresql) shipped --bench peers ;;
     etcd) bench etcd ;;
     dynamodb) bench dynamodb ;;
-    far) scripts/prove.sh 12.1 ;;
-    scaling) scripts/prove.sh 12.2 ;;
+    far) scenario far::seconds ;;
+    scaling) scenario scaling:: ;;
+    soak) scenario soak:: ;;
     *) usage ;;
   esac
 done

@@ -49,7 +49,10 @@ impl Remote {
     fn new(kind: &str, items: Option<&[Item]>) -> Self {
         match kind {
             "postgresql" => {
-                let server = &pg_tls::secure().pg;
+                let server = match items {
+                    Some(_) => &pg_tls::secure().pg,
+                    None => &pg_tls::secure_secondary().pg,
+                };
                 Self {
                     side: Side::pg(server, "far", items),
                     link: Link::to(server.port),
@@ -232,14 +235,7 @@ fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> C
     let cost = measure(&source.link, || drop(site.done("promote", options)));
     source.side.assert_in(&sink.side);
 
-    // It now captures the new primary, with a slot on the same server.
     running.kill();
-    if let Side::Pg(db) = &source.side {
-        site.wait("the slots are free", PATIENCE, || {
-            db.run("select 1 from pg_stat_replication").is_empty()
-        });
-        db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
-    }
     cost
 }
 

@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use serde_json::json;
 
+/// The variable with the path of the release build that is measured.
+pub const PROGRAM: &str = "DRIFTLESS_BENCH_PROGRAM";
+
 /// Returns the variable `DRIFTLESS_BENCH_<name>`, or else `usual`.
 pub fn setting<T: FromStr>(name: &str, usual: T) -> T {
     match std::env::var(format!("DRIFTLESS_BENCH_{name}")) {

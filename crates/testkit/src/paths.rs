@@ -20,8 +20,9 @@ pub fn scratch() -> PathBuf {
     folder
 }
 
-/// The program `driftless`.
+/// The program `driftless`. A benchmark names a release build.
 pub fn program() -> String {
-    std::env::var("CARGO_BIN_EXE_driftless")
+    std::env::var(crate::bench::PROGRAM)
+        .or_else(|_| std::env::var("CARGO_BIN_EXE_driftless"))
         .expect("cargo names the program to the tests of the package `driftless`")
 }

@@ -141,6 +141,12 @@ pub fn secure() -> &'static Secure {
     SERVER.with(|server| *server)
 }
 
+/// A second one, whose log the first one's writes do not move.
+pub fn secure_secondary() -> &'static Secure {
+    thread_local!(static SERVER: &'static Secure = Box::leak(Box::new(start_secure())));
+    SERVER.with(|server| *server)
+}
+
 fn start_secure() -> Secure {
     let certs = certificates().to_owned();
     let file = |setting: &str, name: &str| format!("{setting}={}", certs.join(name).display());

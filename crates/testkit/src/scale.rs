@@ -8,9 +8,10 @@ use std::path::PathBuf;
 /// A word inside every secret that a test plants (values, keys, passwords), so that one search finds any leak.
 pub const PLANTED: &str = "planted-";
 
-/// Whether proofs run at full size (`--features prove`). Only then may a test bound a time, a rate or memory.
+/// Whether proofs run at full size (`--features prove`, or a benchmark). Only then may a test
+/// bound a time, a rate or memory.
 pub fn full() -> bool {
-    cfg!(feature = "prove")
+    cfg!(feature = "prove") || std::env::var_os(crate::bench::PROGRAM).is_some()
 }
 
 /// Whether the tests run in the long tier (`DRIFTLESS_TEST_LONG`) or above. Then they use the servers that are slow to
