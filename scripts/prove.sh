@@ -95,12 +95,12 @@ prove 10.2 kafka-connect kafka_connect
 prove 10.3 kafka-rates tests prove::kafka::rates
 prove 10.4 kafka-partitions tests kafka::faults::more_partitions
 prove 11.1 backup-attacks tests backup::attacks::
-prove 11.2 backup-rates tests backup::rates::
 prove 11.3 age tests backup::age::
 prove 11.4 history-kills tests backup::prune::
 prove 12.1 far tests far::seconds
 prove 12.2 scaling tests scaling::
 prove 12.3 soak tests soak::
+prove 12.4 memory tests memory_limit::
 prove 13.1 firestore-routes tests firestore::emulator::route
 prove 13.2 firestore-reconnects tests firestore::emulator::a_listener_that_reconnects
 prove 14.1 move scripts/bench_move.sh

@@ -7,6 +7,7 @@
 
 mod backup;
 mod endpoints;
+mod memory;
 mod objects;
 mod pipeline;
 mod rules;
@@ -320,9 +321,6 @@ impl<'c> PipelineRef<'c> {
     }
 }
 
-/// LIMIT: smallest value of `memory` in bytes. With less, the fixed costs of a pipeline (connections, buffers of 16
-/// KiB) leave no room for changes.
-const MIN_MEMORY: u64 = 16 << 20;
 /// LIMIT: bytes of memory for one pipeline that copies objects. Large objects are copied in parts of 8 MiB; six fit.
 const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 
@@ -573,6 +571,7 @@ fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<C
         .and_then(|()| {
             backup::enroll_members(&mut config, collector.member_objects, &collector.declined)
         })
+        .and_then(|()| config.fit_memory(collector.memory))
         .map_err(|error| error.during(format!("read {file}")))?;
     Ok(config)
 }
@@ -681,7 +680,7 @@ impl Collector {
             section,
             "memory",
             &mut self.memory,
-            section.size("memory", MIN_MEMORY)?,
+            section.size("memory", memory::MIN_MEMORY)?,
         )?;
         merge_key(section, "listen", &mut self.listen, listen(section)?)
     }

@@ -73,6 +73,8 @@ pub(crate) struct Route {
     audit: Option<Arc<audit::source::EventTransform>>,
     /// The periods, and the limits for an answer.
     pub timing: Timing,
+    /// The pipeline's share of `memory`, in bytes.
+    pub memory: usize,
 }
 
 impl Route {
@@ -275,6 +277,7 @@ impl Route {
             audit: None,
             append_only: None,
             timing: config.timing,
+            memory: config.memory_share(),
         })
     }
 

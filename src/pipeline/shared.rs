@@ -99,20 +99,6 @@ pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<StateDir> {
         .collect()
 }
 
-/// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares of `memory`.
-pub(crate) fn memory_share(config: &Config) -> usize {
-    let leads = |one: &&Pipeline| {
-        one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name)
-    };
-    let shares = config.pipelines.len()
-        + config.backup_pipelines.len()
-        + config.pipelines.iter().filter(leads).count();
-    // LIMIT: the objects that a backup has in flight.
-    let backups = config.sources().filter(|one| one.backup.is_some()).count() as u64 * (64 << 20);
-    usize::try_from((config.memory - backups.min(config.memory / 2)) / shares.max(1) as u64)
-        .unwrap_or(usize::MAX)
-}
-
 /// Returns what reads the items of `src`, if that is a cluster's state.
 pub(crate) fn items(src: &dyn Settings) -> Result<Option<Items>> {
     Ok(match src.layout() {
@@ -143,7 +129,7 @@ pub(crate) fn reader(
     let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
     // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
     let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
-    let memory = memory_share(config);
+    let memory = config.memory_share();
     // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
     // buffer may be twice as large as its contents, so the contents may take a quarter.
     let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
@@ -517,13 +503,6 @@ pub(crate) fn unchosen_readers<'p>(
 mod tests {
     use super::*;
 
-    /// Returns the MiB of one share in a configuration with 120 MiB of `memory`.
-    fn memory(pipelines: &str) -> usize {
-        let text = format!("memory: 120MiB\npipelines:\n{pipelines}");
-        let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
-        memory_share(&config) >> 20
-    }
-
     #[test]
     fn repeated_full_table_reads_are_reported() {
         let site = tempfile::tempdir().unwrap();
@@ -553,31 +532,5 @@ mod tests {
             "a raw table has no snapshots by default"
         );
         assert!(told("raw", "snapshot_every: 24h"));
-    }
-
-    #[test]
-    fn pipelines_and_readers_share_the_memory_limit() {
-        let to = |name: &str| format!("dst: {{ type: sqlite, path: /nowhere/{name} }}");
-        let file = format!(
-            "  - {{ name: a, src: {{ type: sqlite, path: /nowhere/src }}, {} }}\n",
-            to("a")
-        );
-        assert_eq!(
-            memory(&file),
-            60,
-            "a SQLite source is always read through the journal"
-        );
-        let database = "src: { type: postgresql, conn_string: 'postgresql://h/d' }";
-        let alone = format!("  - {{ name: a, {database}, {} }}\n", to("a"));
-        assert_eq!(
-            memory(&alone.replace("name: a,", "name: a, journal: { enabled: false },")),
-            120,
-            "without a journal there is no reader"
-        );
-        let two = format!(
-            "{alone}  - {{ name: b, reader: a, {database}, {} }}\n",
-            to("b")
-        );
-        assert_eq!(memory(&two), 40, "both pipelines share one reader");
     }
 }

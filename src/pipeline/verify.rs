@@ -86,6 +86,7 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         pipeline: route.id.clone(),
         mode: route.mode(),
         is_key_value: route.is_cluster(),
+        memory: route.memory,
         head: Box::new(move || {
             Box::pin(remote_head::head(
                 Arc::clone(&source),

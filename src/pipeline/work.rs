@@ -19,7 +19,6 @@ use crate::config::{Config, Snapshot};
 use crate::owner::{self, Ownership};
 use crate::pipeline::replaced::Replaced;
 use crate::pipeline::route::Route;
-use crate::pipeline::shared::memory_share;
 use crate::state_dir::StateDir;
 
 /// Pause between two attempts to take a lock that another process holds.
@@ -58,7 +57,7 @@ pub(crate) fn pipeline(
             id: route.id.clone(),
             owner,
             scope: route.scope.clone(),
-            memory: memory_share(config),
+            memory: config.memory_share(),
             parallel: configured.parallel,
             mode: route.mode(),
             // The operator has chosen a past state from a journal.

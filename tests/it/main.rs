@@ -37,6 +37,7 @@ mod kafka;
 mod library;
 mod lifecycle;
 mod live;
+mod memory_limit;
 mod objects;
 mod planned;
 mod postgres;

@@ -13,7 +13,7 @@ use driftless_testkit::{etcd, pg, scale};
 use crate::promote::cluster_items;
 
 const PATIENCE: Duration = Duration::from_secs(3_600);
-const CHECKSUM: &str = "select count(*), sum(hashtextextended(kv::text, 0)) from kv";
+pub const CHECKSUM: &str = "select count(*), sum(hashtextextended(kv::text, 0)) from kv";
 
 /// The default `memory`, and what P7 allows beside it.
 const MEMORY_LIMIT: u64 = (256 + 32) << 20;

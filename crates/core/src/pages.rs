@@ -95,7 +95,19 @@ pub async fn any_row(
 ///
 /// # Errors
 /// When the store cannot be read.
-pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
+pub async fn each_row(store: &dyn Store, visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
+    each_row_within(store, usize::MAX, visit).await
+}
+
+/// The same in about half of `memory` bytes.
+///
+/// # Errors
+/// When the store cannot be read.
+pub async fn each_row_within(
+    store: &dyn Store,
+    memory: usize,
+    mut visit: impl FnMut(Row<'_>) + Send,
+) -> Result<()> {
     /// LIMIT: ranges that are read at once. Each has a page in memory.
     const AT_ONCE: usize = 4;
     if let [whole] = &store.ranges(1).await?[..]
@@ -105,10 +117,12 @@ pub async fn each_row(store: &dyn Store, mut visit: impl FnMut(Row<'_>) + Send) 
         page.rows().for_each(visit);
         return Ok(());
     }
+    // A page may be twice as large as asked for, and is in a driver's buffer too.
+    let fill = (memory / 2 / AT_ONCE / 4).clamp(PAGE_BYTES.0, PAGE_BYTES.1);
     let ranges = store.ranges(AT_ONCE).await?;
     let all: Vec<_> = ranges
         .iter()
-        .map(|range| Pages::new(store, range, PAGE_BYTES.1).into_stream())
+        .map(|range| Pages::new(store, range, fill).into_stream())
         .collect();
     let mut pages = stream::iter(all).flatten_unordered(AT_ONCE);
     while let Some(page) = pages.try_next().await? {

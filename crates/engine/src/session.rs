@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Checkpoint, Damage, Hold, PipelineRecord, Position, Table, WalkId};
-use driftless_core::pages::each_row;
+use driftless_core::pages::each_row_within;
 use driftless_core::source::Tail;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::transform::{Transform, Transformed};
@@ -300,7 +300,9 @@ async fn note_stored_keys(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
         && claimed.dispatcher.needless_deletes.is_none()
     {
         let mut needless = NeedlessDeletes::new(picks);
-        let listed = each_row(&*pipeline.sink_store, |row| needless.note(row));
+        let listed = each_row_within(&*pipeline.sink_store, pipeline.settings.memory, |row| {
+            needless.note(row)
+        });
         waiting("the destination to list its items", listed).await?;
         claimed.dispatcher.needless_deletes = Some(needless);
     }

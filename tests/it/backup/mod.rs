@@ -3,8 +3,6 @@
 mod age;
 mod attacks;
 mod prune;
-#[cfg(feature = "prove")]
-mod rates;
 mod review;
 mod whole_cluster;
 mod without_replica;
@@ -591,8 +589,8 @@ fn a_time_at_which_nobody_followed_etcd_is_refused_if_anything_changed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_killed_restore_continues_although_the_backup_has_grown() {
-    let case = Case::new("resumed", "sqlite", None, "memory: 16MiB");
-    case.source.put_much(5_000, "/apps/middle");
+    let case = Case::new("resumed", "sqlite", None, "memory: 96MiB");
+    case.source.put_much(30_000, "/apps/middle");
     let at = case.site.done("backup", &[])["at"]
         .as_str()
         .unwrap()

@@ -222,7 +222,7 @@ impl Case {
             .map(|name| Side::sqlite(&folder.join(name), None))
             .collect();
         let mut yaml = format!(
-            "memory: 32MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
+            "memory: 48MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
             names[0]
         );
         for (name, sink) in names.iter().zip(&sinks) {

@@ -118,7 +118,7 @@ impl Case {
         let listen = port::address();
         let sinks = ["front", "held"].map(|sink| Side::sqlite(&site.folder().join(sink), None));
         let mut yaml = format!(
-            "memory: 32MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n"
+            "memory: 48MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n"
         );
         for (sink, side) in ["front", "held"].iter().zip(&sinks) {
             // A full disk can leave a transaction open in the sink. With a rollback journal, no reader could look
@@ -219,8 +219,8 @@ impl Case {
             "resident memory went from {paused} to {later} MiB while nothing could be written"
         );
         assert!(
-            !full() || peak <= 128,
-            "resident memory was {peak} MiB, with memory: 32MiB"
+            !full() || peak <= 48 + 32,
+            "resident memory was {peak} MiB, with memory: 48MiB"
         );
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use driftless_core::damage::RollbackPolicy;
 use driftless_core::error::Result;
 use driftless_core::model::{Batch, Checkpoint};
-use driftless_core::pages::{Pages, each_row};
+use driftless_core::pages::{Pages, each_row_within};
 
 use super::recent_changes::ChangedSinceFork;
 use crate::pipeline::Pipeline;
@@ -122,7 +122,10 @@ async fn changed_since_fork(
         return Ok(None);
     };
 
-    each_row(&*pipeline.source_store, |row| search.note(row, policy)).await?;
+    each_row_within(&*pipeline.source_store, pipeline.settings.memory, |row| {
+        search.note(row, policy)
+    })
+    .await?;
     Ok(search.finish())
 }
 

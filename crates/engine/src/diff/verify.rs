@@ -44,6 +44,8 @@ const SEQUENCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// LIMIT: bytes of a page. Each scan has two pages in memory: one is compared while the next is read.
 const PAGE_BYTES: usize = 1 << 20;
+/// LIMIT: the memory divided by this is the most for a page. Sixteen are held, and others are in the drivers' buffers.
+const PAGE_SHARE: usize = 64;
 
 /// LIMIT: a cluster's keys are split into this many parts, which are compared in parallel. That shortens a failover.
 const PARTS: usize = 4;
@@ -59,6 +61,8 @@ pub struct Sides {
     pub mode: Mode,
     /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.
     pub is_key_value: bool,
+    /// The pipeline's memory in bytes, which limits the size of a page.
+    pub memory: usize,
     /// Asks for the source's head.
     pub head: Box<dyn Fn() -> Fut<'static, Checkpoint> + Send + Sync>,
     /// The source's current rows.
@@ -268,8 +272,9 @@ async fn compare_part(
     show: usize,
     live: bool,
 ) -> Result<Verdict> {
-    let (source_scan, mut sources) = scan(sides.source_store.as_ref(), part[0].as_ref());
-    let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), part[1].as_ref());
+    let fill = PAGE_BYTES.min(sides.memory / PAGE_SHARE);
+    let (source_scan, mut sources) = scan(sides.source_store.as_ref(), part[0].as_ref(), fill);
+    let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), part[1].as_ref(), fill);
     let compared = async {
         let mut verdict = Verdict {
             live,
@@ -321,11 +326,15 @@ async fn compare_part(
 }
 
 /// Returns a future that reads a range one page ahead of the comparison, and the receiver of these pages.
-fn scan<'a>(store: &'a dyn Store, range: Option<&'a Range>) -> (Fut<'a, ()>, mpsc::Receiver<Page>) {
+fn scan<'a>(
+    store: &'a dyn Store,
+    range: Option<&'a Range>,
+    fill: usize,
+) -> (Fut<'a, ()>, mpsc::Receiver<Page>) {
     let (sender, receiver) = mpsc::channel(1);
     let scanned = async move {
         let Some(range) = range else { return Ok(()) };
-        let mut pages = Pages::new(store, range, PAGE_BYTES);
+        let mut pages = Pages::new(store, range, fill);
         while let Ok(room) = sender.reserve().await
             && let Some(rows) = pages.next().await?
         {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use driftless_core::control::ControlRecord;
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::{Acceptance, Backlog, Checkpoint, Consent, Damage, Hold, commit_time};
-use driftless_core::pages::each_row;
+use driftless_core::pages::each_row_within;
 use driftless_core::pool::Pool;
 use driftless_core::source::Fut;
 use driftless_core::telemetry::waits::waiting;
@@ -259,7 +259,9 @@ pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> 
         policy: Arc::clone(&pipeline.damage_policy),
         threshold,
     });
-    let listed = each_row(&*pipeline.sink_store, |row| brake.note(row, true));
+    let listed = each_row_within(&*pipeline.sink_store, pipeline.settings.memory, |row| {
+        brake.note(row, true)
+    });
     waiting("the destination to list its items", listed).await?;
     Ok(brake)
 }
@@ -270,7 +272,9 @@ pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> 
 /// When the source does not answer.
 pub async fn removals(pipeline: &Pipeline, brake: &Brake) -> Result<Vec<Damage>> {
     let mut removed = brake.clone();
-    let listed = each_row(&*pipeline.source_store, |row| removed.strike(row));
+    let listed = each_row_within(&*pipeline.source_store, pipeline.settings.memory, |row| {
+        removed.strike(row)
+    });
     waiting("the source to list its items", listed).await?;
     Ok(brake.judge_resync(&removed))
 }
