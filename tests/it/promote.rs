@@ -898,6 +898,50 @@ fn a_write_after_the_comparison_beside_a_running_process_is_not_lost() {
 }
 
 #[test]
+#[ignore = "make test-long"]
+fn a_write_is_not_lost_while_another_pipeline_is_compared() {
+    for is_running in [true, false] {
+        let site = Site::new("promote-waiting", "");
+        let mut yaml = "pipelines:\n".to_owned();
+        let [(source, replica), _] = [("small", 0), ("large", 50_000)].map(|(name, items)| {
+            // Each has its own server, so that a write moves only its own head.
+            let source = Side::pg(pg::own(name, &[]), name, Some(&cluster_items()));
+            if let Side::Pg(db) = &source {
+                crate::scaling::fill(db, items);
+            }
+            let replica = side(&site, "sqlite", name, None);
+            yaml += &format!(
+                "- {{ name: {name}, src: {}, dst: {} }}\n",
+                source.yaml(),
+                replica.yaml()
+            );
+            (source, replica)
+        });
+        site.configure(&yaml);
+
+        let running = site.start("run", &[]);
+        site.wait("both are copied", PATIENCE, || {
+            site.log().matches("is consistent").count() >= 2
+        });
+        let _running = is_running.then_some(running);
+
+        let promotion = site.spawn_until(site.command("promote", &[]), "promote-compared", 2);
+        source.set("/locks/late", "{}");
+        promotion.thaw();
+
+        if promotion.ended(PATIENCE).code() != Some(0) {
+            assert!(
+                site.log().contains("its stream has brought new rows"),
+                "{}",
+                site.log()
+            );
+            site.done("promote", &[]);
+        }
+        source.assert_in(&replica);
+    }
+}
+
+#[test]
 fn a_replica_at_the_head_of_its_source_is_still_compared() {
     let (site, _running, [_source, replica]) = beside_run("promote-at-head");
     replica.set("/roles/intruder/params", "{}");

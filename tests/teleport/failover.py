@@ -201,6 +201,8 @@ class Failover(Sandbox):
         operator.does("stop Teleport", self.standby.stop)
         promote = self.promote(operator, "--servers-stopped")
         self.arrive("failback (on_promote starts Teleport)", operator, promote, self.home)
+        downtime = operator.seconds["serving"] - operator.seconds["in sync"]
+        figure(f"teleport {type(self).__name__.lower()} failback: down for {downtime:.1f} s")
         self.assertEqual(promote.events("receipt")[0]["source"], "healthy")
 
     def arrive(self, way, operator, promote, machine):

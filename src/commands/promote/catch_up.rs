@@ -13,9 +13,10 @@ use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan::Plan;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status, StatusHandle};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 
-use super::up_to_date::is_up_to_date;
+use super::up_to_date::{is_still_up_to_date, is_up_to_date};
 use super::{Replica, StopServers, planned};
 use crate::commands::promote::Receipt;
 use crate::config::{Config, Lanes, Pipeline};
@@ -29,6 +30,7 @@ use crate::pipeline::{probe, schema, shared, verify, view};
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to poll a status or a lock.
 const POLL: Duration = Duration::from_millis(50);
+const LAST: &str = "the last changes to arrive in the replica";
 
 /// What a copy must have before it may be promoted.
 pub(super) enum Goal {
@@ -62,8 +64,46 @@ pub(super) async fn catch_up(
     confirmed: Permissions,
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
+    let mut up_to_date = Vec::new();
+    let has_run = Box::pin(bring_last_changes(
+        config,
+        replicas,
+        confirmed,
+        stop_servers,
+        &mut up_to_date,
+    ))
+    .await?;
+
+    // The other replicas may have taken long, and no stream has watched these sources meanwhile.
+    if replicas.len() > 1
+        && join_all(up_to_date.iter().map(is_still_up_to_date))
+            .await
+            .contains(&false)
+    {
+        replicas
+            .iter_mut()
+            .for_each(|replica| replica.was_quiet = false);
+        Box::pin(bring_last_changes(
+            config,
+            replicas,
+            confirmed,
+            stop_servers,
+            &mut up_to_date,
+        ))
+        .await?;
+    }
+    Ok(has_run || !up_to_date.is_empty())
+}
+
+/// One pass of [`catch_up`]. Adds to `up_to_date` the routes that have needed no pipeline.
+async fn bring_last_changes(
+    config: &Config,
+    replicas: &mut [&mut Replica],
+    confirmed: Permissions,
+    stop_servers: Option<StopServers<'_>>,
+    up_to_date: &mut Vec<Route>,
+) -> Result<bool> {
     let is_planned = stop_servers.is_some();
-    let mut has_run = false;
     let (mut running, mut goals, mut lost) = (
         Config {
             pipelines: Vec::new(),
@@ -99,7 +139,7 @@ pub(super) async fn catch_up(
                         .warnings
                         .extend(compare(config, &route.pipeline).await?);
                 }
-                has_run = true;
+                up_to_date.push(route);
                 continue;
             }
         }
@@ -132,7 +172,7 @@ pub(super) async fn catch_up(
         running.timing.periods.tick /= 4;
         running.timing.periods.idle_commit /= 2;
     }
-    has_run |= !running.pipelines.is_empty();
+    let has_run = !running.pipelines.is_empty();
     let mut work = Pipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -149,6 +189,7 @@ pub(super) async fn catch_up(
         .collect();
     // The cluster is down meanwhile, so wait for all replicas at once.
     let (goals, statuses) = (&goals, &statuses);
+    let quiet_sources = &Mutex::new(Vec::new());
     let mut waits = Vec::new();
     for (index, replica) in replicas.iter_mut().enumerate() {
         waits.push(async move {
@@ -166,10 +207,15 @@ pub(super) async fn catch_up(
                 {
                     Err(error) if replica.is_follower() => {
                         replica.leave_behind(error);
+                        quiet_sources.lock().push(None);
                         return Ok(Some(index));
                     }
-                    verified => verified?,
+                    verified => {
+                        let quiet = verified?.filter(|_| !replica.is_follower());
+                        quiet_sources.lock().push(quiet);
+                    }
                 }
+                driftless_core::failpoint::reach("promote-compared");
             }
             Result::Ok(None)
         });
@@ -183,6 +229,13 @@ pub(super) async fn catch_up(
         .collect();
     work.run_during(&followers, async {
         let left_behind = try_join_all(waits).await?;
+
+        // All but the last have had to wait.
+        let mut earlier = std::mem::take(&mut *quiet_sources.lock());
+        earlier.pop();
+        let confirmations: Vec<_> = earlier.iter().flatten().map(QuietSource::confirm).collect();
+        try_join_all(confirmations).await?;
+
         if let Some(stop_servers) = stop_servers {
             let all: Vec<_> = goals
                 .iter()
@@ -264,15 +317,14 @@ async fn goal(
 
 /// Waits until a running pipeline has reached its goal. If the source is used, then compares both sides, and fails if
 /// the source was written meanwhile, unless the failover `is_planned`.
-async fn wait_and_verify(
+async fn wait_and_verify<'a>(
     config: &Config,
-    route: &Route,
-    running: Option<(&StatusHandle, &Goal)>,
+    route: &'a Route,
+    running: Option<(&'a StatusHandle, &Goal)>,
     confirmed: Permissions,
     is_planned: bool,
     receipt: &mut Receipt,
-) -> Result<()> {
-    const LAST: &str = "the last changes to arrive in the replica";
+) -> Result<Option<QuietSource<'a>>> {
     if let Some((status, goal)) = running {
         match waiting(LAST, wait_for_goal(route, status, goal)).await {
             Err(error) if !receipt.source_used => receipt.warn(format!(
@@ -291,7 +343,7 @@ async fn wait_and_verify(
         }
     }
     if !receipt.source_used {
-        return Ok(());
+        return Ok(None);
     }
     let status = running
         .filter(|(_, goal)| matches!(goal, Goal::Head(_)))
@@ -327,25 +379,44 @@ async fn wait_and_verify(
             return Err(Error::transient("cannot compare both sides: the source has stopped answering; try again"));
         }
     };
-    if let Some(status) = status.filter(|_| !is_planned) {
-        waiting(
-            LAST,
-            wait_for_goal(route, status, &Goal::Head(wall_clock())),
-        )
-        .await?;
-        let written = (last_write() != before)
-            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
-        admit(
-            &format!("promote {}", receipt.pipeline),
-            written,
-            Permissions::default(),
-        )?;
+    let quiet = status.filter(|_| !is_planned).map(|status| QuietSource {
+        route,
+        status,
+        last_write: before,
+    });
+    if let Some(quiet) = &quiet {
+        quiet.confirm().await?;
     }
     if route.pipeline.is_audit() {
         warn_of_missing_events(route, is_unconfirmed(), receipt).await;
     }
-    receipt.warnings.extend(compared?);
-    Ok(())
+    compared?
+        .into_iter()
+        .for_each(|warning| receipt.warn(warning));
+    Ok(quiet)
+}
+
+/// A source that a running pipeline watches, with its last write before the comparison.
+struct QuietSource<'a> {
+    route: &'a Route,
+    status: &'a StatusHandle,
+    last_write: Option<Micros>,
+}
+
+impl QuietSource<'_> {
+    /// Fails if it was written between then and now.
+    async fn confirm(&self) -> Result<()> {
+        waiting(
+            LAST,
+            wait_for_goal(self.route, self.status, &Goal::Head(wall_clock())),
+        )
+        .await?;
+
+        let written = (self.status.get().last_write != self.last_write)
+            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
+        let name = Slice::pipeline(&self.route.pipeline.name);
+        admit(&format!("promote {name}"), written, Permissions::default())
+    }
 }
 
 async fn until_silent(route: &Route, status: Option<&StatusHandle>) {

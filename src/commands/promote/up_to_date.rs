@@ -30,6 +30,16 @@ pub(super) async fn is_up_to_date(route: &Route) -> bool {
     }
 }
 
+/// Whether nothing was written to the source since [`is_up_to_date`].
+pub(super) async fn is_still_up_to_date(route: &Route) -> bool {
+    match probe::inspect(route).await {
+        Ok(Some(record)) => covers_head(route, &record.frontier())
+            .await
+            .unwrap_or(false),
+        _ => false,
+    }
+}
+
 async fn prove(route: &Route) -> Result<bool> {
     let Some(record) = probe::inspect(route).await? else {
         return Ok(false);
