@@ -576,8 +576,8 @@ async fn append(
                 }
                 None => writer.append(&batch, now)?,
             };
-            // Keep the write buffer, which takes 64 frames, from filling up.
-            if frame > writer.durable() + 32 || batch.bytes() > 1 << 20 {
+            // Keep the write buffer small.
+            if frame > writer.durable() + 8 || batch.bytes() > 1 << 20 {
                 writer.commit()?;
             }
         }

@@ -20,6 +20,9 @@ use super::format::{OBJECT_BYTES, SavedFile};
 use crate::items::Items;
 use crate::records::reached;
 
+/// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
+const BATCH_BYTES: usize = 240 << 10;
+
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
@@ -332,7 +335,9 @@ impl Decoder {
             if let Some((name, Base64(shape))) = line.table.take() {
                 table = self.table(Table { name, shape });
             }
-            if let Some(partition) = line.partition.take().map(PartitionId::new) {
+            let continued = (batch.bytes() >= BATCH_BYTES && line.op != Kind::Commit)
+                .then(|| batch.partition.clone());
+            if let Some(partition) = line.partition.take().map(PartitionId::new).or(continued) {
                 batches.extend(self.finish(std::mem::take(&mut batch)));
                 batch.begin(
                     &partition,

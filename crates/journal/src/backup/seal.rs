@@ -10,7 +10,7 @@
 
 use std::cell::Cell;
 use std::collections::HashSet;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 
 use age::secrecy::ExposeSecret as _;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, x25519};
@@ -19,7 +19,7 @@ use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::Secret;
 
-use super::format::Manifest;
+use super::format::{Manifest, OBJECT_BYTES};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
@@ -197,13 +197,21 @@ impl Keyring {
     /// Returns the lines of an authentic object; `None` if it is damaged.
     pub(super) fn open(&self, object: &[u8]) -> Option<Vec<u8>> {
         let identities = self.identities.iter().map(|one| one as _);
-        zstd::decode_all(
-            Decryptor::new_buffered(object)
-                .ok()?
-                .decrypt(identities)
-                .ok()?,
-        )
-        .ok()
+        let mut packed = Vec::with_capacity(object.len());
+        Decryptor::new_buffered(object)
+            .ok()?
+            .decrypt(identities)
+            .ok()?
+            .read_to_end(&mut packed)
+            .ok()?;
+
+        // A buffer that grows leaves three times its size with the allocator.
+        let size = zstd::zstd_safe::get_frame_content_size(&packed)
+            .ok()?
+            .unwrap_or(0);
+        let mut lines = Vec::with_capacity(usize::try_from(size).ok()?.min(4 * OBJECT_BYTES));
+        zstd::stream::copy_decode(&packed[..], &mut lines).ok()?;
+        Some(lines)
     }
 }
 
