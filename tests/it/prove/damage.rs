@@ -221,8 +221,10 @@ impl Case {
             .iter()
             .map(|name| Side::sqlite(&folder.join(name), None))
             .collect();
+        // The least for two pipelines, and for the backup that a single one gets from `Site::capture`.
+        let memory = if names.len() > 1 { 48 } else { 96 };
         let mut yaml = format!(
-            "memory: 48MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
+            "memory: {memory}MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
             names[0]
         );
         for (name, sink) in names.iter().zip(&sinks) {
