@@ -15,6 +15,8 @@ const BACKLOG_BYTES: usize = 64 << 10;
 pub(super) struct RunJoiner {
     fetched: Option<Result<Fetched>>,
     next: Batch,
+    /// Whether the last batch was full. The next one then begins with the rest of a run, however small.
+    was_full: bool,
 }
 
 impl RunJoiner {
@@ -31,7 +33,9 @@ impl RunJoiner {
             None => reader.next(batch, fill, through)?,
         };
 
-        while fetched == Fetched::Run && (BACKLOG_BYTES..fill).contains(&batch.bytes()) {
+        let is_backlog =
+            fetched == Fetched::Run && (self.was_full || batch.bytes() >= BACKLOG_BYTES);
+        while is_backlog && batch.bytes() < fill {
             self.next.clear();
             match reader.next(&mut self.next, fill - batch.bytes(), through) {
                 Ok(Fetched::Run) if self.continues(batch) => batch.append(&self.next),
@@ -41,6 +45,7 @@ impl RunJoiner {
                 }
             }
         }
+        self.was_full = batch.bytes() >= fill;
         Ok(fetched)
     }
 
