@@ -7,7 +7,7 @@ use driftless_core::model::{Batch, Steps};
 
 use crate::{Fetched, Reader, records};
 
-/// LIMIT: a batch with fewer bytes is no part of a backlog, and stays as it was captured.
+/// LIMIT: whole transactions with fewer bytes are no part of a backlog, and stay as they were captured.
 const BACKLOG_BYTES: usize = 64 << 10;
 
 /// What was read beyond the last batch.
@@ -33,9 +33,8 @@ impl RunJoiner {
             None => reader.next(batch, fill, through)?,
         };
 
-        let is_backlog =
-            fetched == Fetched::Run && (self.was_full || batch.bytes() >= BACKLOG_BYTES);
-        while is_backlog && batch.bytes() < fill {
+        let is_cut = |batch: &Batch| batch.is_open() || batch.bytes() >= BACKLOG_BYTES;
+        while fetched == Fetched::Run && batch.bytes() < fill && (self.was_full || is_cut(batch)) {
             self.next.clear();
             match reader.next(&mut self.next, fill - batch.bytes(), through) {
                 Ok(Fetched::Run) if self.continues(batch) => batch.append(&self.next),
@@ -124,6 +123,7 @@ mod tests {
         }
 
         assert_eq!(changes(&read), changes(&written));
-        assert!(read.len() <= 5, "{} batches for 12 frames", read.len());
+        let rows: Vec<_> = read.iter().map(Batch::len).collect();
+        assert!(rows.len() <= 5, "12 frames came as {rows:?}");
     }
 }
