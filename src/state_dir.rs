@@ -113,15 +113,36 @@ pub(crate) struct ObservedPeriods {
     pub complete: Option<Micros>,
     /// The oldest first.
     pub pauses: Vec<CapturePause>,
+    /// The beginning of a pause, if a capture has started since and has not caught up yet.
+    pub paused_since: Option<Micros>,
 }
 
 impl ObservedPeriods {
     /// LIMIT: pauses that are kept apart. Beyond that, the oldest two count as one.
     const PAUSES: usize = 32;
 
+    /// Notes that a capture starts after a change that was read at `latest`. Pure.
+    ///
+    /// The one before may have read changes after its last observation. It was still following then, unless they came
+    /// more than the `usual_delay` later.
+    fn note_start(&mut self, latest: Micros, usual_delay: Micros) {
+        let followed_until = |complete: Micros| {
+            if latest - complete <= usual_delay {
+                complete.max(latest)
+            } else {
+                complete
+            }
+        };
+
+        // The changes of a capture that never caught up prove no time.
+        self.paused_since = self.paused_since.or(self.complete.map(followed_until));
+    }
+
     /// Adds an observation that was made at `now`. Pure.
     fn note(&mut self, observation: Observation, now: Micros) {
-        if let (true, Some(from)) = (observation.ends_pause, self.complete) {
+        if observation.ends_pause
+            && let Some(from) = self.paused_since.take().or(self.complete)
+        {
             self.pauses.push(CapturePause { from, until: now });
         }
 
@@ -406,6 +427,21 @@ impl StateDir {
         });
     }
 
+    /// Saves that a capture starts on the journal of `timeline`, whose last change was read at `latest`.
+    pub(crate) fn save_capture_start(
+        &self,
+        timeline: TimelineId,
+        latest: Micros,
+        usual_delay: Micros,
+    ) {
+        self.note_progress(|progress| {
+            if let Some((_, periods)) = progress.observed.iter_mut().find(|(id, _)| *id == timeline)
+            {
+                periods.note_start(latest, usual_delay);
+            }
+        });
+    }
+
     /// Returns what [`StateDir::save_observed`] has saved.
     pub(crate) fn observed(&self, timeline: TimelineId) -> ObservedPeriods {
         BTreeMap::from_iter(self.progress().observed)
@@ -517,5 +553,35 @@ mod tests {
         StateDir::new(Path::new("driftless-state-that-no-test-makes"), "s")
             .may_make()
             .unwrap();
+    }
+
+    /// Returns where the pause begins if the last observation was at 100, and captures start after `latest` changes.
+    fn pause_after_starts(latest: &[Micros]) -> Micros {
+        let observation = |complete| Observation {
+            complete,
+            ends_pause: true,
+        };
+        let mut periods = ObservedPeriods::default();
+        periods.note(observation(100), 101);
+        for latest in latest {
+            periods.note_start(*latest, 10);
+        }
+
+        periods.note(observation(500), 501);
+        assert_eq!(periods.paused_since, None);
+        assert_eq!(periods.pauses.len(), 1);
+        periods.pauses[0].from
+    }
+
+    #[test]
+    fn a_pause_begins_after_the_last_change_that_was_read_in_time() {
+        assert_eq!(pause_after_starts(&[90]), 100);
+        assert_eq!(pause_after_starts(&[110]), 110);
+        assert_eq!(pause_after_starts(&[111]), 100);
+    }
+
+    #[test]
+    fn a_capture_that_never_caught_up_does_not_shorten_a_pause() {
+        assert_eq!(pause_after_starts(&[102, 108]), 102);
     }
 }

@@ -17,7 +17,7 @@ use driftless_journal::Items;
 use driftless_journal::QuietStretch;
 use driftless_journal::backup::Download;
 use driftless_journal::relay::{
-    Ack, Observation, ObservationLog, Relay, RelaySettings, Snapshots, blocking,
+    Ack, CapturePause, Observation, ObservationLog, Relay, RelaySettings, Snapshots, blocking,
 };
 use driftless_journal::{
     Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
@@ -42,11 +42,18 @@ pub(crate) fn observed(config: &Config, pipeline: &Pipeline<impl Destination>) -
     StateDir::new(&config.state_dir, &pipeline.reader).observed(pipeline.direction.timeline)
 }
 
-/// Records it in the reader's folder.
+/// Returns how far a capture may be behind its source without a pause.
+pub(crate) fn usual_delay(config: &Config) -> Micros {
+    CapturePause::threshold(&config.timing.periods).as_micros() as Micros
+}
+
+/// Records the observations in the reader's folder.
 struct SavedObservations {
     local: StateDir,
     timeline: TimelineId,
     lacks_commit_times: bool,
+    /// How far a capture may be behind without a pause.
+    usual_delay: Micros,
     /// When the journal began, if the record of its earlier observations is lost.
     began: Option<Micros>,
 }
@@ -65,6 +72,7 @@ impl SavedObservations {
             local: StateDir::new(&config.state_dir, &pipeline.reader),
             timeline: pipeline.direction.timeline,
             lacks_commit_times,
+            usual_delay: usual_delay(config),
             began: is_lost.then(began).flatten().map(Timestamp::as_microsecond),
         }
     }
@@ -75,6 +83,13 @@ impl ObservationLog for SavedObservations {
         observation.ends_pause &= self.lacks_commit_times;
         self.local
             .save_observed(self.timeline, observation, self.began);
+    }
+
+    fn note_start(&self, latest: Micros) {
+        if self.lacks_commit_times {
+            self.local
+                .save_capture_start(self.timeline, latest, self.usual_delay);
+        }
     }
 
     fn complete(&self) -> Option<Micros> {

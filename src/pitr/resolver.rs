@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use crate::backup::{read, writers};
 use crate::config::{AnyPipeline, Backup, Config};
 use crate::pipeline::control::{self, Process};
-use crate::pipeline::shared::{self, Log};
+use crate::pipeline::shared::{self, Log, usual_delay};
 use crate::pipeline::view::State;
 use crate::pitr::journal::Bound;
 use crate::pitr::past::seek;
@@ -473,10 +473,6 @@ pub(crate) async fn before_backlog(log: &Log, at: Micros) -> Option<Timestamp> {
     commit_time(first - 1).filter(|_| at - first > COMMIT_DELAY)
 }
 
-fn usual_delay(config: &Config) -> Micros {
-    CapturePause::threshold(&config.timing.periods).as_micros() as Micros
-}
-
 /// When the capture behind a history has followed its source.
 struct CaptureTimes {
     observed: ObservedPeriods,
@@ -508,6 +504,7 @@ impl CaptureTimes {
             observed: ObservedPeriods {
                 complete: download.complete().map(Timestamp::as_microsecond),
                 pauses: download.pauses.clone(),
+                paused_since: None,
             },
             usual_delay: download
                 .last
@@ -524,8 +521,16 @@ impl CaptureTimes {
             return Some(*ended);
         }
 
-        let from = self.observed.complete?;
-        (at - from > self.usual_delay?).then(|| CapturePause {
+        let from = match self.observed.paused_since {
+            Some(since) => Some(since).filter(|since| at > *since),
+            None => {
+                let usual_delay = self.usual_delay?;
+                self.observed
+                    .complete
+                    .filter(|last| at - last > usual_delay)
+            }
+        };
+        from.map(|from| CapturePause {
             from,
             until: wall_clock(),
         })
@@ -550,10 +555,8 @@ pub(crate) fn earliest_commit(
     at: Micros,
 ) -> Micros {
     let times = CaptureTimes::of(config, reader, log);
-    let usual = at - times.usual_delay.unwrap_or(0);
-    times
-        .pause_at(at)
-        .map_or(usual, |pause| pause.from.min(usual))
+    let followed = times.pause_at(at).map_or(at, |pause| pause.from);
+    followed - times.usual_delay.unwrap_or(0)
 }
 
 /// Returns `None` for a time before the beginning of `log`.

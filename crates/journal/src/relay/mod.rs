@@ -381,6 +381,11 @@ impl Relay {
         snapshot: Option<Snapshot>,
         tail: Box<dyn Tail>,
     ) -> Result<Running> {
+        if let Some(observer) = &self.observer {
+            let latest = writer.front().state.latest;
+            observer.note_start(latest);
+        }
+
         let names = self.settings.names.iter().map(String::as_str);
         let releases = Releases::new(self.settings.ack, names);
         let hub = Hub::new(

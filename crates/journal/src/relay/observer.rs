@@ -23,6 +23,9 @@ pub trait ObservationLog: Send + Sync {
     /// Takes each observation. They may come in any order.
     fn note(&self, observation: Observation);
 
+    /// Takes the news that a capture starts, on a journal whose last change has the time `latest`.
+    fn note_start(&self, latest: Micros);
+
     /// Returns the latest [`Observation::complete`].
     fn complete(&self) -> Option<Micros>;
 }
@@ -40,7 +43,7 @@ pub struct Observation {
 /// read, so only their order is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CapturePause {
-    /// The last time that was observed before.
+    /// The last time at which it is known to have been followed.
     pub from: Micros,
     /// When the capture had caught up.
     pub until: Micros,
@@ -105,12 +108,18 @@ impl Observer {
         }
     }
 
+    /// Notes that a capture is about to append to a journal whose last change has the time `latest`.
+    pub(super) fn note_start(&self, latest: Micros) {
+        let mut last = self.last.lock();
+        self.log.note_start(latest);
+        *last = None;
+    }
+
     /// Observes the capture of `hub` until that ends.
     pub(super) fn start(self: &Arc<Self>, hub: &Arc<Hub>) -> JoinHandle<()> {
         let observer = Arc::clone(self);
         let hub = Arc::clone(hub);
         let mut heads = self.heads.subscribe();
-        self.last.lock().take();
 
         tokio::spawn(async move {
             while !hub.has_ended() {
