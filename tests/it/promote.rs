@@ -54,6 +54,17 @@ fn certificate() -> (String, String) {
     (sh("base64 -w0 cert"), format!("sha256:{pin}"))
 }
 
+/// Types the first command that `refused` advises, with `more` options.
+#[track_caller]
+pub fn follow_advice(site: &Site, refused: &Finished, more: &[&str]) -> Finished {
+    assert_eq!(refused.code, Some(2), "{}", refused.stderr);
+    let mut quoted = refused.stderr.split('`');
+    let line = quoted.find_map(|piece| piece.strip_prefix("driftless "));
+
+    let words: Vec<_> = line.expect(&refused.stderr).split(' ').collect();
+    site.run(words[0], &[&words[1..], more].concat())
+}
+
 /// The items without which a cluster cannot start.
 fn cluster(certificate: &str) -> Vec<Item> {
     let authority = |kind: &str| {

@@ -72,9 +72,6 @@ mod up_to_date;
 const STALE: &str =
     "no pipeline kept this replica up to date: it has the state of its last copy or use";
 
-/// The objection to a replica for which [`probe::resyncs_after_restart`] holds.
-const MIXED: &str = "a resync is not finished, so some items are newer than others; `--at TIME` brings back an older state";
-
 /// The objection to a replica for which [`probe::is_rejoining`] holds, once its copy has begun.
 const HALF_FAILED_BACK: &str = "a failback is not finished, so some items are old or missing";
 
@@ -623,17 +620,36 @@ impl Observed {
             .filter(|one| **one != Reason::Incomplete)
             .cloned()
             .collect();
-        let is_resync = self
-            .seen
-            .record
-            .as_ref()
-            .is_some_and(|record| plan::generation(&record.checkpoints()) > 1);
-        let remedy = "; `--at TIME` brings back a state from before this resync, and `driftless history` has the times";
         let colon = if why.is_empty() { "" } else { ": " };
-        format!(
-            "the replica is not complete{colon}{why}{}",
-            if is_resync { remedy } else { "" }
-        )
+        format!("the replica is not complete{colon}{why}")
+    }
+
+    /// Returns the objection to a replica whose source can no longer finish its resync, with the way to a whole state.
+    fn why_mixed(&self, record: &PipelineRecord) -> String {
+        let Route {
+            pipeline, local, ..
+        } = &self.route;
+        let whole = local.complete().and_then(commit_time);
+        let can_rewind = self.route.is_cluster() && self.route.source.topic.is_none();
+
+        let remedy = match whole.filter(|_| pipeline.is_journaled()) {
+            Some(at) if can_rewind => format!(
+                "`{}` brings back its last whole state",
+                Advice::PromoteBeforeDamage(Some(at))
+            ),
+            Some(at) => format!(
+                "`driftless restore --at {at}` writes its last whole state into an empty destination"
+            ),
+            None if pipeline.backup.is_some() => format!(
+                "`{}` gives it the backup's newest good state",
+                Advice::Restore(pipeline.destination(), None)
+            ),
+            None => format!(
+                "only a journal has an earlier state, and the pipeline last ran on {}",
+                record.owner.host()
+            ),
+        };
+        format!("a resync is not finished, so some items are newer than others; {remedy}")
     }
 
     /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
@@ -704,7 +720,10 @@ impl Observed {
                 }
             }
             Some(record) if is_lost && probe::resyncs_after_restart(record) => {
-                receipt.replica_errors.push(MIXED.to_owned())
+                receipt.replica_errors.push(self.why_mixed(record))
+            }
+            Some(record) if is_lost && plan::generation(&record.checkpoints()) > 1 => {
+                refusals.push(self.why_mixed(record))
             }
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);

@@ -3,6 +3,7 @@
 mod consent;
 mod decisions;
 mod kinds;
+mod unfinished_resync;
 mod year;
 
 use driftless_testkit::etcd::Release;

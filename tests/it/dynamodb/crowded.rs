@@ -5,8 +5,11 @@ use driftless_testkit::pg;
 use driftless_testkit::program::{Running, Site};
 use driftless_testkit::simulated::{OtherReader, Simulated};
 use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
-use driftless_testkit::until::PATIENCE;
+use driftless_testkit::until::{PATIENCE, until};
+use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+
+use crate::promote::{assert_says, follow_advice};
 
 struct Cluster {
     source: Simulated,
@@ -143,9 +146,11 @@ fn a_source_that_is_lost_during_the_resync_leaves_a_state_to_promote() {
     ["good", "evil"].into_iter().for_each(promote_during_resync);
 }
 
+/// The process dies before it has recorded that its last pass was complete.
 fn promote_during_resync(wanted: &str) {
     let cluster = Cluster::new(wanted, 2, ", changes: compare");
     let Cluster { source, sink, site } = &cluster;
+    site.timing("rescan=2s,backup=10s");
     crate::promote::cluster_items()
         .iter()
         .for_each(|item| source.put(&item.key, item.value.as_ref().unwrap(), None));
@@ -153,24 +158,27 @@ fn promote_during_resync(wanted: &str) {
     site.wait("the journal has a snapshot", PATIENCE, || {
         site.log().contains("the journal has a new snapshot")
     });
+
     let ann = || sink.query("select cast(value as text) from kv where key = '/users/ann'");
-    let [good, _] = ["good", "evil"].map(|value| {
+    let write = |value: &str| {
         source.put("/users/ann", value.as_bytes(), None);
         site.wait("a pass brings the change", PATIENCE, || ann() == value);
-        jiff::Timestamp::now().to_string()
-    });
-    running.stop(PATIENCE);
+    };
+    write("good");
+    let good = Timestamp::now() + SignedDuration::from_secs(1);
+    until("a time between two passes", || Timestamp::now() > good);
+    write("evil");
+    running.kill();
     site.start_until("resync-page", 1).kill();
+
     let refused = site.run("promote", &["--source-lost"]);
-    assert!(refused.stderr.contains("`--at TIME`"), "{}", refused.stderr);
-    site.done(
-        "promote",
-        &if wanted == "good" {
-            ["--at", &good]
-        } else {
-            ["--source-lost", "--force"]
-        },
-    );
+    assert_says(&refused, 2, &["a resync is not finished"]);
+    assert_says(&follow_advice(site, &refused, &["--dry-run"]), 0, &[]);
+    if wanted == "good" {
+        site.done("promote", &["--at", &good.to_string()]);
+    } else {
+        site.done("promote", &["--source-lost", "--force"]);
+    }
     assert_eq!(ann(), wanted);
 }
 
@@ -201,7 +209,7 @@ fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
     source.put("/users/ann", b"good", None);
     way.set(Weather::Fair);
     site.wait("the user arrives", PATIENCE, || ann() == "good");
-    let good = jiff::Timestamp::now().to_string();
+    let good = Timestamp::now().to_string();
     source.put("/users/ann", b"evil", None);
     site.wait("the damage arrives", PATIENCE, || ann() == "evil");
     running.stop(PATIENCE);

@@ -10,7 +10,7 @@ use driftless_testkit::pg;
 use driftless_testkit::program::{Running, Site};
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{Item, items};
-use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::until::PATIENCE;
 
 use super::observer::Observer;
 use super::sides::{Side, Writer};
@@ -378,42 +378,12 @@ impl Case {
         for kill in 0..count {
             let page = match kill % 2 {
                 0 => {
-                    self.make_gap(&format!("/gap/{kill}"));
+                    self.source.make_gap(&format!("/gap/{kill}"));
                     self.roll(2, pick(2, 40))
                 }
                 _ => 1,
             };
             self.site.start_until("resync-page", page).kill();
-        }
-    }
-
-    /// Makes the source forget changes that the sink does not have yet, among them a put of `key`. No replicator runs.
-    fn make_gap(&self, key: &str) {
-        let write = || self.source.set(key, "planted-gap");
-        match &self.source {
-            Side::Sqlite(db) => {
-                write();
-                db.run("delete from events;");
-            }
-            Side::Pg(db) => {
-                write();
-                let drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
-                // The server needs a moment to notice that the reader of the slot is dead.
-                until("the server releases the slot", || {
-                    db.server.try_psql(&db.name, drop).is_ok()
-                });
-            }
-            Side::Etcd(db, _) => {
-                write();
-                db.server.put("/another/client", "1");
-                db.server.compact();
-            }
-            Side::Firestore(..) => write(),
-            Side::Dynamo(db, _) => {
-                db.stream(false);
-                write();
-                db.stream(true);
-            }
         }
     }
 }

@@ -15,7 +15,7 @@ use driftless_testkit::firestore::{self, Documents, FirestoreDb};
 use driftless_testkit::pg::Pg;
 use driftless_testkit::scale::pick;
 use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
-use driftless_testkit::until::within;
+use driftless_testkit::until::{until, within};
 
 use super::table;
 
@@ -159,6 +159,36 @@ impl Side {
             Self::Etcd(..) => panic!("expiries in etcd are not exact: compare the whole side"),
             Self::Dynamo(..) | Self::Firestore(..) => {
                 panic!("it stores whole seconds: compare the whole side")
+            }
+        }
+    }
+
+    /// Makes this source forget changes that no replica has yet, among them a put of `key`. No replicator runs.
+    pub fn make_gap(&self, key: &str) {
+        let write = || self.set(key, "planted-gap");
+        match self {
+            Self::Sqlite(db) => {
+                write();
+                db.run("delete from events;");
+            }
+            Self::Pg(db) => {
+                write();
+                let drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
+                // The server needs a moment to notice that the reader of the slot is dead.
+                until("the server releases the slot", || {
+                    db.server.try_psql(&db.name, drop).is_ok()
+                });
+            }
+            Self::Etcd(db, _) => {
+                write();
+                db.server.put("/another/client", "1");
+                db.server.compact();
+            }
+            Self::Firestore(..) => write(),
+            Self::Dynamo(db, _) => {
+                db.stream(false);
+                write();
+                db.stream(true);
             }
         }
     }
