@@ -5,6 +5,7 @@ WORKDIR /driftless
 COPY scripts/needs.sh scripts/
 RUN scripts/needs.sh build
 COPY Cargo.toml Cargo.lock build.rs ./
+COPY .cargo .cargo
 # `driftless --version` names the commit.
 COPY .git .git
 COPY benches benches

@@ -4,14 +4,14 @@ use std::ffi::c_long;
 use std::process::ExitCode;
 
 /// The allocator of this program. Batches move between threads all the time, and under that load the system's allocator
-/// lets the heap grow.
+/// lets the heap grow. `.cargo/config.toml` builds it without large pages.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The option `mi_option_purge_delay` of `mimalloc.h`. Its number has been the same since version 1.8.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits ten times this value before it returns free memory
+/// Value for [`PURGE_DELAY`], in milliseconds. The allocator waits this long before it returns free memory
 /// to the system. With the default of 1000, resident memory fluctuates by about half. With less than 50, the allocator
 /// returns memory that it soon needs again, and the system must clear that memory each time.
 const PURGE_DELAY_MS: c_long = 50;

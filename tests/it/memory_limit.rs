@@ -94,3 +94,12 @@ fn a_shared_journal_keeps_to_the_least_memory() {
 fn a_backup_keeps_to_the_least_memory() {
     stays_within(96, 1, true);
 }
+
+/// With large pages, the allocator would round a block of 129 KiB up to 160.
+#[test]
+#[allow(unsafe_code)] // A function of the allocator's interface that has no safe wrapper.
+fn the_allocator_is_built_without_large_pages() {
+    // SAFETY: the call only computes a number.
+    let given = unsafe { libmimalloc_sys::mi_good_size(129 << 10) };
+    assert!(given < 160 << 10, "see `env` in .cargo/config.toml");
+}
