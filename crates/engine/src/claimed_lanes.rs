@@ -379,11 +379,10 @@ impl<'a> ClaimedLanes<'a> {
         let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
-        let complete = pipeline
-            .status
-            .lag()
-            .age(now)
-            .map(|age| pipeline.clock.wall() - age.as_micros() as Micros);
+        // In this order, a delay between the two readings cannot make the time later than the one that was observed.
+        let wall = pipeline.clock.wall();
+        let age = pipeline.status.lag().age(pipeline.clock.now());
+        let complete = age.map(|age| wall - age.as_nanos().div_ceil(1_000) as Micros);
         let (silence, passed) = (
             pipeline.status.lag().silence(now, limit),
             frontier.has_passed(self.newest.0),
