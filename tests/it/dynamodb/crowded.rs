@@ -5,8 +5,8 @@ use driftless_testkit::pg;
 use driftless_testkit::program::{Running, Site};
 use driftless_testkit::simulated::{OtherReader, Simulated};
 use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
-use driftless_testkit::until::{PATIENCE, until};
-use jiff::{SignedDuration, Timestamp};
+use driftless_testkit::until::PATIENCE;
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::promote::{assert_says, follow_advice};
@@ -146,11 +146,11 @@ fn a_source_that_is_lost_during_the_resync_leaves_a_state_to_promote() {
     ["good", "evil"].into_iter().for_each(promote_during_resync);
 }
 
-/// The process dies before it has recorded that its last pass was complete.
+/// The machine dies before it has recorded that the last passes were complete.
 fn promote_during_resync(wanted: &str) {
     let cluster = Cluster::new(wanted, 2, ", changes: compare");
     let Cluster { source, sink, site } = &cluster;
-    site.timing("rescan=2s,backup=10s");
+    site.timing("backup=1m");
     crate::promote::cluster_items()
         .iter()
         .for_each(|item| source.put(&item.key, item.value.as_ref().unwrap(), None));
@@ -164,11 +164,21 @@ fn promote_during_resync(wanted: &str) {
         source.put("/users/ann", value.as_bytes(), None);
         site.wait("a pass brings the change", PATIENCE, || ann() == value);
     };
+    let progress = site.folder().join("state/dynamodb-to-sqlite/progress.json");
+    let begun = Timestamp::now().as_microsecond();
+    let mut recorded = Vec::new();
+    site.wait("the progress is recorded", PATIENCE, || {
+        recorded = std::fs::read(&progress).unwrap_or_default();
+        let known: Value = serde_json::from_slice(&recorded).unwrap_or_default();
+        known["complete"].as_i64() > Some(begun)
+            && known["observed"][0][1]["complete"].as_i64() > Some(begun)
+    });
+
     write("good");
-    let good = Timestamp::now() + SignedDuration::from_secs(1);
-    until("a time between two passes", || Timestamp::now() > good);
+    let good = Timestamp::now();
     write("evil");
     running.kill();
+    std::fs::write(progress, recorded).unwrap();
     site.start_until("resync-page", 1).kill();
 
     let refused = site.run("promote", &["--source-lost"]);
