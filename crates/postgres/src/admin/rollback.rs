@@ -1,6 +1,9 @@
 //! Finds the signs that a source was restored from a backup, or has lost transactions in a failover.
 //!
-//! A *lineage* is `<objects>@<timeline>`. A dump is restored into new objects, and a base backup into a new timeline.
+//! A dump is restored into new objects, and a standby is promoted into a new timeline. A base backup that is simply
+//! started keeps both. It looks like a server after a crash, but has no slot.
+
+use std::fmt;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout};
@@ -12,60 +15,119 @@ use crate::conn::{Query as _, translate};
 use crate::wire::Lsn;
 use crate::{Endpoint, Options};
 
+/// What tells a database from its copies: `<objects>@<timeline>`, and after a recovery `+<position>`.
+struct Lineage<'t> {
+    objects: &'t str,
+    /// Eight hexadecimal digits; empty if unknown.
+    timeline: &'t str,
+    /// Where the server's WAL ended when it was started, if it had to replay any.
+    recovered: Option<Lsn>,
+}
+
+impl<'t> Lineage<'t> {
+    fn parse(text: &'t str) -> Self {
+        let (objects, history) = text.split_once('@').unwrap_or((text, ""));
+        let (timeline, recovered) = history.split_once('+').unwrap_or((history, ""));
+        Self {
+            objects,
+            timeline,
+            recovered: recovered.parse().ok(),
+        }
+    }
+
+    /// Returns where a recovery has ended since the lineage was `known`.
+    fn recovery_since(&self, known: &Self) -> Option<Lsn> {
+        self.recovered.filter(|_| self.recovered != known.recovered)
+    }
+}
+
+impl fmt::Display for Lineage<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.objects, self.timeline)?;
+        self.recovered.iter().try_for_each(|at| write!(f, "+{at}"))
+    }
+}
+
+/// What a server says about its past. A standby says only the first.
+#[derive(Default)]
+struct ServerHistory {
+    /// The object id of Teleport's table.
+    table: u32,
+    timeline: String,
+    recovered: Option<Lsn>,
+}
+
+impl ServerHistory {
+    async fn read(client: &Client) -> Result<Self> {
+        const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
+            case when not pg_catalog.pg_is_in_recovery() \
+            then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end, \
+            case when not pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_replay_lsn()::pg_catalog.text end";
+
+        let answer = client.row(SQL, &[]).await.and_then(|row| {
+            let recovered: Option<&str> = row.try_get(2)?;
+            Ok(Self {
+                table: row.try_get(0)?,
+                timeline: row.try_get(1)?,
+                recovered: recovered.and_then(|at| at.parse().ok()),
+            })
+        });
+        match answer {
+            // A managed service may lack these functions.
+            Err(error)
+                if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
+                    || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED) =>
+            {
+                Ok(Self::default())
+            }
+            found => found
+                .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server")),
+        }
+    }
+
+    fn lineage<'t>(&'t self, objects: &'t str) -> Lineage<'t> {
+        Lineage {
+            objects,
+            timeline: &self.timeline,
+            recovered: self.recovered,
+        }
+    }
+}
+
 /// Returns the lineage of the database, as far as the role may read it. A standby does not say its timeline.
 pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options) -> Result<String> {
     let client = endpoint.borrow().await?;
-    let (identity, (table, timeline)) =
-        tokio::try_join!(head::database_id(&client), table_and_timeline(&client))?;
+    let (identity, history) =
+        tokio::try_join!(head::database_id(&client), ServerHistory::read(&client))?;
     client.give_back();
 
     let identity = identity.unwrap_or_default();
     // Raw tables come and go.
     let table = if options.layout == Layout::Cluster {
-        table
+        history.table
     } else {
         0
     };
-    Ok(format!("{identity}/{table}@{timeline}"))
+    Ok(history.lineage(&format!("{identity}/{table}")).to_string())
 }
 
-/// Returns the object id of Teleport's table, and the timeline in eight hexadecimal digits.
-async fn table_and_timeline(client: &Client) -> Result<(u32, String)> {
-    const SQL: &str = "select coalesce(pg_catalog.to_regclass('kv')::pg_catalog.oid, 0), \
-        case when not pg_catalog.pg_is_in_recovery() \
-        then pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) else '' end";
-    let (table, timeline): (u32, String) = match client
-        .row(SQL, &[])
-        .await
-        .and_then(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
-    {
-        // A managed service may lack these functions.
-        Err(error)
-            if error.code() == Some(&SqlState::UNDEFINED_FUNCTION)
-                || error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED) =>
-        {
-            Default::default()
-        }
-        found => found
-            .map_err(|error| translate(&error, "read the timeline of the PostgreSQL server"))?,
-    };
-    Ok((table, timeline))
-}
-
-/// If the server has left the timeline of the lineage `known`, waits until the slot is confirmed in the new one. Returns
-/// the new lineage and the slot's position. Only the slot shows that the switch has lost nothing, and it may get lost.
+/// If the server has left the timeline of the lineage `known`, or has recovered since, waits until the slot is confirmed
+/// beyond that point. Returns the new lineage and the slot's position. Only the slot shows that nothing was lost there,
+/// and it may get lost itself.
 pub(crate) async fn next_lineage(
     endpoint: &Endpoint,
     options: &Options,
     known: &str,
 ) -> Result<Option<(String, Checkpoint)>> {
-    let Some((objects, known_timeline)) = known.split_once('@') else {
-        return Ok(None);
-    };
+    let known = Lineage::parse(known);
     let client = endpoint.borrow().await?;
-    let (_, timeline) = table_and_timeline(&client).await?;
+    let history = ServerHistory::read(&client).await?;
     client.give_back();
-    if timeline.is_empty() || timeline == known_timeline {
+
+    let now = history.lineage(known.objects);
+    let has_switched = !now.timeline.is_empty() && now.timeline != known.timeline;
+    let recovered = now.recovery_since(&known);
+    if !has_switched && recovered.is_none() {
         return Ok(None);
     }
 
@@ -73,20 +135,23 @@ pub(crate) async fn next_lineage(
     let client = endpoint.for_change_feed().borrow().await?;
     let mut conn = endpoint.replication().await?;
     let identity = head::identify(&mut conn).await?;
-    let Some(fork) = head::ancestors(&mut conn, identity.timeline).await?.pop() else {
+    let switch = head::ancestors(&mut conn, identity.timeline).await?.pop();
+    drop(conn);
+    let Some(fork) = switch.map(|switch| switch.at).max(recovered) else {
         return Ok(None);
     };
-    drop(conn);
 
     let name = options.slot();
     while let Some(confirmed) = slot::inspect(&client, &name)
         .await?
         .and_then(|slot| slot.confirmed)
     {
-        if confirmed > fork.at {
+        if confirmed > fork {
             client.give_back();
-            let lineage = format!("{objects}@{:08X}", identity.timeline);
-            return Ok(Some((lineage, identity.checkpoint(&name, confirmed))));
+            return Ok(Some((
+                now.to_string(),
+                identity.checkpoint(&name, confirmed),
+            )));
         }
         tokio::time::sleep(options.timing.periods.tick).await;
     }
@@ -101,9 +166,8 @@ pub(crate) async fn sign(
     now: &str,
     reached: &Checkpoint,
 ) -> Result<Option<String>> {
-    let [(objects, timeline), (objects_now, _)] =
-        [known, now].map(|text| text.split_once('@').unwrap_or((text, "")));
-    if objects != objects_now {
+    let [known, now] = [known, now].map(Lineage::parse);
+    if known.objects != now.objects {
         return Ok(Some(
             "its database or its table is a new one, as after `pg_restore`".to_owned(),
         ));
@@ -133,10 +197,18 @@ pub(crate) async fn sign(
             "its WAL ends at {flushed}, and the replica is at {reached}"
         )));
     }
-    let Some(timeline) = u32::from_str_radix(timeline, 16)
-        .ok()
-        .filter(|_| known != now)
-    else {
+    if known.timeline == now.timeline {
+        let copied = now.recovery_since(&known);
+        return Ok(copied
+            .filter(|at| *at < reached && slot.is_none())
+            .map(|at| {
+                format!(
+                    "it was started from a copy that ends at {at}, and the replica is at {reached}"
+                )
+            }));
+    }
+
+    let Ok(timeline) = u32::from_str_radix(known.timeline, 16) else {
         return Ok(None);
     };
     let mut conn = endpoint.replication().await?;
