@@ -25,6 +25,8 @@ pub(super) struct Probed {
     pub servers: Vec<String>,
     /// Whether it is a topic that answers and can be trusted, whatever became of the cluster behind it.
     pub has_topic: bool,
+    /// Whether it answers with a refusal, as another server behind its name would.
+    pub has_refused: bool,
 }
 
 impl Probed {
@@ -138,6 +140,7 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Pr
         () = late => Ok(()),
     };
     if let Err(error) = examined {
+        found.has_refused = error.fault() == Fault::Refused;
         found.set(
             if error.fault() == Fault::Corrupt {
                 Source::Damaged

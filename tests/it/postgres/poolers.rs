@@ -1,12 +1,14 @@
 //! No session state of driftless, or of `pg_dump`, reaches another client of a connection pooler.
 
+use driftless_testkit::etcd::Proxy;
 use driftless_testkit::pg;
 use driftless_testkit::pgbouncer::PgBouncer;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
-use crate::promote::{assert_says, cluster_items};
+use super::routine::copy_of;
+use crate::promote::{assert_says, cluster_items, receipt};
 
 /// In turn, so that a client meets each server process.
 const IN_TURN: &[&str] = &["pool_mode = transaction", "server_round_robin = 1"];
@@ -141,4 +143,45 @@ fn a_pooler_in_session_mode_is_used() {
     Site::new("session", &yaml).done("clone", &[]);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert_untouched(&pooler, &source);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
+    for is_noticed in [true, false] {
+        let blue = PgDb::create(pg::primary(), "apart", &cluster_items());
+        let sink = PgDb::empty(pg::secondary(), "apart");
+        let green = copy_of(&blue);
+        let [old, new] = [&blue, &green].map(|db| PgBouncer::start(db.server, IN_TURN));
+        let name = Proxy::to(old.port);
+        let src =
+            beside(&old, &blue).replace(&format!(":{}/", old.port), &format!(":{}/", name.port));
+        let dst = sink.yaml_by(sink.server.port);
+        let site = Site::new(
+            "apart",
+            &format!("name: apart_{is_noticed}\nsrc: {{ {src} }}\ndst: {dst}"),
+        );
+        site.timing(if is_noticed {
+            "fresh_login=1s"
+        } else {
+            "fresh_login=1h"
+        });
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+
+        name.redirect(new.port);
+        let moved = jiff::Timestamp::now();
+        if is_noticed {
+            site.until("the status says why", PATIENCE, |status| {
+                status.to_string().contains("another server or database")
+            });
+        } else {
+            site.until_caught_up(PATIENCE);
+        }
+        running.stop(PATIENCE);
+
+        let promoted = receipt(&site.run("promote", &["--source-lost", "--json"]));
+        let complete: jiff::Timestamp = promoted["last_change"].as_str().unwrap().parse().unwrap();
+        assert!(complete < moved, "{promoted}");
+    }
 }

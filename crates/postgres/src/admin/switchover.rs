@@ -6,14 +6,14 @@ use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use driftless_core::endpoint::FreshLogin;
-use driftless_core::error::Result;
+use driftless_core::error::{Fault, Result};
 use driftless_core::model::Finding;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 use crate::admin::{head, slot};
-use crate::conn::{Query as _, translate};
+use crate::conn::{Query as _, start_time, translate};
 use crate::wire::Lsn;
 use crate::{Endpoint, Options, Session};
 
@@ -46,14 +46,27 @@ impl ServerWatch {
             return Ok(FreshLogin::default());
         };
 
-        let client = endpoint.session(&Session::ADMIN).await?;
+        let client = match endpoint.session(&Session::ADMIN).await {
+            Ok(client) => client,
+            // A pooler that has moved without the change feed is refused.
+            Err(error) if error.fault() == Fault::Refused && endpoint.has_own_change_feed() => {
+                return match endpoint.start_time().await {
+                    Ok(now) if now != started => Ok(FreshLogin {
+                        has_moved: true,
+                        problem: None,
+                    }),
+                    _ => Err(error),
+                };
+            }
+            Err(error) => return Err(error),
+        };
         let mut login = FreshLogin {
             has_moved: start_time(&client).await? != started,
             problem: None,
         };
 
         if let Some(options) = source.filter(|_| !login.has_moved) {
-            if options.change_feed_conn_string.is_some() {
+            if endpoint.has_own_change_feed() {
                 endpoint.for_change_feed().session(&Session::ADMIN).await?;
             }
             let kept = self
@@ -96,13 +109,6 @@ impl ServerWatch {
         }
         kept
     }
-}
-
-async fn start_time(client: &Client) -> Result<SystemTime> {
-    let started = client
-        .value("select pg_catalog.pg_postmaster_start_time()", &[])
-        .await;
-    started.map_err(|error| translate(&error, "ask when the PostgreSQL server has started"))
 }
 
 /// Returns what `check` must say about the standbys of a `source`.

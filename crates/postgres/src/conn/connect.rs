@@ -9,7 +9,7 @@
 //! Invariant: no setting is made, and no session is handed out, in a server process that a [`pooler`] shares.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use driftless_aws::rds;
 use driftless_core::error::{Error, Fault, Result};
@@ -62,6 +62,14 @@ struct PreparedSession {
 }
 
 const PREPARE: &str = "prepare a session with PostgreSQL";
+
+/// Returns when the server of `client` was started.
+pub(crate) async fn start_time(client: &Client) -> Result<SystemTime> {
+    let started = client
+        .value("select pg_catalog.pg_postmaster_start_time()", &[])
+        .await;
+    started.map_err(|error| translate(&error, "ask when the PostgreSQL server has started"))
+}
 
 impl Endpoint {
     /// Creates the endpoint from the connection string. The process environment supplies what the string leaves out.
@@ -189,6 +197,17 @@ impl Endpoint {
         Ok(self.log_in(&Session::ADMIN).await?.pooler)
     }
 
+    /// Logs in, and returns when the server was started. Works through any pooler, and leaves nothing there.
+    pub(crate) async fn start_time(&self) -> Result<SystemTime> {
+        let (client, _) = self.connect(&DriverLogin).await?;
+        start_time(&client).await
+    }
+
+    /// Whether this is the endpoint of `conn_string`, and `change_feed_conn_string` is set.
+    pub(crate) fn has_own_change_feed(&self) -> bool {
+        self.0.feed.is_some()
+    }
+
     /// Returns the endpoint of `change_feed_conn_string` if that is set, otherwise this one.
     pub(crate) fn for_change_feed(&self) -> &Self {
         self.0.feed.as_ref().unwrap_or(self)
@@ -234,6 +253,13 @@ impl Endpoint {
 
         let verdict = Box::pin(self.require_session_mode(&client)).await;
         verdict.map_err(|error| {
+            let error = match &self.0.feed {
+                Some(_) if error.fault() == Fault::Refused => Error::refused(
+                    "its connection pooler leads to another server or database than `change_feed_conn_string`; \
+                     let both lead to the one that the auth servers use",
+                ),
+                _ => error,
+            };
             error.during(format!("use PostgreSQL at {}", self.0.info.targets[0]))
         })?;
         client

@@ -27,6 +27,7 @@ mod tls;
 mod token;
 
 pub use connect::Endpoint;
+pub(crate) use connect::start_time;
 pub use conninfo::ConnInfo;
 pub use errors::{translate, translate_of_rows};
 pub use pool::{Borrowed, Pool};
