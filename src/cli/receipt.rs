@@ -45,7 +45,7 @@ pub(super) fn text(receipt: &Receipt) -> String {
                 "changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}"
             )
         }
-        _ => "unknown: no driftless process on this machine has followed the source".to_owned(),
+        _ => "unknown: this machine has no record of how far the replica is".to_owned(),
     };
     let unused = if *source_used { "" } else { "; it is not used" };
     let mut lines = vec![

@@ -64,6 +64,7 @@ mod receipt;
 mod rewind;
 mod sample;
 pub(crate) mod seal;
+mod set_back;
 mod source;
 pub(crate) mod steps;
 mod up_to_date;
@@ -393,8 +394,8 @@ impl Replica {
                 slices[0].src.traits().lacks_commit_times,
             ),
             _ if self.receipt.source_used => (Some(wall_clock()), false),
-            // The name leads to a copy, and `run` may have read the old server since its last fresh login.
-            _ if self.receipt.source == Source::RolledBack => {
+            // The name may lead to a copy, and `run` may have read the old server since its last fresh login.
+            _ if self.receipt.source == Source::RolledBack || probed.has_refused => {
                 let unnoticed = config.timing.periods.fresh_login.as_micros() as u64;
                 (
                     applied.0.map(|at| at.saturating_sub_unsigned(unnoticed)),
@@ -971,6 +972,7 @@ async fn bring_up_to_date(
                         let local = Route::open(config, &replica.slices[0])?.local;
                         local.complete().and_then(commit_time)
                     };
+                    Box::pin(replica.refuse_set_back(config, confirmed)).await?;
                     Box::pin(replica.judge_applied(config)).await?;
                 }
                 return Ok(has_run || has_changed);

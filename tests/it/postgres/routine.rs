@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use driftless_testkit::audit::{Kind, Log, events};
-use driftless_testkit::etcd::{self, Proxy};
+use driftless_testkit::etcd::{self, Proxy, Weather};
 use driftless_testkit::pg;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
@@ -12,7 +12,8 @@ use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::planned::Planned;
-use crate::promote::{assert_says, cluster_items, item, receipt};
+use crate::promote::{assert_says, cluster_items, follow_advice, item, receipt};
+use crate::prove::sides::Side;
 
 fn copy_into(from: &PgDb, to: &PgDb) {
     let mut pg_dump = Command::new(pg::bin_dir().join("pg_dump"));
@@ -27,7 +28,7 @@ fn move_to_copy(blue: &PgDb, name: &Proxy) -> PgDb {
     green
 }
 
-fn copy_of(blue: &PgDb) -> PgDb {
+pub(super) fn copy_of(blue: &PgDb) -> PgDb {
     let green = PgDb {
         server: pg::own("green", &[]),
         name: blue.name.clone(),
@@ -329,4 +330,134 @@ fn a_copy_that_lacks_an_old_lock_is_held_although_it_has_the_latest_write() {
         assert!(has("/locks/mallory"));
         status.to_string().contains("lock/mallory")
     });
+}
+
+/// Starts a base backup of `blue` as it is: with the same identifier and timeline, and without slots.
+fn base_backup_of(blue: &PgDb) -> PgDb {
+    let server = Box::leak(Box::new(blue.server.standby("backup")));
+    server.stop();
+    std::fs::remove_file(server.data.join("standby.signal")).unwrap();
+    server.spawn(&[]);
+    server.wait_ready();
+    PgDb {
+        server,
+        name: blue.name.clone(),
+    }
+}
+
+fn put_role(db: &PgDb, name: &str) {
+    db.put(&item(
+        &format!("/roles/{name}/params"),
+        &json!({"kind": "role"}),
+    ));
+}
+
+fn has_role(db: &PgDb, name: &str) -> bool {
+    db.run(&format!(
+        "select count(*) from kv where key = '/roles/{name}/params'"
+    )) == "1"
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_base_backup_that_lacks_a_role_is_held_although_its_wal_has_gone_further() {
+    for has_lost in [false, true] {
+        let blue = PgDb::create(pg::own("blue", &[]), "backup", &cluster_items());
+        let replica = PgDb::empty(pg::secondary(), "backup");
+        let name = Proxy::to(blue.server.port);
+        let [src, dst] = [
+            blue.yaml_by(name.port),
+            replica.yaml_by(replica.server.port),
+        ];
+        let site = Site::new("base-backup", &format!("src: {src}\ndst: {dst}\n"));
+        site.timing("fresh_login=1s");
+        let _running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        put_role(&blue, "before");
+        site.until_caught_up(PATIENCE);
+
+        let green = base_backup_of(&blue);
+        if has_lost {
+            put_role(&blue, "lost");
+        }
+        site.until_caught_up(PATIENCE);
+        for _ in 0..3 {
+            put_role(&green, "after");
+            green.run("select pg_switch_wal()");
+        }
+        name.redirect(green.server.port);
+
+        if has_lost {
+            site.until("the hold names the loss", PATIENCE, |status| {
+                assert!(has_role(&replica, "lost"));
+                status.to_string().contains("role/lost")
+            });
+        } else {
+            site.wait("the role arrives", PATIENCE, || has_role(&replica, "after"));
+        }
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_slot_that_is_lost_after_a_crash_is_a_gap() {
+    let source = PgDb::create(pg::own("crashed", &[]), "crashed", &cluster_items());
+    let replica = PgDb::empty(pg::secondary(), "crashed");
+    let [src, dst] = [&source, &replica].map(|db| db.yaml_by(db.server.port));
+    let site = Site::new("crashed", &format!("src: {src}\ndst: {dst}\n"));
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    source.server.kill();
+    source.server.spawn(&[]);
+    source.server.wait_ready();
+    put_role(&source, "after-the-crash");
+    site.wait("the checkpoint names the recovery", PATIENCE, || {
+        replica
+            .run("select partition from driftless.position")
+            .contains("@00000001+")
+    });
+    assert!(running.stop(PATIENCE).success());
+
+    Side::Pg(source.into()).make_gap("/roles/in-the-gap/params");
+    let _running = site.start("run", &[]);
+    site.wait("the role arrives", PATIENCE, || {
+        has_role(&replica, "in-the-gap")
+    });
+}
+
+/// The journal of the new pod begins after the copy, so only a rewind can fill that.
+#[test]
+#[ignore = "make test-long"]
+fn a_replica_that_has_moved_to_an_old_copy_is_not_promoted_as_it_is() {
+    let (site, [(source, source_name), (replica, name)]) = behind_names("old_replica");
+    site.timing("takeover=1s,owner_watch=200ms");
+    let running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+    let old = copy_of(&replica);
+    put_role(&source, "first");
+    site.until_caught_up(PATIENCE);
+    let written = source.run("select pg_current_wal_flush_lsn()");
+    site.wait("the source forgets the role", PATIENCE, || {
+        source.run(&format!(
+            "select confirmed_flush_lsn >= '{written}' from pg_replication_slots where database = current_database()"
+        )) == "t"
+    });
+    running.stop(PATIENCE);
+
+    std::fs::remove_dir_all(site.folder().join("state")).unwrap();
+    let running = site.start("run", &[]);
+    site.wait("the new journal has a snapshot", PATIENCE, || {
+        site.log()[running.log_start..].contains("has a new snapshot")
+    });
+    put_role(&source, "second");
+    site.until_caught_up(PATIENCE);
+    running.stop(PATIENCE);
+
+    name.redirect(old.server.port);
+    source_name.set(Weather::Cut);
+    let refused = site.run("promote", &["--source-lost"]);
+    assert_says(&refused, 2, &["has lost changes"]);
+    assert_says(&follow_advice(&site, &refused, &[]), 0, &["PROMOTED"]);
+    assert!(has_role(&old, "first") && has_role(&old, "second"));
 }
