@@ -178,7 +178,14 @@ fn promote_during_resync(wanted: &str) {
     let good = Timestamp::now();
     write("evil");
     running.kill();
-    std::fs::write(progress, recorded).unwrap();
+    std::fs::write(&progress, recorded).unwrap();
+
+    let running = site.start("run", &[]);
+    site.wait("the pause is recorded", PATIENCE, || {
+        std::fs::read_to_string(&progress).is_ok_and(|known| known.contains("until"))
+    });
+    site.until_caught_up(PATIENCE);
+    running.stop(PATIENCE);
     site.start_until("resync-page", 1).kill();
 
     let refused = site.run("promote", &["--source-lost"]);
