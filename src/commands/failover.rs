@@ -33,6 +33,7 @@ impl Failover {
         // Only now has the backup answered.
         for replica in &mut failover.replicas {
             Box::pin(replica.judge_applied(&failover.config)).await?;
+            replica.warn_of_backup();
         }
         Ok(failover)
     }
@@ -86,7 +87,7 @@ impl Failover {
                 None => view.replica_site().await?,
             };
             view.insist_on(to).await;
-            view.require_answer(to)?;
+            view.require_answer_to_promote(to)?;
             refuse_without_state(written, view, to)?;
             directions.insert(
                 view.sites.name().to_owned(),

@@ -340,14 +340,7 @@ pub(crate) fn turned_off_ahead(
     }
     let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
     let end = end(&disk, &keys(pipeline).ok()?).ok()??;
-    is_ahead(&end, frontier).then_some(folder)
-}
-
-/// Whether a `point` of a journal lies after a replica's `frontier`, in a partition that both know.
-pub(crate) fn is_ahead(point: &Checkpoint, frontier: &Checkpoint) -> bool {
-    point
-        .iter()
-        .any(|(partition, at)| frontier.names(partition) && at > frontier.get(partition))
+    end.is_ahead_of(frontier).then_some(folder)
 }
 
 fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {

@@ -11,9 +11,9 @@ use driftless_core::model::{Damage, Hold, Owner};
 use driftless_core::pages::any_row;
 use driftless_journal::backup::Entry;
 use driftless_lifecycle::{
-    Action, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides, PrimaryClaim,
-    Refusal, Role, Site, SiteContent, SiteReading, SiteRecord, TimelineId, Topology, decide,
-    resolve,
+    Action, Advice, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides,
+    PrimaryClaim, Refusal, Role, Site, SiteContent, SiteReading, SiteRecord, TimelineId, Topology,
+    decide, resolve,
 };
 use driftless_teleport::cluster::read_authorities;
 use jiff::Timestamp;
@@ -301,6 +301,37 @@ impl ClusterView {
             true => Ok(()),
             false => Err(self.error(&Refusal::Unreachable(site))),
         }
+    }
+
+    /// The same for a site that is to be promoted. If that is the only one with the newest state, names the ways on.
+    pub(crate) fn require_answer_to_promote(&self, site: Site) -> Result<()> {
+        let other = site.other();
+        let is_alone = self.topology.is_promoted(site)
+            && self.topology.reading(other).is_answer()
+            && !self.topology.is_replica(other);
+        let mut error = match self.require_answer(site) {
+            Err(error) if is_alone => {
+                error.about(format!("{site} is the primary already, and has no replica"))
+            }
+            answer => return answer,
+        };
+
+        let command = |advice: Advice| format!("{advice}{}", self.sites.selector);
+        if self.current_backup().is_some() {
+            error = error.with_remedy(
+                "If it is lost, restore the other side",
+                command(Advice::Restore(other, None)),
+            );
+        }
+        Err(error.with_remedy(
+            "If it is lost, use the other side as it is",
+            command(Advice::PromoteSite(other)),
+        ))
+    }
+
+    /// Whether the backup has answered with an entry.
+    pub(crate) fn has_read_backup(&self) -> bool {
+        self.backup.is_some()
     }
 
     /// Returns the backup's newest entry, if that is of the current timeline.

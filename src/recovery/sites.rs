@@ -24,7 +24,7 @@ pub(crate) struct ClusterSites {
     pub backup: Option<Backup>,
     pub(super) timing: Timing,
     /// What an advised command needs to choose this cluster, if the file has others.
-    pub(super) selector: String,
+    pub selector: String,
 }
 
 /// The backend of one site.

@@ -61,8 +61,25 @@ pub fn follow_advice(site: &Site, refused: &Finished, more: &[&str]) -> Finished
     let mut quoted = refused.stderr.split('`');
     let line = quoted.find_map(|piece| piece.strip_prefix("driftless "));
 
-    let words: Vec<_> = line.expect(&refused.stderr).split(' ').collect();
+    let line = line.expect(&refused.stderr).replace("FILE", "identity");
+    let words: Vec<_> = line.split(' ').collect();
     site.run(words[0], &[&words[1..], more].concat())
+}
+
+/// Returns the remedy number `index` of a command that has `failed` with `--json`.
+pub fn remedy_of(failed: &Finished, index: usize) -> String {
+    let error: Value = serde_json::from_str(failed.stderr.lines().last().unwrap()).unwrap();
+    let command = error["remedies"][index]["command"].as_str();
+    command.expect(&failed.stderr).to_owned()
+}
+
+/// Returns the last time that `refused` advises for `--at`.
+#[track_caller]
+pub fn advised_time(refused: &Finished) -> &str {
+    let mut quoted = refused.stderr.rsplit('`');
+    quoted
+        .find_map(|piece| piece.strip_prefix("--at "))
+        .expect(&refused.stderr)
 }
 
 /// The items without which a cluster cannot start.

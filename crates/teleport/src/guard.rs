@@ -30,7 +30,7 @@ pub const AUTH_SERVERS: &[u8] = b"/authservers/";
 const PAGE_BYTES: usize = 4 << 10;
 
 /// How long a heartbeat of a Teleport auth server is valid.
-const VALID: Micros = 10 * 60 * 1_000_000;
+pub const HEARTBEAT_TTL: Micros = 10 * 60 * 1_000_000;
 
 /// The heartbeat that a running Teleport server writes into its backend every few minutes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -215,7 +215,7 @@ impl ClusterGuard {
                 format!(
                     "{}, alive at {}",
                     name(heartbeat),
-                    time(now.min(heartbeat.until - VALID))
+                    time(now.min(heartbeat.until - HEARTBEAT_TTL))
                 )
             })
             .collect())
@@ -230,7 +230,7 @@ impl ClusterGuard {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
         Ok(heartbeats
             .iter()
-            .map(|heartbeat| heartbeat.until - VALID)
+            .map(|heartbeat| heartbeat.until - HEARTBEAT_TTL)
             .max()
             .map(|at| at.min(wall_clock())))
     }
@@ -298,7 +298,7 @@ impl ClusterGuard {
     fn refusal(&self, heartbeat: &Heartbeat, now: Micros, is_split: bool) -> Error {
         let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
         let (seen, until) = (
-            time(now.min(heartbeat.until - VALID)),
+            time(now.min(heartbeat.until - HEARTBEAT_TTL)),
             time(heartbeat.until),
         );
         if is_split {
@@ -397,7 +397,8 @@ impl Guard for ClusterGuard {
             return None;
         }
         let newest = seen.source.values().max().copied().unwrap_or_default();
-        seen.source.retain(|_, until| *until + 2 * VALID > newest);
+        seen.source
+            .retain(|_, until| *until + 2 * HEARTBEAT_TTL > newest);
         let is_gone = |name: &&PartitionId| match CheckpointEntry::of(name) {
             Some(CheckpointEntry::Heartbeat(server)) => !seen.source.contains_key(server),
             _ => false,

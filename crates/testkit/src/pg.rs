@@ -295,6 +295,16 @@ impl Pg {
         Self::serve(self.bin.clone(), data, log, &[]).for_this_thread()
     }
 
+    /// Starts a base backup as it is: with the same identifier and timeline, and without slots.
+    pub fn base_backup(&self, name: &str) -> &'static Self {
+        let server = Box::leak(Box::new(self.standby(name)));
+        server.stop();
+        std::fs::remove_file(server.data.join("standby.signal")).unwrap();
+        server.spawn(&[]);
+        server.wait_ready();
+        server
+    }
+
     /// Starts a standby that copies the failover slots of this [`recent`] server. Stops this server for the copy.
     pub fn synchronizing_standby(&self, name: &str) -> &'static Self {
         let folder = new_folder(name);

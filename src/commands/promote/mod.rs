@@ -16,8 +16,8 @@ use driftless_core::endpoint::{Alignment, Side};
 use driftless_core::error::{Error, Fault, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Census, Claim, Damage, Dataset, Finding, Hold, Item, Layout, Level, Micros, Owner,
-    PipelineRecord, Slice, commit_time,
+    Census, Claim, Damage, Dataset, Finding, Hold, Item, Level, Micros, Owner, PipelineRecord,
+    Slice, commit_time,
 };
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
@@ -58,13 +58,13 @@ mod held;
 mod moves;
 mod objections;
 pub(crate) mod objects;
+mod outdated;
 mod planned;
 mod promoted;
 mod receipt;
 mod rewind;
 mod sample;
 pub(crate) mod seal;
-mod set_back;
 mod source;
 pub(crate) mod steps;
 mod up_to_date;
@@ -267,7 +267,7 @@ impl Replica {
     }
 
     fn can_rewind(&self) -> bool {
-        self.slices[0].dst.layout() == Layout::Cluster && !self.slices[0].src.is_topic()
+        rewind::is_possible(&self.slices[0])
     }
 
     /// Returns the time to which the life cycle would rewind the replica.
@@ -503,6 +503,8 @@ impl Replica {
 
     /// Compares both sides as the promotion would, if that needs no write.
     pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
+        Box::pin(self.foresee_outdated(config, confirmed)).await?;
+
         for pipeline in self
             .slices
             .iter()
@@ -631,10 +633,9 @@ impl Observed {
             pipeline, local, ..
         } = &self.route;
         let whole = local.complete().and_then(commit_time);
-        let can_rewind = self.route.is_cluster() && self.route.source.topic.is_none();
 
         let remedy = match whole.filter(|_| pipeline.is_journaled()) {
-            Some(at) if can_rewind => format!(
+            Some(at) if rewind::is_possible(pipeline) => format!(
                 "`{}` brings back its last whole state",
                 Advice::PromoteBeforeDamage(Some(at))
             ),
@@ -972,7 +973,7 @@ async fn bring_up_to_date(
                         let local = Route::open(config, &replica.slices[0])?.local;
                         local.complete().and_then(commit_time)
                     };
-                    Box::pin(replica.refuse_set_back(config, confirmed)).await?;
+                    Box::pin(replica.refuse_outdated(config, confirmed)).await?;
                     Box::pin(replica.judge_applied(config)).await?;
                 }
                 return Ok(has_run || has_changed);

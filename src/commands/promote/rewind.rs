@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Damage, Hold};
+use driftless_core::model::{Damage, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
@@ -29,6 +29,11 @@ use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
 use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
 use crate::pitr::restore::{WriteOptions, restore};
+
+/// Whether the replica of `pipeline` can be set to another state.
+pub(super) fn is_possible(pipeline: &Pipeline) -> bool {
+    pipeline.dst.layout() == Layout::Cluster && !pipeline.src.is_topic()
+}
 
 /// An earlier state, ready to be written.
 pub(super) struct EarlierState {
@@ -55,7 +60,7 @@ impl EarlierState {
         options: &FailoverOptions,
     ) -> Result<Self> {
         let identity = options.identity.as_ref();
-        if !route.is_cluster() || route.source.topic.is_some() {
+        if !is_possible(&route.pipeline) {
             return Err(Error::config(
                 "that works only for a cluster's state, without a topic; use `restore --at` with an empty destination",
             ));

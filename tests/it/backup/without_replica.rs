@@ -1,6 +1,7 @@
 //! P16: capture, brake and backup need no replica, and only production adds to its backup.
 
 use super::*;
+use crate::promote::{advised_time, follow_advice, remedy_of};
 
 fn purge_users(case: &Case) {
     (0..12).for_each(|n| case.source.unset(&user(n)));
@@ -32,6 +33,115 @@ fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later
         replica.way().set(Weather::Fair);
         site.until_caught_up(PATIENCE);
         case.source.assert_in(&replica);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_replica_that_is_older_than_the_backup_gets_its_changes_on_any_pod() {
+    for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
+        let case = Case::new(&format!("outdated_{backend}"), backend, None, "");
+        let site = &case.site;
+        let replica = side(site, "etcd", "outdated", None);
+        site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
+        site.timing("takeover=1s,owner_watch=200ms");
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+
+        replica.way().set(Weather::Cut);
+        case.source.unset(&user(0));
+        until_shipped(site);
+        running.kill();
+        replica.way().set(Weather::Fair);
+
+        // This pod's journal has the change.
+        let dry_run = || site.run("promote", &["--source-lost", "--dry-run"]);
+        assert_says(&dry_run(), 0, &[]);
+
+        // A snapshot on demand begins another series.
+        case.back_up();
+        sh(site, "rm -r state");
+        let why = "lacks changes that the backup has";
+        assert_says(&dry_run(), 2, &[why]);
+        let refused = site.run("promote", &["--source-lost"]);
+        assert_says(&refused, 2, &[why]);
+
+        assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
+        case.source.assert_in(&replica);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
+    for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
+        let case = Case::new(&format!("unseen_gap_{backend}"), backend, None, "");
+        let site = &case.site;
+        let replica = side(site, "etcd", "unseen_gap", None);
+        site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
+        site.timing("answer=3s,takeover=1s,owner_watch=200ms,leave=1s");
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
+        replica.way().set(Weather::Cut);
+        case.source.make_gap("/apps/in-the-gap");
+        let running = site.start("run", &[]);
+        site.wait("it captures", PATIENCE, || {
+            site.log().contains("without the replica")
+        });
+        until_shipped(site);
+        running.kill();
+        replica.way().set(Weather::Fair);
+        site.timing("answer=60s");
+
+        let why = "lacks changes that the backup has";
+        let dry_run = || site.run("promote", &["--source-lost", "--dry-run"]);
+        assert_says(&dry_run(), 2, &[why]);
+
+        // A bucket may be lost with its region, and must not keep the cluster down.
+        sh(site, "rm -r state; mv bucket away");
+        assert_says(&dry_run(), 0, &["whether the backup is newer"]);
+        sh(site, "mv -T away bucket");
+
+        let refused = site.run("promote", &["--source-lost"]);
+        assert_says(&refused, 2, &[why]);
+        assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
+        case.source.assert_in(&replica);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {
+    for (remedy, keeps_changes) in [(0, true), (1, false)] {
+        let case = Case::new(&format!("lost_again_{remedy}"), "sqlite", None, "");
+        let site = &case.site;
+        let promoted = side(site, "etcd", "lost_again", None);
+        site.configure(&format!("{}dst: {}", case.yaml, promoted.yaml()));
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
+        assert_says(&site.run("promote", &[]), 0, &["PROMOTED"]);
+        promoted.set("/apps/later", "{}");
+        case.back_up();
+        promoted.way().set(Weather::Cut);
+        sh(site, "rm -r state");
+
+        let failed = site.run("promote", &["--source-lost", "--json"]);
+        assert_says(&failed, 1, &["has no replica"]);
+        let command = remedy_of(&failed, remedy);
+        let mut words: Vec<_> = command.split(' ').collect();
+        words.extend(keeps_changes.then_some("--identity=identity"));
+
+        let done = site.run(words[1], &words[2..]);
+        assert_says(&done, 0, &[]);
+        assert_eq!(done.stdout.contains("this abandons"), !keeps_changes);
+        assert_eq!(
+            case.source.keys("/apps/later").len(),
+            usize::from(keeps_changes)
+        );
     }
 }
 
@@ -278,11 +388,7 @@ fn damage_that_begins_between_two_pods_leads_to_the_last_state_of_the_first() {
 
     let refused = site.run("promote", &["--source-lost", "-i", "identity"]);
     assert_says(&refused, 2, &["the backup's last state"]);
-    let at = refused
-        .stderr
-        .rsplit('`')
-        .find_map(|piece| piece.strip_prefix("--at "))
-        .unwrap();
+    let at = advised_time(&refused);
     site.done("promote", &["--at", at, "-i", "identity"]);
     assert_same(
         &good,

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::history::proven_now;
 use crate::lifecycle::outlives_promotion;
-use crate::promote::{assert_says, cluster_items, event, item, receipt};
+use crate::promote::{advised_time, assert_says, cluster_items, event, item, receipt};
 use crate::prove::sides::Side;
 
 const HOST: &str = "/authorities/host/example.com";
@@ -767,11 +767,7 @@ fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it()
         .site
         .run("promote", &["--at", hold["before"].as_str().unwrap()]);
     assert_says(&named, 2, &["is unknown", "promote --source-lost"]);
-    let advised = named
-        .stderr
-        .split('`')
-        .find_map(|piece| piece.strip_prefix("--at "))
-        .unwrap();
+    let advised = advised_time(&named);
     assert_says(
         &case.site.run("promote", &["--at", advised, "--dry-run"]),
         0,

@@ -13,12 +13,12 @@ use driftless_testkit::program::{Finished, Running, Site, get};
 use driftless_testkit::sqlite::Locked;
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::backup::until_shipped;
 use crate::brake::held;
 use crate::history::proven_now;
-use crate::promote::{assert_says, cluster_items, heartbeat, item};
+use crate::promote::{assert_says, cluster_items, heartbeat, item, remedy_of};
 
 const ROLES: usize = 12;
 
@@ -180,12 +180,8 @@ fn follow_advice(pod: &Site, command: &[&str], why: &str, index: usize) {
     let refused = pod.run(command[0], &[&command[1..], &["--json"]].concat());
     assert_says(&refused, 2, &[why]);
 
-    let error: Value = serde_json::from_str(refused.stderr.lines().last().unwrap()).unwrap();
-    let words: Vec<_> = error["remedies"][index]["command"]
-        .as_str()
-        .unwrap()
-        .split(' ')
-        .collect();
+    let remedy = remedy_of(&refused, index);
+    let words: Vec<_> = remedy.split(' ').collect();
     pod.done(words[1], &words[2..]);
 }
 

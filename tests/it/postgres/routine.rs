@@ -279,18 +279,16 @@ fn a_role_that_is_edited_on_a_copy_is_told_from_one_that_the_copy_has_lost() {
         let _running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
 
-        let role = |name: &str| item(&format!("/roles/{name}/params"), &json!({"kind": "role"}));
         let arrives = |name: &str| {
-            let count = format!("select count(*) from kv where key = '/roles/{name}/params'");
-            site.wait("the role arrives", PATIENCE, || replica.run(&count) == "1");
+            site.wait("the role arrives", PATIENCE, || has_role(&replica, name));
         };
-        blue.put(&role("before"));
+        put_role(&blue, "before");
         arrives("before");
 
         let green = copy_of(&blue);
-        green.put(&role("after"));
+        put_role(&green, "after");
         if has_lost {
-            blue.put(&role("lost"));
+            put_role(&blue, "lost");
             arrives("lost");
         }
         name.redirect(green.server.port);
@@ -317,32 +315,19 @@ fn a_copy_that_lacks_an_old_lock_is_held_although_it_has_the_latest_write() {
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
-    let has =
-        |key: &str| replica.run(&format!("select count(*) from kv where key = '{key}'")) == "1";
-    blue.put(&item("/roles/latest/params", &json!({"kind": "role"})));
-    site.wait("the role arrives", PATIENCE, || has("/roles/latest/params"));
+    put_role(&blue, "latest");
+    site.wait("the role arrives", PATIENCE, || {
+        has_role(&replica, "latest")
+    });
 
     let green = copy_of(&blue);
     green.run("delete from kv where key = '/locks/mallory'");
     name.redirect(green.server.port);
 
     site.until("the hold names the lock", PATIENCE, |status| {
-        assert!(has("/locks/mallory"));
+        assert!(has_key(&replica, "/locks/mallory"));
         status.to_string().contains("lock/mallory")
     });
-}
-
-/// Starts a base backup of `blue` as it is: with the same identifier and timeline, and without slots.
-fn base_backup_of(blue: &PgDb) -> PgDb {
-    let server = Box::leak(Box::new(blue.server.standby("backup")));
-    server.stop();
-    std::fs::remove_file(server.data.join("standby.signal")).unwrap();
-    server.spawn(&[]);
-    server.wait_ready();
-    PgDb {
-        server,
-        name: blue.name.clone(),
-    }
 }
 
 fn put_role(db: &PgDb, name: &str) {
@@ -353,9 +338,11 @@ fn put_role(db: &PgDb, name: &str) {
 }
 
 fn has_role(db: &PgDb, name: &str) -> bool {
-    db.run(&format!(
-        "select count(*) from kv where key = '/roles/{name}/params'"
-    )) == "1"
+    has_key(db, &format!("/roles/{name}/params"))
+}
+
+pub(super) fn has_key(db: &PgDb, key: &str) -> bool {
+    db.run(&format!("select count(*) from kv where key = '{key}'")) == "1"
 }
 
 #[test]
@@ -376,7 +363,10 @@ fn a_base_backup_that_lacks_a_role_is_held_although_its_wal_has_gone_further() {
         put_role(&blue, "before");
         site.until_caught_up(PATIENCE);
 
-        let green = base_backup_of(&blue);
+        let green = PgDb {
+            server: blue.server.base_backup("backup"),
+            name: blue.name.clone(),
+        };
         if has_lost {
             put_role(&blue, "lost");
         }
@@ -456,6 +446,8 @@ fn a_replica_that_has_moved_to_an_old_copy_is_not_promoted_as_it_is() {
 
     name.redirect(old.server.port);
     source_name.set(Weather::Cut);
+    let rehearsed = site.run("promote", &["--source-lost", "--dry-run"]);
+    assert_says(&rehearsed, 2, &["has lost changes"]);
     let refused = site.run("promote", &["--source-lost"]);
     assert_says(&refused, 2, &["has lost changes"]);
     assert_says(&follow_advice(&site, &refused, &[]), 0, &["PROMOTED"]);

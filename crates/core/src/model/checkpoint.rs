@@ -70,6 +70,12 @@ impl Checkpoint {
         })
     }
 
+    /// Returns whether `self` lies after `other` in a partition that both name.
+    pub fn is_ahead_of(&self, other: &Self) -> bool {
+        self.iter()
+            .any(|(partition, at)| other.names(partition) && at > other.get(partition))
+    }
+
     /// Returns the latest checkpoint that all given checkpoints have reached: the smallest position in each partition.
     pub fn meet<'a>(all: impl IntoIterator<Item = &'a Self> + Clone) -> Self {
         let mut met = Self::default();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use driftless_core::model::{Census, Dataset, Hold};
+use driftless_core::model::{Census, Checkpoint, Dataset, Hold, PartitionId, Position};
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
 use driftless_objects::layout::Layout;
 use jiff::Timestamp;
@@ -59,6 +59,9 @@ pub struct Entry {
     pub earliest: Option<Timestamp>,
     /// The latest commit time in this entry.
     pub(super) latest: Option<Timestamp>,
+    /// The newest change of this timeline that the brake has passed, of a cluster's state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_change: Option<LastChange>,
     /// The pauses of the capture that have ended since the entry before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) pauses: Vec<CapturePause>,
@@ -95,6 +98,42 @@ impl Entry {
     /// Returns the latest moment that this entry covers.
     pub(super) fn end(&self) -> Option<Timestamp> {
         self.complete.max(self.latest)
+    }
+}
+
+/// A change that is not of a node's presence, or the snapshot that begins a series and so stands for the changes of a
+/// gap. It shows, without a key that decrypts, whether a replica is behind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastChange {
+    /// The earliest time whose restore has it.
+    pub time: Timestamp,
+    /// The position right after it. Partitions that had ended before the series began are at their end.
+    pub position: Checkpoint,
+}
+
+impl LastChange {
+    /// Returns that of a series which begins at `position`, after one with the `previous` change. `head` is the source's.
+    pub(super) fn of_snapshot(
+        previous: Option<&Self>,
+        time: Timestamp,
+        mut position: Checkpoint,
+        head: &Checkpoint,
+    ) -> Self {
+        for (partition, at) in previous.iter().flat_map(|change| change.position.iter()) {
+            if *at != Position::End && !position.names(partition) && !head.names(partition) {
+                position.advance(partition, &Position::End);
+            }
+        }
+        Self { time, position }
+    }
+
+    /// Moves on to a later change of the same series.
+    pub(super) fn advance(&mut self, time: Timestamp, partition: &PartitionId, at: &Position) {
+        let before = self.position.clone();
+        self.position
+            .retain(|other| other != partition && *before.get(other) == Position::End);
+        self.position.advance(partition, at);
+        self.time = self.time.max(time);
     }
 }
 

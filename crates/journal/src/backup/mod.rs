@@ -32,7 +32,9 @@ mod upload;
 
 pub use self::events::{EventReader, EventShipper};
 pub use self::fetch::{Download, WindowFit};
-pub use self::format::{BrakeState, Entry, MemberKind, Origin, SavedFile, SnapshotInfo};
+pub use self::format::{
+    BrakeState, Entry, LastChange, MemberKind, Origin, SavedFile, SnapshotInfo,
+};
 pub use self::inspect::{Listed, Report};
 pub use self::objects::ObjectShipper;
 pub use self::plan::Window;

@@ -10,9 +10,12 @@ use driftless_core::model::{Batch, commit_time};
 use driftless_core::pages::any_row;
 use jiff::Timestamp;
 
-use super::format::{BrakeState, Entry, OBJECT_BYTES, Resume, SavedFile, SnapshotInfo, Start};
+use super::format::{
+    BrakeState, Entry, LastChange, OBJECT_BYTES, Resume, SavedFile, SnapshotInfo, Start,
+};
 use super::lines::Encoder;
 use super::upload::Uploader;
+use crate::items::Items;
 use crate::past::Pages;
 use crate::relay::{CapturePause, Relay, blocking};
 use crate::{Coverage, Disk, Fetched, Keys, Note, Reader, Snapshot, snapshots};
@@ -69,6 +72,8 @@ struct ShipSession {
     resume: Resume,
     /// The files that this session has shipped.
     files: Vec<SavedFile>,
+    /// The newest change of this series, whatever the brake makes of it.
+    last_change: Option<LastChange>,
     rounds: u32,
     /// The round from which on a proof is worth an entry of its own.
     proof_due: u32,
@@ -134,13 +139,11 @@ impl Shipper {
                 session.entry = self.uploader.new_series();
                 (session.resume.start, session.resume.is_in_transaction) = (None, false);
             }
-            let (encoder, number) = (
-                Encoder::new(self.uploader.items.clone()),
-                self.uploader.next_number(),
-            );
+            let items = self.uploader.items.clone();
+            let number = self.uploader.next_number();
             let chunk;
             (chunk, session) = blocking("read the journal", move || {
-                Ok((session.read(encoder, number, through), session))
+                Ok((session.read(items, number, through), session))
             })
             .await?;
             let Chunk {
@@ -158,6 +161,7 @@ impl Shipper {
                 entry,
                 resume,
                 files: shipped,
+                last_change,
                 rounds,
                 proof_due,
                 ..
@@ -168,6 +172,13 @@ impl Shipper {
                 .for_each(|file| encoder.file(file));
             files.clone_into(shipped);
             brake(&mut entry.brake);
+            if let Some((change, earliest)) = last_change.as_mut().zip(entry.earliest)
+                && entry.brake.hold.is_none()
+                && !resume.is_in_transaction
+            {
+                change.time = change.time.max(earliest);
+                entry.last_change = Some(change.clone());
+            }
             let proven = complete.filter(|_| is_last && entry.snapshot.is_some());
 
             let is_news =
@@ -308,6 +319,7 @@ impl Shipper {
                 ),
             };
             Ok(Some(Box::new(ShipSession {
+                last_change: entry.last_change.clone(),
                 reader,
                 entry,
                 resume,
@@ -368,6 +380,16 @@ impl Shipper {
     }
 }
 
+/// Moves `last_change` on to the last one in `batch` that is not of a node's presence.
+fn note_last_change(last_change: &mut LastChange, batch: &Batch, items: &Items) {
+    let counts = |index: &usize| !(items.is_presence)(batch.row(*index).key);
+    if let Some(index) = (0..batch.len()).rfind(counts)
+        && let Some(time) = commit_time(batch.row(index).at)
+    {
+        last_change.advance(time, &batch.partition, &batch.position(index));
+    }
+}
+
 /// Whether a restore would read too many entries to get to `entry`.
 fn needs_snapshot(entry: &Entry) -> bool {
     entry.snapshot.as_ref().is_none_or(|snapshot| {
@@ -395,24 +417,41 @@ struct Chunk {
 
 impl ShipSession {
     /// Reads whole frames up to `through`, for an entry that will have at least this `number`.
-    fn read(&mut self, mut encoder: Encoder, number: u64, through: u64) -> Result<Chunk> {
-        let (
-            Self {
-                reader,
-                resume,
-                entry,
-                ..
-            },
-            mut snapshot,
-        ) = (self, None);
+    fn read(&mut self, items: Option<Items>, number: u64, through: u64) -> Result<Chunk> {
+        let Self {
+            reader,
+            resume,
+            entry,
+            last_change,
+            ..
+        } = self;
+        let mut encoder = Encoder::new(items.clone());
+        let mut snapshot = None;
         let mut batch = Batch::unpooled();
         while snapshot.is_none() && !resume.is_at_gap && encoder.lines.len() < OBJECT_BYTES {
             let frame = reader.needs();
             loop {
                 batch.clear();
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
-                    Fetched::Run => encoder.changes(&batch, &mut resume.is_in_transaction),
-                    Fetched::Note(Note::Began { .. }) => {
+                    Fetched::Run => {
+                        encoder.changes(&batch, &mut resume.is_in_transaction);
+                        if let Some((last_change, items)) = last_change.as_mut().zip(items.as_ref())
+                        {
+                            note_last_change(last_change, &batch, items);
+                        }
+                    }
+                    Fetched::Note(Note::Began { at, head, .. }) => {
+                        if entry.snapshot.is_none() && items.is_some() {
+                            let previous = entry.last_change.as_ref();
+                            *last_change = commit_time(at).map(|time| {
+                                LastChange::of_snapshot(
+                                    previous,
+                                    time,
+                                    reader.reached().tail(),
+                                    &head,
+                                )
+                            });
+                        }
                         resume.start = Some(Start {
                             number,
                             index: entry.index,

@@ -93,6 +93,7 @@ impl Uploader {
             .is_some_and(|((head, _), source)| !head.origin.sites.contains(source));
         if has_moved || self.standing == Standing::Restored {
             entry.brake = BrakeState::default();
+            entry.last_change = None;
         }
         if has_moved {
             self.origin.declared = Some(time);
@@ -233,18 +234,18 @@ impl Uploader {
         origin
     }
 
-    /// Returns the first entry of a new series. What the brake has decided holds across series, until
-    /// an operator begins another timeline.
+    /// Returns the first entry of a new series. The last change and what the brake has decided hold across series,
+    /// until an operator begins another timeline.
     pub(super) fn new_series(&self) -> Entry {
-        let brake = self
+        let head = self
             .head
             .as_ref()
             .filter(|_| self.timelines().is_none_or(|(ours, newest)| ours == newest))
-            .map(|(head, _)| head.brake.clone())
-            .unwrap_or_default();
+            .map(|(head, _)| head);
         Entry {
             series: Uuid::new_v4().to_string(),
-            brake,
+            brake: head.map(|head| head.brake.clone()).unwrap_or_default(),
+            last_change: head.and_then(|head| head.last_change.clone()),
             ..Entry::default()
         }
     }
