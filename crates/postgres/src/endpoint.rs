@@ -126,7 +126,7 @@ fn open(
             options,
             side,
             raw_source,
-            watch: ServerWatch::default(),
+            watch: ServerWatch::new(),
         }),
     ))
 }

@@ -6,9 +6,10 @@ use driftless_testkit::pgbouncer::PgBouncer;
 use driftless_testkit::program::Site;
 use driftless_testkit::teleport::{PgDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
+use serde_json::json;
 
-use super::routine::copy_of;
-use crate::promote::{assert_says, cluster_items, receipt};
+use super::routine::{copy_of, has_key};
+use crate::promote::{assert_says, cluster_items, item, receipt};
 
 /// In turn, so that a client meets each server process.
 const IN_TURN: &[&str] = &["pool_mode = transaction", "server_round_robin = 1"];
@@ -154,8 +155,7 @@ fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
         let green = copy_of(&blue);
         let [old, new] = [&blue, &green].map(|db| PgBouncer::start(db.server, IN_TURN));
         let name = Proxy::to(old.port);
-        let src =
-            beside(&old, &blue).replace(&format!(":{}/", old.port), &format!(":{}/", name.port));
+        let src = by_name(&beside(&old, &blue), old.port, &name);
         let dst = sink.yaml_by(sink.server.port);
         let site = Site::new(
             "apart",
@@ -184,4 +184,49 @@ fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
         let complete: jiff::Timestamp = promoted["last_change"].as_str().unwrap().parse().unwrap();
         assert!(complete < moved, "{promoted}");
     }
+}
+
+/// The stream is opened anew between the two moves, when no fresh login succeeds.
+#[test]
+#[ignore = "make test-long"]
+fn a_change_feed_that_moves_after_its_pooler_is_followed() {
+    let blue = PgDb::create(pg::own("blue", &[]), "late_feed", &cluster_items());
+    let sink = PgDb::empty(pg::secondary(), "late_feed");
+    let old = PgBouncer::start(blue.server, IN_TURN);
+    let pooler_name = Proxy::to(old.port);
+    let feed_name = Proxy::to(blue.server.port);
+    let src = by_name(&beside(&old, &blue), old.port, &pooler_name);
+    let src = by_name(&src, blue.server.port, &feed_name);
+    let dst = sink.yaml_by(sink.server.port);
+    let site = Site::new("late-feed", &format!("src: {{ {src} }}\ndst: {dst}"));
+    site.timing("fresh_login=1s");
+    let _running = site.start("run", &[]);
+    site.until_caught_up(PATIENCE);
+
+    let green = PgDb {
+        server: blue.server.base_backup("green"),
+        name: blue.name.clone(),
+    };
+    let new = PgBouncer::start(green.server, IN_TURN);
+    let new_senders = format!(
+        "select count(*) from pg_stat_replication where backend_start > '{}'",
+        blue.run("select now()")
+    );
+    pooler_name.redirect(new.port);
+    site.wait(
+        "the stream has logged in at the old server",
+        PATIENCE,
+        || blue.run(&new_senders) != "0",
+    );
+
+    feed_name.redirect(green.server.port);
+    green.put(&item("/locks/mallory", &json!({"kind": "lock"})));
+    site.wait("the lock arrives", PATIENCE, || {
+        has_key(&sink, "/locks/mallory")
+    });
+}
+
+/// Lets the settings of a side reach `port` through `name`.
+fn by_name(side: &str, port: u16, name: &Proxy) -> String {
+    side.replace(&format!(":{port}/"), &format!(":{}/", name.port))
 }

@@ -10,6 +10,7 @@ use driftless_core::error::{Fault, Result};
 use driftless_core::model::Finding;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::admin::{head, slot};
@@ -22,8 +23,9 @@ use crate::{Endpoint, Options, Session};
 const ROUNDS_BEFORE_DROP: u32 = 3;
 
 /// What the fresh logins of one side have seen.
-#[derive(Default)]
 pub(crate) struct ServerWatch {
+    /// When the side was opened. Its stream may log in before the first fresh login succeeds.
+    opened: Instant,
     /// When the first one's server was started. Unlike its system identifier, no copy of it shares that.
     started: OnceLock<SystemTime>,
     /// For how many logins each server's slot has been at this position.
@@ -31,6 +33,14 @@ pub(crate) struct ServerWatch {
 }
 
 impl ServerWatch {
+    pub(crate) fn new() -> Self {
+        Self {
+            opened: Instant::now(),
+            started: OnceLock::new(),
+            abandoned: Mutex::default(),
+        }
+    }
+
     /// See [`driftless_core::endpoint::Inspect::log_in`]. `source` is set at the side that has a slot.
     pub(crate) async fn log_in(
         &self,
@@ -43,7 +53,10 @@ impl ServerWatch {
             let started = start_time(&client).await?;
             client.give_back();
             self.started.get_or_init(|| started);
-            return Ok(FreshLogin::default());
+            return Ok(FreshLogin {
+                has_moved: endpoint.has_moved(self.opened),
+                problem: None,
+            });
         };
 
         let client = match endpoint.session(&Session::ADMIN).await {
@@ -75,6 +88,7 @@ impl ServerWatch {
             let finding = awaited_standbys(&client, options).await?.or(kept);
             login.problem = finding.map(|finding| format!("{}; {}", finding.what, finding.advice));
         }
+        login.has_moved |= endpoint.has_moved(self.opened);
         Ok(login)
     }
 

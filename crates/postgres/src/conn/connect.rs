@@ -16,6 +16,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::Limits;
 use driftless_core::yaml::Secret;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
@@ -203,6 +204,13 @@ impl Endpoint {
         start_time(&client).await
     }
 
+    /// Whether either connection string has led this pipeline to several servers `since` that time.
+    pub(crate) fn has_moved(&self, since: Instant) -> bool {
+        [self, self.for_change_feed()]
+            .iter()
+            .any(|one| one.0.pool.has_moved(&one.0.login, since))
+    }
+
     /// Whether this is the endpoint of `conn_string`, and `change_feed_conn_string` is set.
     pub(crate) fn has_own_change_feed(&self) -> bool {
         self.0.feed.is_some()
@@ -233,7 +241,9 @@ impl Endpoint {
             .first_row(&assign_in_process(&settings, pid), &[])
             .await
             .map_err(failed)?;
-        if assigned.is_some() {
+        if let Some(row) = assigned {
+            let started = row.try_get("started").map_err(failed)?;
+            self.0.pool.note_server(&self.0.login, started);
             return Ok(PreparedSession {
                 client,
                 pid,
@@ -266,7 +276,8 @@ impl Endpoint {
             .batch_execute(&assign(&settings))
             .await
             .map_err(failed)?;
-        let pid = pooler::server_pid(&client).await?;
+        let (pid, started) = tokio::try_join!(pooler::server_pid(&client), start_time(&client))?;
+        self.0.pool.note_server(&self.0.login, started);
         Ok(PreparedSession {
             client,
             pid,

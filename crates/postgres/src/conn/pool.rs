@@ -3,9 +3,10 @@
 //! A login with TLS and a password takes seven round trips, and a command runs dozens of queries. So everything that
 //! was opened from one configured side shares its idle sessions. The pool never has more than were in use at once.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,7 +20,19 @@ const LIFE: Duration = Duration::from_secs(30);
 
 /// Idle sessions. Clones share them, and only clones are equal.
 #[derive(Clone, Default)]
-pub struct Pool(Arc<Mutex<Vec<Borrowed>>>);
+pub struct Pool {
+    idle: Arc<Mutex<Vec<Borrowed>>>,
+    /// By login, and also of sessions that never return here.
+    servers: Arc<Mutex<BTreeMap<Arc<str>, ReachedServer>>>,
+}
+
+/// Where a connection string has last led.
+struct ReachedServer {
+    /// When that server was started.
+    started: SystemTime,
+    last_login: Instant,
+    last_login_elsewhere: Option<Instant>,
+}
 
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
 pub struct Borrowed {
@@ -36,7 +49,7 @@ pub struct Borrowed {
 impl Pool {
     /// Takes the open session of this `login` that was used last.
     pub(super) fn take(&self, login: &str) -> Option<Borrowed> {
-        let mut idle = self.0.lock();
+        let mut idle = self.idle.lock();
         idle.retain(Borrowed::is_usable);
         idle.iter()
             .rposition(|session| *session.login == *login)
@@ -50,7 +63,7 @@ impl Pool {
         settings: Session,
         (client, pid): (Client, i32),
     ) -> Borrowed {
-        let (pool, expires) = (Arc::downgrade(&self.0), Instant::now() + LIFE);
+        let (pool, expires) = (Arc::downgrade(&self.idle), Instant::now() + LIFE);
         let session = Borrowed {
             client,
             pid,
@@ -67,15 +80,39 @@ impl Pool {
         session
     }
 
+    /// Notes that a `login` has reached the server that was `started` then.
+    pub(super) fn note_server(&self, login: &Arc<str>, started: SystemTime) {
+        let mut servers = self.servers.lock();
+        let last_login_elsewhere = match servers.get(login) {
+            Some(known) if known.started == started => known.last_login_elsewhere,
+            other => other.map(|other| other.last_login),
+        };
+
+        let reached = ReachedServer {
+            started,
+            last_login: Instant::now(),
+            last_login_elsewhere,
+        };
+        servers.insert(Arc::clone(login), reached);
+    }
+
+    /// Whether this `login` has reached several servers `since` that time.
+    pub(super) fn has_moved(&self, login: &str, since: Instant) -> bool {
+        let servers = self.servers.lock();
+        servers
+            .get(login)
+            .is_some_and(|server| server.last_login_elsewhere >= Some(since))
+    }
+
     /// Closes all idle sessions. Returns whether there were any.
     pub(crate) fn clear(&self) -> bool {
-        self.0.lock().drain(..).count() > 0
+        self.idle.lock().drain(..).count() > 0
     }
 }
 
 impl PartialEq for Pool {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.idle, &other.idle)
     }
 }
 

@@ -25,9 +25,10 @@ pub(super) fn assign(assignments: &Assignments) -> String {
 }
 
 /// Like [`assign`], but only in the server process `pid`. In any other, the query changes nothing and has no row.
+/// Its column `started` tells the server from its copies.
 pub(super) fn assign_in_process(assignments: &Assignments, pid: i32) -> String {
     format!(
-        "{} where pg_catalog.pg_backend_pid() = {pid}",
+        "{}, pg_catalog.pg_postmaster_start_time() as started where pg_catalog.pg_backend_pid() = {pid}",
         assign(assignments)
     )
 }
