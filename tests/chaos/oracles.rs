@@ -115,6 +115,28 @@ pub fn time_of(value: &Value) -> Option<Timestamp> {
     value.as_str()?.parse().ok()
 }
 
+/// What a command that goes back in time has written.
+struct RewoundState {
+    items: Items,
+    /// The keys of the locks that it lists as kept from later.
+    kept_locks: Vec<String>,
+}
+
+impl RewoundState {
+    fn new(items: Items, receipt: &Value) -> Self {
+        let names = receipt["rewind"]["kept_locks"].as_array();
+        Self {
+            items,
+            kept_locks: names.into_iter().flatten().filter_map(lock_key).collect(),
+        }
+    }
+}
+
+/// Returns the key of a resource, if its `name` is that of a lock.
+fn lock_key(name: &Value) -> Option<String> {
+    Some(format!("/locks/{}", name.as_str()?.strip_prefix("lock/")?))
+}
+
 impl World {
     /// Reports a violation after which the sequence can go on.
     pub fn flag(&mut self, oracle: Oracle, detail: String) {
@@ -333,13 +355,26 @@ impl World {
         difference(&found, &allowed)
     }
 
-    fn judge_moment(&mut self, found: &Items, at: Timestamp, command: &str) {
+    fn judge_moment(&mut self, found: &RewoundState, at: Timestamp, command: &str) {
         self.judge_period(found, [at, at], command);
     }
 
-    fn judge_period(&mut self, found: &Items, [from, to]: [Timestamp; 2], command: &str) {
+    fn judge_period(&mut self, found: &RewoundState, [from, to]: [Timestamp; 2], command: &str) {
         let slack = self.clock_slack();
-        if let Some(wrong) = self.difference_from_period(found, from - slack, to + slack) {
+        let since = self.history.between(from - slack, Timestamp::MAX);
+
+        // A lock that existed then may differ only if it is listed, and the primary had that value later.
+        let mut items = found.items.clone();
+        for key in &found.kept_locks {
+            if let Some(then) = since[0].get(key)
+                && let Some(kept) = items.get_mut(key)
+                && since.iter().any(|state| state.get(key) == Some(&*kept))
+            {
+                kept.clone_from(then);
+            }
+        }
+
+        if let Some(wrong) = self.difference_from_period(&items, from - slack, to + slack) {
             self.flag(Oracle::InexactTime, format!("after `{command}`, {wrong}"));
         }
     }
@@ -423,10 +458,10 @@ impl World {
         }
 
         if let Some(at) = at.or(before_damage.filter(|_| !is_etcd)) {
-            self.judge_moment(&found, at, line);
+            self.judge_moment(&RewoundState::new(found, &receipt), at, line);
         } else if let Some(period) = time_of(&receipt["last_change"]).zip(before_damage) {
             // etcd tells no commit times, so the receipt says only in which period the damage has begun.
-            self.judge_period(&found, period.into(), line);
+            self.judge_period(&RewoundState::new(found, &receipt), period.into(), line);
         } else if let Some(complete) = time_of(&receipt["last_change"])
             && receipt["data_at_risk_estimated"] != true
             && let Some(wrong) =
@@ -440,8 +475,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs `restore` into a scratch backend. Returns its items, or the refusal.
-    fn restore_to_scratch(&self, machine: &Machine, options: &str) -> Result<Items, String> {
+    /// Runs `restore` into a scratch backend. Returns its state, or the refusal.
+    fn restore_to_scratch(&self, machine: &Machine, options: &str) -> Result<RewoundState, String> {
         let folder = tempfile::tempdir_in(&self.root).unwrap();
         let line = format!(
             "restore {options} --to sqlite://{}",
@@ -451,10 +486,15 @@ impl World {
         if !result.is_success() {
             return Err(result.summary());
         }
-        Ok(Backend::Sqlite(SqliteDb::at(folder.path())).read())
+        let items = Backend::Sqlite(SqliteDb::at(folder.path())).read();
+        Ok(RewoundState::new(items, &result.event("done")))
     }
 
     pub fn read_backup(&self, at: Option<Timestamp>) -> Result<Items, String> {
+        self.restore_backup(at).map(|state| state.items)
+    }
+
+    fn restore_backup(&self, at: Option<Timestamp>) -> Result<RewoundState, String> {
         let at = at.map(|at| format!("--at {at}")).unwrap_or_default();
         self.restore_to_scratch(
             &self.laptop,
@@ -467,7 +507,7 @@ impl World {
         self.judge_reported_times();
 
         let Some(at) = self.bookmark else { return };
-        let from_backup = self.read_backup(Some(at));
+        let from_backup = self.restore_backup(Some(at));
         let from_journal =
             self.restore_to_scratch(&self.machines[self.terminal], &format!("--at {at}"));
         for found in [from_backup, from_journal].into_iter().flatten() {
@@ -491,12 +531,7 @@ impl World {
 
         let created = result.events().filter(|event| event["event"] == "created");
         let named: BTreeSet<_> = created
-            .filter_map(|event| {
-                Some(format!(
-                    "/locks/{}",
-                    event["name"].as_str()?.strip_prefix("lock/")?
-                ))
-            })
+            .filter_map(|event| lock_key(&event["name"]))
             .collect();
         let now = self.sites[self.primary].backend.read();
         let then = self
@@ -533,7 +568,7 @@ impl World {
         let all = Vec::from_iter(&self.reported);
         let chosen = [all.first(), all.get(all.len() / 2), all.last()];
         for at in BTreeSet::from_iter(chosen.into_iter().flatten().map(|at| **at)) {
-            match self.read_backup(Some(at)) {
+            match self.restore_backup(Some(at)) {
                 Ok(found) => {
                     self.report.count("reported times read");
                     self.judge_moment(&found, at, &format!("restore --at {at}"));
@@ -578,15 +613,12 @@ impl World {
             .any(|status| time_of(&status["pipelines"][0]["backup"]["complete"]) > Some(moment))
     }
 
-    pub fn await_first_backup(&mut self) -> Judged {
+    /// Waits until the backup has all that the primary has now.
+    pub fn await_backup(&mut self) -> Judged {
         let now = Timestamp::now();
         if !self.wait(|world| Ok(world.is_shipped(now)))? {
-            return self.abort(
-                Oracle::DeadEnd,
-                format!("no first backup: {}", self.describe_daemons()),
-            );
+            return self.abort(Oracle::BackupStalled, self.describe_daemons());
         }
-        self.bookmark = Some(Timestamp::now());
         Ok(())
     }
 

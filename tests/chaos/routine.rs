@@ -142,9 +142,13 @@ impl ManagedSite {
         self.start_pooler();
     }
 
-    /// Gives the name to a copy of the server. The old one is stopped first, or lives on with its connections.
-    fn replace_server(&mut self, stops_first: bool) {
+    /// Lets the application use a copy of the server. Only a switchover stops the old one.
+    fn replace_server(&mut self, event: RoutineEvent) {
+        let stops_first = event == RoutineEvent::Switchover;
         match &mut self.backend {
+            Backend::Postgresql(db) if event == RoutineEvent::MoveToBaseBackup => {
+                db.server = db.server.base_backup("b");
+            }
             Backend::Postgresql(db) => {
                 let standby = Box::leak(Box::new(db.server.standby("s")));
                 let has_all = format!(
@@ -172,8 +176,14 @@ impl ManagedSite {
                 self.retired.push(std::mem::replace(old, new));
             }
         }
-        self.name.redirect(self.backend.port().unwrap());
+        if event != RoutineEvent::MovePoolerFirst {
+            self.move_name();
+        }
         self.start_pooler();
+    }
+
+    fn move_name(&self) {
+        self.name.redirect(self.backend.port().unwrap());
     }
 
     /// Makes the server refuse every secret but this one.
@@ -266,9 +276,9 @@ type Verdict = Result<(), (Oracle, String)>;
 
 pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> SequenceReport {
     let sites = [(SRC, Role::Primary), (DST, Role::Replica)].map(|(site, role)| {
-        let is_pooled = sequence
-            .steps
-            .contains(&Step::Routine(role, RoutineEvent::RestartPooler));
+        let is_pooled = [RoutineEvent::RestartPooler, RoutineEvent::MovePoolerFirst]
+            .into_iter()
+            .any(|event| sequence.steps.contains(&Step::Routine(role, event)));
         ManagedSite::start(
             root.join(SITE_NAMES[site]),
             sequence.backends[site],
@@ -323,7 +333,7 @@ impl RoutineWorld {
     }
 
     fn befall(&mut self, role: Role, event: RoutineEvent) -> Verdict {
-        if (role, event) == (Role::Primary, RoutineEvent::MoveName) {
+        if role == Role::Primary && event.is_move() {
             // Nobody makes a copy live seconds after another one: the stream has brought a heartbeat in between.
             self.await_replica()?;
             self.heartbeat()?;
@@ -332,15 +342,23 @@ impl RoutineWorld {
         // The event meets a change on its way.
         self.write()?;
 
-        let site = &mut self.sites[if role == Role::Primary { SRC } else { DST }];
+        let index = if role == Role::Primary { SRC } else { DST };
+        let site = &mut self.sites[index];
         let spell = |site: &ManagedSite, set: fn(&ManagedSite, bool)| {
             set(site, true);
             std::thread::sleep(SPELL);
             set(site, false);
         };
         match event {
-            RoutineEvent::Switchover => site.replace_server(true),
-            RoutineEvent::MoveName => site.replace_server(false),
+            RoutineEvent::Switchover | RoutineEvent::MoveName | RoutineEvent::MoveToBaseBackup => {
+                site.replace_server(event)
+            }
+            RoutineEvent::MovePoolerFirst => {
+                site.replace_server(event);
+                self.write()?;
+                self.await_doubt()?;
+                self.sites[index].move_name();
+            }
             RoutineEvent::RestartPooler => site.restart_pooler(),
             RoutineEvent::RotatePassword => site.rotate_password(),
             RoutineEvent::RotateCertificates => site.rotate_certificates(),
@@ -393,6 +411,21 @@ impl RoutineWorld {
             };
         }
         Ok(())
+    }
+
+    /// Waits until `run` no longer calls the replica up to date.
+    fn await_doubt(&self) -> Verdict {
+        let has_doubt = || {
+            let status = self.machine.status().unwrap_or_default();
+            status["pipelines"][0]["consistent"] != true
+        };
+        if within(LONGEST_UNNOTICED, has_doubt) {
+            return Ok(());
+        }
+        Err((
+            Oracle::StaleButGreen,
+            "the pooler has moved unnoticed".into(),
+        ))
     }
 
     /// Waits until the server that has the replica's name is equal to the primary, and `run` says so.

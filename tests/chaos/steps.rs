@@ -42,6 +42,15 @@ pub enum PromoteOption {
     Now,
 }
 
+/// Why a replica is older than the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaLag {
+    Away,
+    /// Also, no process has seen the last write: a new pod has it in its snapshot.
+    AwayBetweenPods,
+    OldCopy,
+}
+
 /// What happens to a server in an ordinary month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutineEvent {
@@ -49,6 +58,10 @@ pub enum RoutineEvent {
     Switchover,
     /// A copy of the server gets its name, and the old one keeps its connections.
     MoveName,
+    /// The same with a base backup that is simply started, and so keeps its timeline.
+    MoveToBaseBackup,
+    /// The pooler leads to a copy of the server some time before the server's own name does.
+    MovePoolerFirst,
     RestartPooler,
     RotatePassword,
     RotateCertificates,
@@ -62,12 +75,21 @@ impl RoutineEvent {
         match self {
             Self::Switchover => "switch-over",
             Self::MoveName => "move-name",
+            Self::MoveToBaseBackup => "move-to-base-backup",
+            Self::MovePoolerFirst => "move-pooler-first",
             Self::RestartPooler => "restart-pooler",
             Self::RotatePassword => "rotate-password",
             Self::RotateCertificates => "rotate-certificates",
             Self::Throttle => "throttle",
             Self::Refuse => "refuse",
         }
+    }
+
+    pub fn is_move(self) -> bool {
+        matches!(
+            self,
+            Self::MoveName | Self::MoveToBaseBackup | Self::MovePoolerFirst
+        )
     }
 
     /// Returns the steps that can befall this `backend`.
@@ -80,7 +102,12 @@ impl RoutineEvent {
         ];
         let own: &[Self] = match backend {
             BackendKind::Sqlite => return Vec::new(),
-            BackendKind::Postgresql => &[Self::Switchover, Self::RestartPooler],
+            BackendKind::Postgresql => &[
+                Self::Switchover,
+                Self::MoveToBaseBackup,
+                Self::MovePoolerFirst,
+                Self::RestartPooler,
+            ],
             BackendKind::Etcd => &[Self::Switchover, Self::RotateCertificates],
             BackendKind::Dynamodb => &[],
         };
@@ -111,6 +138,8 @@ pub enum Step {
     Strike(Role, Disaster),
     /// All users and roles are overwritten, and then put right.
     Spoil,
+    /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
+    LoseRegion(ReplicaLag),
     Disconnect(Role, Outage),
     Reconnect,
     /// `run` is started on the operator's machine.
@@ -184,6 +213,21 @@ const STEPS: &[(&str, Step, [usize; 3])] = {
         ("roll-back-replica", Strike(Replica, RollBack), [2, 0, 2]),
         ("lose-replica", Strike(Replica, Lose), [2, 1, 2]),
         ("spoil", Spoil, [1, 0, 0]),
+        (
+            "lose-region-replica-away",
+            LoseRegion(ReplicaLag::Away),
+            [2, 0, 0],
+        ),
+        (
+            "lose-region-replica-old",
+            LoseRegion(ReplicaLag::OldCopy),
+            [2, 0, 0],
+        ),
+        (
+            "lose-region-between-pods",
+            LoseRegion(ReplicaLag::AwayBetweenPods),
+            [1, 0, 0],
+        ),
         ("cut-primary", Disconnect(Primary, Outage::Cut), [4, 1, 1]),
         (
             "silence-primary",
@@ -317,7 +361,9 @@ impl Sequence {
                 (Step::Strike(Role::Primary, _) | Step::Disconnect(Role::Primary, _), _) => {
                     Situation::Struck
                 }
-                (Step::Promote(_) | Step::Restore(_), _) => Situation::FailedOver,
+                (Step::Promote(_) | Step::Restore(_) | Step::LoseRegion(_), _) => {
+                    Situation::FailedOver
+                }
                 (Step::Protect, _) | (Step::Failback, Situation::FailedOver) => {
                     Situation::Protected
                 }

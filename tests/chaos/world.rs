@@ -14,8 +14,8 @@ use jiff::Timestamp;
 use crate::cluster::{self, Changes, Class, GARBAGE, History, Items};
 use crate::machine::{CrashPoint, Machine, Transcript};
 use crate::oracles::{Judged, Oracle, SequenceReport};
-use crate::site::{DST, SRC, Site};
-use crate::steps::{Disaster, Role, Sequence, Step};
+use crate::site::{DST, Outage, SRC, Site};
+use crate::steps::{Disaster, PromoteOption, ReplicaLag, Role, Sequence, Step};
 
 /// What the site that is not the primary holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -146,7 +146,8 @@ impl World {
         self.sites[SRC].backend.write(&changes.collect());
         self.history.push(Timestamp::now(), items);
         self.protect()?;
-        self.await_first_backup()?;
+        self.await_backup()?;
+        self.bookmark = Some(Timestamp::now());
         if steps
             .iter()
             .any(|step| matches!(step, Step::Revert | Step::Strike(_, Disaster::RollBack)))
@@ -168,6 +169,7 @@ impl World {
             if matches!(
                 step,
                 Step::Promote(_)
+                    | Step::LoseRegion(_)
                     | Step::Restore(_)
                     | Step::Failback
                     | Step::NewPod
@@ -185,7 +187,10 @@ impl World {
     }
 
     fn take(&mut self, step: Step) -> Judged {
-        if matches!(step, Step::Strike(..) | Step::Disconnect(..)) {
+        if matches!(
+            step,
+            Step::Strike(..) | Step::Disconnect(..) | Step::LoseRegion(_)
+        ) {
             self.machines
                 .iter_mut()
                 .for_each(|machine| machine.must_stay_up = false);
@@ -197,6 +202,7 @@ impl World {
             Step::Strike(Role::Primary, disaster) => self.strike_primary(disaster)?,
             Step::Strike(Role::Replica, disaster) => self.strike_replica(disaster),
             Step::Spoil => self.spoil()?,
+            Step::LoseRegion(lag) => self.lose_region(lag)?,
             Step::Disconnect(role, outage) => self.sites[self.site(role)].set_outage(Some(outage)),
             Step::Reconnect => self.reconnect(),
             Step::Start => {
@@ -521,6 +527,61 @@ impl World {
         if let Some(damage) = &mut self.damage {
             damage.is_held = false;
         }
+    }
+
+    fn lose_machines(&mut self) {
+        for machine in &mut self.machines {
+            machine.replace();
+            machine.stop();
+        }
+    }
+
+    /// Loses the primary and all journals, when only the backup has the last write. The failover must bring that.
+    fn lose_region(&mut self, lag: ReplicaLag) -> Judged {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.protect()?;
+        self.await_backup()?;
+
+        let standby = self.standby();
+        match lag {
+            ReplicaLag::Away | ReplicaLag::AwayBetweenPods => {
+                self.sites[standby].set_outage(Some(Outage::Cut))
+            }
+            ReplicaLag::OldCopy => self.dump(),
+        }
+        // To a new pod, a path that does not open is a mistake in its file, and no outage.
+        if lag == ReplicaLag::AwayBetweenPods && self.sites[standby].backend.port().is_some() {
+            self.lose_machines();
+        }
+        self.write();
+        self.machine().start();
+        self.await_backup()?;
+
+        self.lose_machines();
+        self.sites[self.primary].set_outage(Some(Outage::Cut));
+        if lag == ReplicaLag::OldCopy {
+            self.roll_back(standby);
+        }
+
+        let backed_up = self.history.current().clone();
+        self.promote(PromoteOption::SourceLost)?;
+        self.machine().start();
+        self.report.count("failovers to an outdated replica");
+        if self.primary != standby {
+            return self.abort(
+                Oracle::DeadEnd,
+                "the outdated replica was not promoted".into(),
+            );
+        }
+        if let Some(wrong) = cluster::difference(self.history.current(), &[&backed_up]) {
+            self.flag(
+                Oracle::HistoryUnused,
+                format!("after the failover, {wrong}"),
+            );
+        }
+        Ok(())
     }
 
     fn spoil(&mut self) -> Judged {
