@@ -112,15 +112,27 @@ pub struct LastChange {
 }
 
 impl LastChange {
-    /// Returns that of a series which begins at `position`, after one with the `previous` change. `head` is the source's.
+    /// LIMIT: open partitions in a position, and ended ones. A manifest has no room for all shards of a large table.
+    const PARTITIONS: usize = 8;
+
+    /// Returns that of a series whose snapshot begins when its journal has `reached` this far, and the source is at `head`.
+    /// `previous` is that of the series before.
     pub(super) fn of_snapshot(
         previous: Option<&Self>,
         time: Timestamp,
-        mut position: Checkpoint,
+        reached: &Checkpoint,
         head: &Checkpoint,
     ) -> Self {
-        for (partition, at) in previous.iter().flat_map(|change| change.position.iter()) {
-            if *at != Position::End && !position.names(partition) && !head.names(partition) {
+        let mut position = Checkpoint::default();
+        for (partition, at) in open_partitions(reached).take(Self::PARTITIONS) {
+            position.advance(partition, at);
+        }
+
+        for (partition, _) in previous
+            .iter()
+            .flat_map(|change| open_partitions(&change.position))
+        {
+            if !reached.names(partition) && !head.names(partition) {
                 position.advance(partition, &Position::End);
             }
         }
@@ -135,6 +147,12 @@ impl LastChange {
         self.position.advance(partition, at);
         self.time = self.time.max(time);
     }
+}
+
+fn open_partitions(checkpoint: &Checkpoint) -> impl Iterator<Item = (&PartitionId, &Position)> {
+    checkpoint
+        .iter()
+        .filter(|(partition, at)| !partition.is_engine() && **at != Position::End)
 }
 
 /// The pipeline that has written an entry.
@@ -228,6 +246,8 @@ pub(super) struct Resume {
     pub(super) recipients: String,
     /// The start of the snapshot that the journal is taking.
     pub(super) start: Option<Start>,
+    /// The newest change of the series, also before its snapshot has ended, and whatever the brake makes of it.
+    pub(super) last_change: Option<LastChange>,
     pub(super) is_in_transaction: bool,
     pub(super) is_at_gap: bool,
     /// Whether the journal's last snapshot was left out, because it is not of the backup's cluster.
@@ -295,4 +315,31 @@ pub(super) fn snapshot_of(name: &str) -> Option<(u64, Timestamp)> {
 
 pub(super) fn part_name(snapshot: &str, index: usize) -> String {
     format!("{snapshot}{index:06}{ENDING}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_change_of_many_shards_stays_small_and_ahead_of_the_stream_before() {
+        let shards = |stream: u32| -> Checkpoint {
+            let names = (0..1_000).map(|shard| PartitionId::new(format!("{stream}/{shard}")));
+            names.map(|name| (name, Position::at("1"))).collect()
+        };
+        let time = Timestamp::UNIX_EPOCH;
+
+        let mut change = LastChange::of_snapshot(None, time, &shards(0), &shards(0));
+        for stream in 1..4 {
+            let now = shards(stream);
+            change = LastChange::of_snapshot(Some(&change), time, &now, &now);
+
+            for (partition, at) in now.iter() {
+                assert!(change.position.len() <= 2 * LastChange::PARTITIONS);
+                change.advance(time, partition, at);
+            }
+            assert!(change.position.is_ahead_of(&shards(stream - 1)));
+            assert!(now.covers_open_partitions(&change.position));
+        }
+    }
 }

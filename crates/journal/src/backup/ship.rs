@@ -72,8 +72,6 @@ struct ShipSession {
     resume: Resume,
     /// The files that this session has shipped.
     files: Vec<SavedFile>,
-    /// The newest change of this series, whatever the brake makes of it.
-    last_change: Option<LastChange>,
     rounds: u32,
     /// The round from which on a proof is worth an entry of its own.
     proof_due: u32,
@@ -161,7 +159,6 @@ impl Shipper {
                 entry,
                 resume,
                 files: shipped,
-                last_change,
                 rounds,
                 proof_due,
                 ..
@@ -172,7 +169,7 @@ impl Shipper {
                 .for_each(|file| encoder.file(file));
             files.clone_into(shipped);
             brake(&mut entry.brake);
-            if let Some((change, earliest)) = last_change.as_mut().zip(entry.earliest)
+            if let Some((change, earliest)) = resume.last_change.as_mut().zip(entry.earliest)
                 && entry.brake.hold.is_none()
                 && !resume.is_in_transaction
             {
@@ -319,7 +316,6 @@ impl Shipper {
                 ),
             };
             Ok(Some(Box::new(ShipSession {
-                last_change: entry.last_change.clone(),
                 reader,
                 entry,
                 resume,
@@ -422,7 +418,6 @@ impl ShipSession {
             reader,
             resume,
             entry,
-            last_change,
             ..
         } = self;
         let mut encoder = Encoder::new(items.clone());
@@ -435,7 +430,8 @@ impl ShipSession {
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
                     Fetched::Run => {
                         encoder.changes(&batch, &mut resume.is_in_transaction);
-                        if let Some((last_change, items)) = last_change.as_mut().zip(items.as_ref())
+                        if let Some((last_change, items)) =
+                            resume.last_change.as_mut().zip(items.as_ref())
                         {
                             note_last_change(last_change, &batch, items);
                         }
@@ -443,13 +439,8 @@ impl ShipSession {
                     Fetched::Note(Note::Began { at, head, .. }) => {
                         if entry.snapshot.is_none() && items.is_some() {
                             let previous = entry.last_change.as_ref();
-                            *last_change = commit_time(at).map(|time| {
-                                LastChange::of_snapshot(
-                                    previous,
-                                    time,
-                                    reader.reached().tail(),
-                                    &head,
-                                )
+                            resume.last_change = commit_time(at).map(|time| {
+                                LastChange::of_snapshot(previous, time, reader.reached(), &head)
                             });
                         }
                         resume.start = Some(Start {
