@@ -226,6 +226,42 @@ fn a_change_feed_that_moves_after_its_pooler_is_followed() {
     });
 }
 
+#[test]
+#[ignore = "make test-long"]
+fn a_pooler_that_waits_for_its_server_does_not_keep_driftless_from_the_next_one() {
+    let source = PgDb::create(pg::primary(), "queued", &cluster_items());
+    let sink = PgDb::empty(pg::secondary(), "queued");
+    let old_server = pg::own("old", &[]);
+    old_server.psql("postgres", &format!("create database {}", sink.name));
+    let old = PgBouncer::start(
+        old_server,
+        &["pool_mode = transaction", "query_wait_timeout = 0"],
+    );
+    // After its first client, the pooler answers a login by itself.
+    old.psql(&sink.name, "select 1");
+    old_server.freeze();
+
+    let name = Proxy::to(old.port);
+    let src = source.yaml_by(source.server.port);
+    let dst = by_name(&beside(&old, &sink), old.port, &name);
+    let site = Site::new(
+        "queued",
+        &format!("name: queued\nsrc: {src}\ndst: {{ {dst} }}"),
+    );
+    site.timing("login=3s,answer=3s");
+    let _running = site.start("run", &[]);
+    site.wait("it gives up a login", PATIENCE, || {
+        site.log().contains("cannot prepare a session")
+    });
+
+    let new = PgBouncer::start(sink.server, IN_TURN);
+    name.redirect(new.port);
+    site.timing("login=60s,answer=60s");
+    site.until_caught_up(PATIENCE);
+    assert_same(&source.dump(now_us()), &sink.dump(now_us()));
+    old_server.thaw();
+}
+
 /// Lets the settings of a side reach `port` through `name`.
 fn by_name(side: &str, port: u16, name: &Proxy) -> String {
     side.replace(&format!(":{port}/"), &format!(":{}/", name.port))

@@ -201,7 +201,7 @@ impl Endpoint {
     /// Logs in, and returns when the server was started. Works through any pooler, and leaves nothing there.
     pub(crate) async fn start_time(&self) -> Result<SystemTime> {
         let (client, _) = self.connect(&DriverLogin).await?;
-        start_time(&client).await
+        self.in_login_time(start_time(&client)).await
     }
 
     /// Whether either connection string has led this pipeline to several servers `since` that time.
@@ -237,11 +237,9 @@ impl Endpoint {
         let pid = announced_pid(&client)
             .await
             .map_err(|error| errors::lost(&error, PREPARE))?;
-        let assigned = client
-            .first_row(&assign_in_process(&settings, pid), &[])
-            .await
-            .map_err(failed)?;
-        if let Some(row) = assigned {
+        let sql = assign_in_process(&settings, pid);
+        let assigning = async { client.first_row(&sql, &[]).await.map_err(failed) };
+        if let Some(row) = self.in_login_time(Box::pin(assigning)).await? {
             let started = row.try_get("started").map_err(failed)?;
             self.0.pool.note_server(&self.0.login, started);
             return Ok(PreparedSession {
@@ -253,7 +251,8 @@ impl Endpoint {
 
         if let Some(feed) = &self.0.feed {
             let direct = Box::pin(feed.log_in(session)).await?;
-            if pooler::is_same_database(&client, &direct.client).await? {
+            let is_same = Box::pin(pooler::is_same_database(&client, &direct.client));
+            if self.in_login_time(is_same).await? {
                 return Ok(PreparedSession {
                     pooler: Pooler::Bypassed,
                     ..direct
@@ -339,9 +338,14 @@ impl Endpoint {
     pub async fn replication(&self) -> Result<ReplicationConn> {
         let feed = self.for_change_feed();
         let conn = feed.connect(&WireLogin).await?;
-        let limit = feed.connect_timeout();
-        let prepared = tokio::time::timeout(limit, Self::prepare_replication(conn)).await;
-        prepared.map_err(|_| {
+        feed.in_login_time(Box::pin(Self::prepare_replication(conn)))
+            .await
+    }
+
+    /// Limits a `step` that follows a login. A pooler without a server lets its clients in, and then keeps them waiting.
+    async fn in_login_time<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let limit = self.connect_timeout();
+        tokio::time::timeout(limit, step).await.map_err(|_| {
             Error::transient(format!(
                 "cannot {PREPARE}: no answer within {} s",
                 limit.as_secs()
