@@ -39,6 +39,9 @@ const MAX_CACHED: usize = 20_000;
 const MAX_TRACKED: usize = 100_000;
 /// LIMIT: concurrent grant requests. Each is a write, and etcd batches concurrent writes.
 const AT_ONCE: usize = 32;
+/// LIMIT: a lease counts from when etcd applies its grant. If that may have taken longer than this, as during an
+/// election, the lease ends too late, and another one is granted.
+const SLOW_GRANT: Duration = Duration::from_secs(2);
 /// The longest lease that etcd grants, in seconds.
 const LONGEST: i64 = 9_000_000_000;
 
@@ -152,12 +155,22 @@ impl Grants {
             }
         }
         let mut asked = stream::iter(missing)
-            .map(|bucket| self.grant(bucket))
+            .map(|bucket| self.grant_on_time(bucket))
             .buffer_unordered(AT_ONCE);
         while let Some((bucket, lease)) = asked.try_next().await? {
             leases.insert(bucket, lease);
         }
         Ok(leases)
+    }
+
+    /// Repeats a slow grant, but only once: a cluster that is always slow must still get its keys.
+    async fn grant_on_time(&self, bucket: Bucket) -> Result<(Bucket, i64)> {
+        let begun = Instant::now();
+        let granted = self.grant(bucket).await?;
+        if begun.elapsed() < SLOW_GRANT {
+            return Ok(granted);
+        }
+        self.grant(bucket).await
     }
 
     /// Grants a lease for a bucket. If the response is lost, the retry grants a second lease, and the first expires

@@ -344,6 +344,30 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
+async fn a_grant_that_had_to_wait_does_not_make_its_keys_expire_late() {
+    let server = etcd::own("slow-grant", Release::usual(), &[]);
+    let rig = into(server, |_| ());
+    let (_, mut writer) = rig.claim(None).await;
+    // Just after the beginning of a bucket of five seconds.
+    let at = (now() / 5_000_000 + 120) * 5_000_000 + 1;
+
+    server.freeze();
+    let thaw_at = now() + 6_000_000;
+    let outage = std::thread::spawn(move || {
+        until("the outage is over", || now() > thaw_at);
+        server.thaw();
+    });
+    let put = commit(1, &[(Op::Put, "/a", b"1", Some(at))]);
+    writer.commit(put).await.unwrap();
+    outage.join().unwrap();
+
+    let lease = server.dump(&rig.prefix)[0].lease;
+    let late = now() + server.left(lease).unwrap() * 1_000_000 - at;
+    assert!((0..=8_000_000).contains(&late), "{} ms", late / 1000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "make test-long"]
 async fn keys_get_their_own_expiry_back_after_an_election() {
     for release in Release::tested() {
         let server = Etcd::start("elects", release, &Setup::default());
